@@ -84,7 +84,7 @@ class Settings(  # fields, and so the groups of --help, come in the reverse orde
     def logs_steps(self) -> bool:
         """Whether the run prints the lines of --log-style steps."""
         if self.log_style is None:
-            return self.preset is not None
+            return self.preset is not None or self.task == FIT
         return self.log_style == "steps"
 
     @property

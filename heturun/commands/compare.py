@@ -50,7 +50,8 @@ examples:
       -- python3 train_resnet.py --placement 2x4 --emulate 5,10 --batch-size 8
 
   heturun compare -w 3 --run allreduce --run preduce --target acc=95% --stop-at-target --rounds 3 \\
-      -- python3 train_resnet.py --placement 1x3 --dataset digits --model resnet8 --image-size 8 --epochs 8
+      -- python3 train_resnet.py --placement 1x3 --dataset digits --model resnet8 --image-size 8 --epochs 8 \\
+      --lr-schedule cosine
 
   heturun compare out/allreduce out/preduce --target acc=75%
 

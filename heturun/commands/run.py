@@ -47,8 +47,16 @@ if TYPE_CHECKING:
 
 REPLAN_OPTIONS = ("--replan-after", "--wait-for-hosts", "--listen", "--key-file")
 REPLAN_SWITCHES = ("--replan", "--relay", "--start-afresh")
-EPILOG = """examples:
-  heturun -w 4 python3 train.py                        four processes on this machine
+FIRST_EXAMPLES = """
+
+  heturun -w 4 python3 train.py --placement 2x2        on this machine, as 2 stages x 2 pipelines
+  heturun -c config/w0_w1.yml python3 train.py         on the hosts of a cluster file
+  heturun compare -w 4 --run allreduce --run preduce --hetero 0 --hetero 0.1 -- python3 train.py --placement 2x2
+                                                       two synchronisers, without and with stragglers
+
+subcommands (heturun SUBCOMMAND --help):
+"""
+EPILOG = """more examples:
   heturun -w 2 --trainer trl sft --config sft.yaml --placement 2x1
   heturun -w 2 --split python3 train.py --lr 0.1       a program with its own loop, on two devices
   heturun -c config/w0_w1.yml --ddp python3 ddp.py     a program for torchrun, on all hosts
@@ -57,19 +65,17 @@ EPILOG = """examples:
   heturun python3 train.py --placement 2x4             in a Slurm job: on its nodes and GPUs
 
 The layout, which assigns each stage of each pipeline to a device, comes from COMMAND's --placement or else from the
-device_list.py next to its script. Without a layout, every host runs one process per worker.
-
-subcommands (heturun SUBCOMMAND --help):
-"""
+device_list.py next to its script. Without a layout, every host runs one process per worker."""
 
 
 def parser() -> Parser:
     """Return the parser for `heturun run`."""
+    subcommands = "\n".join(f"  {name:15} {entry.help}" for name, entry in COMMANDS.items())
     result = Parser(
         prog="heturun",
         usage="heturun [-c FILE.yml | -w N] [options] COMMAND...",
-        description=__doc__,
-        epilog=EPILOG + "\n".join(f"  {name:15} {entry.help}" for name, entry in COMMANDS.items()),
+        description=f"{__doc__}{FIRST_EXAMPLES}{subcommands}",
+        epilog=EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
     )
@@ -84,14 +90,14 @@ def parser() -> Parser:
         help="run N workers on this machine; 0 if only hosts that join are to train",
     )
     add("-c", "--config", type=Path, metavar="FILE.yml", help="run on the hosts of this cluster file")
-    add_trainer_option(result)
-    add("--split", action="store_true", help="COMMAND is an unchanged one-device PyTorch program: split its model")
-    add("--ddp", action="store_true", help="COMMAND is a program for torchrun: start a rank of it on every worker")
-    add("--compressor", metavar="int8", help="with --ddp: send gradients between hosts as int8, and name a slow rank")
     add("--dry-run", action="store_true", help="print the processes and their memory estimate; start nothing")
     add("--log-dir", type=Path, metavar="DIR", help="also write each rank's output to a file in DIR")
     add("--env", action="append", default=[], metavar="NAME[=VALUE]", help="set or forward a variable; repeatable")
     add("-i", "--identity", "--identify", type=Path, metavar="KEYFILE", help="ssh private key for remote hosts")
+    add_trainer_option(result)
+    add("--split", action="store_true", help="COMMAND is an unchanged one-device PyTorch program: split its model")
+    add("--ddp", action="store_true", help="COMMAND is a program for torchrun: start a rank of it on every worker")
+    add("--compressor", metavar="int8", help="with --ddp: send gradients between hosts as int8, and name a slow rank")
 
     add = result.add_argument_group("fault tolerance").add_argument
     add(

@@ -192,7 +192,8 @@ class Journal:
         with self._lock:
             if self._awaits_first_step and step <= self._step:
                 count = self._step - step + 1
-                self.add(Topic.REPEAT, f"at least {count} step(s) are trained again: {step} to {self._step}")
+                steps = "1 step is" if count == 1 else f"{count} steps are"
+                self.add(Topic.REPEAT, f"at least {steps} trained again: {step} to {self._step}")
             self._awaits_first_step = False
             self._step = step
             self.file.step = step

@@ -51,6 +51,7 @@ from pipeline.cluster.secure import channel as wire
 from pipeline.cluster.secure.pending_connections import PendingConnections
 from pipeline.cluster.version_check import VersionChecker, version_info
 from pipeline.core.deadlines import DEADLINES
+from pipeline.core.io.formatting import plural
 from pipeline.errors import UserError
 
 ADOPTION_STEP = 10_000  # an adopting launcher adds 1 to 2 times this, so two of them use different attempt numbers
@@ -282,7 +283,9 @@ class Members:
             unfinished = [saved for saved in unfinished if saved.digest != self._digest]
         others = {saved.name for saved in unfinished} - {job_name}
         if is_new and others:
-            self._note(f"this host keeps the snapshots of {len(others)} unfinished job(s); heturun jobs lists them")
+            self._note(
+                f"this host keeps the snapshots of {plural(len(others), 'unfinished job')}; heturun jobs lists them"
+            )
         if self._invited_at is not None:
             self._announce_invitation(self._invited_at)
         elif self.network.is_relayed:

@@ -31,7 +31,7 @@ from pipeline.analysis.stage_costs import (
 from pipeline.cli import GivenOptionsParser, parse_bert, parse_resnet, preferring_accumulate
 from pipeline.core.config.base import FIT
 from pipeline.core.config.training import PlacementConfig
-from pipeline.core.io.formatting import human_bytes, human_number
+from pipeline.core.io.formatting import human_bytes, human_number, plural
 from pipeline.core.launch_costs import MEASURED_LAUNCH_COSTS
 from pipeline.core.limits import MAX_SIMULATED_BATCHES, check_limit
 from pipeline.core.log import muted
@@ -269,7 +269,7 @@ def _draw(settings: Settings, placement: Placement, path: Path, predicted: Calla
     _progress("")
     if not curves:
         raise UserError("; ".join(notes))
-    draw_scaling(path, curves, title=f"{placement.num_stages} stage(s), {settings.pipeline}: predicted")
+    draw_scaling(path, curves, title=f"{plural(placement.num_stages, 'stage')}, {settings.pipeline}: predicted")
     return "\n".join([*notes, f"plot: {path}"])
 
 

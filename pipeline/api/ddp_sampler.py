@@ -22,6 +22,7 @@ from torch.utils.data import BatchSampler, DistributedSampler
 from typing_extensions import override
 
 from pipeline.api.ddp_steps import STEPS, values_of_ranks
+from pipeline.core.io.formatting import plural
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.torch_internals import without_dynamo
@@ -340,8 +341,9 @@ class ShareSampler(DistributedSampler[int]):
             )
         if 0 in self._last_sizes and not self._weights_taken and self.rank == 0:
             logger.warning(
-                f"warning: an epoch's last batch has {sum(self._last_sizes)} sample(s) for {self.num_replicas} ranks, "
-                "so a repeated one counts too; pass the loss through sampler.weigh, or give ShareSampler drop_last=True"
+                f"warning: an epoch's last batch has {plural(sum(self._last_sizes), 'sample')} for "
+                f"{self.num_replicas} ranks, so a repeated one counts too; pass the loss through sampler.weigh, or "
+                "give ShareSampler drop_last=True"
             )
 
     def _missing_weights(self) -> str:

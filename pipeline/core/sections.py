@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from pipeline.core.io.formatting import plural
 from pipeline.errors import UserError
 
 Partitions = tuple[tuple[int, ...], ...]  # the blocks per stage of each pipeline
@@ -91,7 +92,7 @@ def partition_of(partition: str | None, depths: Sequence[int], pipeline: int) ->
         if len(depths) > 4:
             example += "/..."
         raise UserError(
-            f"--partition {partition} has counts for {len(parts)} pipeline(s), and the layout has {len(depths)}; give "
-            f"the blocks per stage of each, as in {example}"
+            f"--partition {partition} has counts for {plural(len(parts), 'pipeline')}, and the layout has "
+            f"{len(depths)}; give the blocks per stage of each, as in {example}"
         )
     return parts[pipeline]

@@ -7,6 +7,7 @@ from pathlib import Path
 from torch import nn
 
 from pipeline.cluster.world import World
+from pipeline.core.io.formatting import plural
 from pipeline.errors import UserError
 from pipeline.models.layered import LayeredModel
 from pipeline.models.replay.cut import CutModel
@@ -33,9 +34,9 @@ def describe_batch(
     if settings.unequal_batches:
         parts = f"{settings.batch_size_text} on {world.num_pipelines} pipelines"
     elif counted != world.num_pipelines:
-        parts = f"{settings.batch_size} per pipeline x {counted} pipeline(s) at first"
+        parts = f"{settings.batch_size} per pipeline x {plural(counted, 'pipeline')} at first"
     else:
-        parts = f"{settings.batch_size} per pipeline x {world.num_pipelines} pipeline(s)"
+        parts = f"{settings.batch_size} per pipeline x {plural(world.num_pipelines, 'pipeline')}"
     accumulated = f" x {accumulate} accumulated" if accumulate > 1 else ""
     return f"{name}: global batch {total} ({parts}{accumulated})"
 

@@ -16,7 +16,7 @@ from typing import Any
 import torch
 
 from pipeline.checkpointing.last_save import report_resume
-from pipeline.cluster.hardware.cpu_limits import threads_per_worker
+from pipeline.cluster.hardware.cpu_limits import threads_per_worker, usable_cores
 from pipeline.cluster.launcher_client import FINISHED
 from pipeline.cluster.signals import saving_on_signals
 from pipeline.cluster.snapshots.store import local_snapshot
@@ -295,7 +295,7 @@ def _write_gathered(gathered: Sequence[Mapping[str, Any]], out: str, *, plots: b
     last_stage = next((results for results in gathered if results["curve"]), gathered[-1])
     curves = {name: last_stage[name] for name in ("curve", "validations", "reached")}
     job = None if last_stage["job"] is None else Totals(**last_stage["job"])
-    write_reports(out, reports, plots=plots, job=job, **curves)
+    write_reports(out, reports, plots=plots, job=job, cores=usable_cores(), **curves)
 
 
 def log_on_rank_zero(world: World) -> Callable[[str], None]:

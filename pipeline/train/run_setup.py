@@ -8,7 +8,6 @@ from pipeline.core.agreement import Fold
 from pipeline.core.sections import format_partitions
 from pipeline.models.dtypes import dtype_name
 from pipeline.models.profiler import device_name
-from pipeline.placement import depths_text
 from pipeline.replicas.collectives import Collectives
 from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.train.checks.precision import compute_dtype
@@ -22,9 +21,7 @@ class _Devices(NamedTuple):
 def describe_setup(plan: RunPlan, task: Task, collectives: Collectives) -> dict[str, str | int]:
     """Return the run's layout, devices, precision and partition. All ranks call it."""
     world = collectives.world
-    layout = f"{world.num_stages} stage(s) x {world.num_pipelines} pipeline(s)"
-    if not world.placement.is_rectangle:
-        layout = f"{world.num_pipelines} pipelines of {depths_text(world.placement.depths)} stages"
+    layout = world.placement.shape_text
     with GENERATOR_LOCK:
         precision = dtype_name(compute_dtype(task.model.skeletons, plan.settings.amp))
     if AMP[plan.settings.amp] is not None:

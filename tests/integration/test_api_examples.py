@@ -44,7 +44,7 @@ def run(folder, example, *flags):
 
 
 def validation_losses(output):
-    return [float(each) for each in re.findall(r"EVAL +loss ([\d.]+)", output)]
+    return [float(each) for each in re.findall(r"eval_loss ([^\s,]+)", output)]
 
 
 def assert_export_confirmed(output):

@@ -168,7 +168,7 @@ def test_replan_leaves_out_a_broken_gpu_and_uses_the_rest_of_its_pipeline(tmp_pa
     script = ["train.py", "--placement", "2+1", "--device", "cuda", "--preduce", "--backend", "gloo"]
     with local_hosts(tmp_path, script) as hosts:
         launcher = hosts.start("home", "-w", "3", "--replan", *hosts.script)
-        launcher.wait_for(r"(?s)(Speed: .*?){4}")
+        launcher.wait_for(r"(?s)(samples/s, .*?){4}")
         (tmp_path / "broken").touch()
-        launcher.wait_for(r"(?s)device localhost:gpu1 is left out for 600 s.*; layout (1x2|2x1) .*Speed: .*Speed: ")
+        launcher.wait_for(r"(?s)device localhost:gpu1 is left out for 600 s.*; layout (1x2|2x1) (.*?samples/s, ){2}")
     assert "relaunch 3" not in launcher.text()

@@ -112,7 +112,7 @@ class LoggingConfig(Config):
     log_style: str | None = flag(
         None,
         "progress lines: steps gives the step, loss, learning rate, speed and time left; sdpipe gives the lines of "
-        "SDPipe (default: steps with --preset, else sdpipe)",
+        "SDPipe (default: steps under fit or with --preset, else sdpipe)",
         choices=("steps", "sdpipe"),
     )
     log_level: str | None = flag(

@@ -7,6 +7,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any
 
+from pipeline.core.io.formatting import plural
 from pipeline.loading.loader import Samples
 from pipeline.loading.loader_options import LoaderOptions
 from pipeline.stage.stage import Stage
@@ -53,8 +54,8 @@ def describe_average(plan: RunPlan, *, info: Callable[[str], None], warning: Cal
     span = settings.model_ema_steps / rate
     total = plan.steps.total_updates
     info(
-        f"the moving average of the weights decays by {1 - rate:.6g} every {settings.model_ema_steps} step(s), and so "
-        f"spans about {span:.0f} of the run's {total} steps"
+        f"the moving average of the weights decays by {1 - rate:.6g} every "
+        f"{plural(settings.model_ema_steps, 'step')}, and so spans about {span:.0f} of the run's {total} steps"
     )
     if span > LONG_SPAN * total and rate < 1:
         decay = max(0.0, 1 - (1 - settings.model_ema_decay) * span / (USUAL_SPAN * total))

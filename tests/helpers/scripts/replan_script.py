@@ -85,5 +85,5 @@ if __name__ == "__main__":
     optimizer, scheduler = make_optimizer(model)
     heturun.fit(
         model, data, optimizer=optimizer, scheduler=scheduler, sampler=SequentialSampler(data),
-        clip_grad_norm=0.5, epochs=1, disp_batches=1,
+        clip_grad_norm=0.5, epochs=1, disp_batches=1, log_style="sdpipe",
     )  # fmt: skip

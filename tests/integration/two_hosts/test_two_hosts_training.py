@@ -86,7 +86,7 @@ def test_sdpipe_resnet_command_trains_across_two_hosts(
     finally:
         job.kill()
     assert job.returncode == 0, output[-4000:]
-    assert "4 pipeline(s) x 4 stage(s); schedule pipedream; blocks per stage 5,4,4,5" in output
+    assert "4 stages x 4 pipelines; schedule pipedream; blocks per stage 5,4,4,5" in output
     assert re.search(r"^\[w0/3/0\] 0 TRAIN loss \d+\.\d{4} acc", output, re.MULTILINE), output[-4000:]
     table = [line for line in output.splitlines() if "│" in line]
     assert sum("w0:cpu" in line for line in table) == 8 and sum("w1:cpu" in line for line in table) == 8

@@ -159,7 +159,7 @@ def test_finished_jobs_are_compared_without_training(jobs, monkeypatch, capsys):
     assert (exact["samples to target"], exact["samples"], exact["group size"]) == ("160", "320", "2")
     assert float(cell(local, "sent between replicas")) < float(cell(exact, "sent between replicas"))
     assert float(cell(exact, "sent between replicas")) < float(cell(exact, "sent in all"))
-    assert "Layout: 2 stage(s) x 2 pipeline(s); devices: 4 x cpu on 1 host; precision: float32." in printed
+    assert "Layout: 2 stages x 2 pipelines; devices: 4 x cpu on 1 host; precision: float32." in printed
     assert [line for line in printed.partition("Warnings:")[0].splitlines() if line.startswith("- ")] == [
         "- synchroniser: allreduce for exact; local_sgd for local",
         "- --partition: 4,4 for exact; 3,5 for local",

@@ -166,7 +166,7 @@ def test_a_job_that_stops_on_a_full_disk_has_lost_no_launcher_and_its_repeated_s
     later.end(0, "done")
     assert texts(small_disk, "fault") == []
     assert texts(small_disk, "end") == ["status 143: ended by SIGTERM; training had reached step 190", "status 0: done"]
-    assert texts(small_disk, "repeat") == ["at least 180 step(s) are trained again: 11 to 190"]
+    assert texts(small_disk, "repeat") == ["at least 180 steps are trained again: 11 to 190"]
 
 
 @pytest.mark.parametrize(("resumed", "saves"), [("step-00000010", 1), ("step-00000017", 2)])

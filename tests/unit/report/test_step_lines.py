@@ -39,6 +39,16 @@ def events(path, kind):
     return [record for record in records if record["event"] == kind]
 
 
+def test_fit_prints_its_progress_in_one_style():
+    inputs = torch.randn(16, 2)
+    data = (inputs, torch.arange(16) % 2)
+    with logged_lines() as lines:
+        heturun.fit(torch.nn.Linear(2, 2), data, val=data, epochs=2, log_level="info")
+    progress = [line.partition(" loss")[0].partition("_loss")[0] for line in lines if "loss " in line]
+    assert progress[0] == "step 1/4, epoch 1/2:"
+    assert progress[1:] == [f"step {2 * n}/4, epoch {n}/2:{kind}" for n in (1, 2) for kind in ("", " eval")]
+
+
 def test_a_preset_chooses_the_new_lines_and_one_option_overrides_it():
     assert parse_resnet(PRESET).logs_steps and parse_resnet(["--log-style", "steps"]).logs_steps
     assert not parse_resnet([]).logs_steps and not parse_resnet([*PRESET, "--log-style", "sdpipe"]).logs_steps

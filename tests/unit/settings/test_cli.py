@@ -286,7 +286,8 @@ def test_help_shows_an_example_and_the_common_options_and_help_all_the_rest(task
 
     every_option = [option(flag.field) for flag in FLAGS if flag.applies_to(task)]
     common = [name for name in map(option, COMMON_OPTIONS) if name in every_option]
-    assert options_in_help("--help") == common and 20 <= len(common) <= 28
+    assert options_in_help("--help") == common and 20 <= len(common) <= 32
+    assert {"--preduce", "--adpsgd", "--local-sgd", "--sync", "--compressor", "--hetero"} <= set(common)
     shown = options_in_help("--help-all")
     assert shown[: len(common)] == common and sorted(shown) == sorted(every_option)
 

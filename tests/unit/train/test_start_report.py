@@ -46,7 +46,7 @@ def devices_in(lines):
 
 def test_a_deep_model_starts_in_few_lines_and_its_tables_are_in_the_file():
     lines = lines_of_job(layers(30), (2,))
-    (first_step,) = [number for number, line in enumerate(lines) if line.startswith("step 1: loss")]
+    (first_step,) = [number for number, line in enumerate(lines) if line.startswith("step 1/2: loss")]
     assert first_step <= 12
     blocks = re.findall(r"^(\d+) +1 KiB", Path("plan.txt").read_text(), re.MULTILINE)
     assert blocks == [str(block) for block in range(30)]
@@ -95,7 +95,7 @@ def test_a_job_trains_although_its_tables_cannot_be_written():
     Path("plan.txt").mkdir()
     text = "\n".join(lines_of_job(layers(), (2,)))
     assert "warning: plan.txt: cannot be written" in text
-    assert "TRAIN loss" in text
+    assert "step 2/2: loss" in text
 
 
 def test_numbered_layers_keep_their_name():
@@ -111,6 +111,6 @@ def test_the_first_loss_is_printed_before_the_second_step_and_covers_all_its_bat
         heturun.fit(
             model, (INPUTS, LABELS), optimizer=optimizer, batch_size=4, accumulate=2, epochs=2, log_level="info"
         )
-    (printed,) = [line for line in lines if line.startswith("step ")]
+    printed = next(line for line in lines if line.startswith("step "))
     assert lines.index(printed) == lines.index("update") + 1
-    assert float(printed.removeprefix("step 1: loss ")) == pytest.approx(expected, rel=1e-4)
+    assert float(printed.removeprefix("step 1/2, epoch 1/2: loss ")) == pytest.approx(expected, rel=1e-4)
