@@ -44,10 +44,9 @@ class LoopData:
         """Return whether it reads this data set, which must not have changed its length."""
         return data is self.data and collate is self.collate and len(self.source) == self.split.size
 
-    def read(
-        self, assignment: SegmentBatches, layout: BatchFormat, world: World, *, workers: int
-    ) -> Iterator[tuple[Any, int]]:
-        """Yield the assignment's batches as the loss takes them, with their sizes, read by `workers` processes."""
+    def read(self, assignment: SegmentBatches, layout: BatchFormat, world: World) -> Iterator[tuple[Any, int]]:
+        """Yield the assignment's batches as the loss takes them, with their sizes."""
+        workers = self.options.workers
         sampler = WholeBatches(assignment, world.stage)
         pins = world.device.type == "cuda" and world.stage == 0  # the other stages' batches stay on the host
         if workers and (self.split.is_collated_stream or not self.split.stream):

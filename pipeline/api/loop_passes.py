@@ -135,10 +135,9 @@ class Passes:
         self._pass = current
         current.is_left = False
         layout = self._job.data.batches
-        workers = self._job.settings.workers or 0
         constants = Rows(layout.unflatten(layout.example)).numbers()
         try:
-            batches = data.read(assignment, layout, self._job.world, workers=workers)
+            batches = data.read(assignment, layout, self._job.world)
             for k, (batch, samples) in enumerate(batches, assignment.first):
                 current.batch = collated(batch, samples, constants)
                 before, current.after_step = current.plan.steps_around(assignment.batch_index(k))

@@ -93,12 +93,15 @@ def unwrap_loader(data: Any, sampler: Any = None, name: str = "data") -> Loaded:
     return Loaded(data.dataset, collate, sampler, drop_last, options, data)
 
 
-def ignored_options(loader: Any, options: LoaderOptions, *, has_collate: bool, trains: bool) -> list[str]:
+def ignored_options(
+    loader: Any, options: LoaderOptions, *, has_collate: bool, trains: bool, collates: bool = True
+) -> list[str]:
     """Return a clause for each group of a DataLoader's options that have no effect; none for other data.
 
     Args:
         options: those of the job, before they follow this loader.
-        has_collate: whether its samples get a `collate` of the user's, the loader's or another.
+        has_collate: whether the user has given `collate=`, which stands in for a missing `collate_fn`.
+        collates: False for the data of hand-written blocks, which are only stacked.
     """
     if not isinstance(loader, DataLoader):
         return []
@@ -108,8 +111,11 @@ def ignored_options(loader: Any, options: LoaderOptions, *, has_collate: bool, t
         of_processes = [name for name in names if getattr(loader, name)]
 
     ignored: dict[str, list[str]] = {}  # by reason
+    has_collate_fn = loader.collate_fn is not default_collate
+    if has_collate_fn and not collates:
+        ignored["hand-written blocks take (input, label) samples"] = ["collate_fn"]
     if is_stream(loader.dataset):
-        if trains and loader.num_workers and not has_collate:
+        if trains and loader.num_workers and not (has_collate or has_collate_fn):
             of_processes.insert(0, "num_workers")
         ignored["the training process reads a stream, and loader processes only run collate"] = of_processes
     elif not options.following(loader).workers:
@@ -122,6 +128,8 @@ def ignored_options(loader: Any, options: LoaderOptions, *, has_collate: bool, t
         ignored["--timeout applies"] = ["timeout"]
     if loader.prefetch_factor not in (None, PREFETCHED):
         ignored["loader processes stay one update ahead"] = ["prefetch_factor"]
+    if loader.generator is not None and loader.generator is not getattr(loader.sampler, "generator", None):
+        ignored["the workers' seeds follow --seed"] = ["generator"]
     if not loader.in_order:
         ignored["batches always come in order"] = ["in_order"]
     return [f"{', '.join(names)} ({reason})" for reason, names in ignored.items() if names]

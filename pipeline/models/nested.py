@@ -71,7 +71,8 @@ def holds_values(kind: type) -> bool:
 
 def class_key(kind: type) -> str:
     """Return the name of a class in a table of known ones."""
-    return f"{kind.__module__}.{kind.__qualname__}{getattr(kind, '_fields', '')}"
+    module = kind.__module__.replace("__mp_main__", "__main__")  # the script, in a loader process that is no fork
+    return f"{module}.{kind.__qualname__}{getattr(kind, '_fields', '')}"
 
 
 class Encoder:
