@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import random
 import re
 import runpy
@@ -235,6 +236,26 @@ def test_pipelines_that_would_train_copies_are_warned(entry, case):
     assert steps == 2
     if is_first_rank():
         assert lines == (["pipelines 0 and 1 read the same samples"] if case.startswith("own") else [])
+
+
+class NotedWindows(Windows):
+    def __getitem__(self, index):
+        if get_worker_info() is None:
+            os._exit(9)
+        features, label = super().__getitem__(index)
+        if Noted.is_noting:
+            with open("drawn", "a") as file:
+                file.write(f"{features.tolist()}\n")
+        return features, label
+
+
+@scenario("2x2")
+def test_a_reseeded_generator_draws_other_samples_in_each_pipeline_epoch_and_worker():
+    loader = DataLoader(NotedWindows(), 4, num_workers=2, worker_init_fn=seed_by_worker)
+    fit_noted(classifier(), loader, microbatches=2, checkpoint="saved")
+    if is_first_rank():
+        drawn = Path("drawn").read_text().splitlines()
+        assert len(set(drawn)) == len(drawn) == 2 * 16
 
 
 class Unseeded(NotedStream):

@@ -60,6 +60,12 @@ class Turned(Dataset):
         label = (index + int(drawn().sum())) % 4
         return torch.eye(4)[label], label
 
+class OnlyInLoaders(Turned):
+    def __getitem__(self, index):
+        if torch.utils.data.get_worker_info() is None:
+            os._exit(9)
+        return super().__getitem__(index)
+
 def net():  # knows every answer: the class is where the input is largest
     model = nn.Sequential(nn.Linear(4, 4, bias=False), nn.Linear(4, 4, bias=False))
     for layer in model:
@@ -327,7 +333,8 @@ def job(placement, *options, launcher="local", launcher_options=()):
     [("threads", "2x2", ()), ("local", "2x1", ("--workers", "2")), ("local", "2x2", ("--preduce",))],
 )
 def test_perfect_model_has_full_accuracy_on_randomly_generated_samples(launcher, placement, options):
-    write("random_split(Turned(), [128, 32])")
+    kind = "OnlyInLoaders" if "--workers" in options else "Turned"
+    write(f"random_split({kind}(), [128, 32])")
     done = job(placement, *options, launcher=launcher)
     assert done.returncode == 0, done.stderr
     lines = [json.loads(line) for line in Path("metrics").read_text().splitlines()]
