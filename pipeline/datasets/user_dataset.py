@@ -24,6 +24,7 @@ from torch.utils.data import ConcatDataset, Subset
 from pipeline.core.plugins import load_plugin
 from pipeline.datasets.base import Labels, Options, Split, Splits, TensorInputs
 from pipeline.errors import UserError
+from pipeline.loading.copies import digest_of_draws
 from pipeline.loading.loader import Samples
 from pipeline.loading.loader_options import IN_PROCESS, LoaderOptions
 from pipeline.loading.pairs import (
@@ -119,6 +120,7 @@ def _split(plugin: str, data: Any, *, seed: int, split: int, loaders: LoaderOpti
     loaders = IN_PROCESS if stream else loaders.for_data(data, seed=seed, split=split)
     data = StreamReader(data, seed) if stream else data
     reader = PairReader(data, seed, split, loaders)
+    draws = digest_of_draws(reader.samples, loaders) if split == TRAIN else None
     reader.startup.call(_check_first_sample, plugin, data, seed, split)
     if not stream:
         _check_labels_repeat(plugin, reader)
@@ -131,6 +133,7 @@ def _split(plugin: str, data: Any, *, seed: int, split: int, loaders: LoaderOpti
         reader=data if stream else None,
         loader_options=loaders if loaders.workers else None,
         startup=reader.startup,
+        draws=draws,
     )
 
 

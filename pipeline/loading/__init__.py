@@ -6,6 +6,7 @@ A user's data become a `Split` (split.py) here:
                                                     └─► pairs.py                               for hand-written blocks
 
 The first stage reads each sample once (loader.py), and sends its targets to the last (sent_targets.py).
+Where it has loader processes (processes.py), one more makes the reads of the start-up (startup_process.py).
 
 The built-in data sets, and the loading of `--dataset FILE.py:NAME`, are in `pipeline.datasets`.
 """

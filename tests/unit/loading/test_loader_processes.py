@@ -233,6 +233,31 @@ def test_a_data_set_from_a_file_is_read_only_in_loader_processes(name):
     assert stored_fingerprint(train)
 
 
+WINDOWS = """
+import torch
+
+class Windows:
+    generator = torch.Generator().manual_seed(0)
+    def __len__(self):
+        return 12
+    def __getitem__(self, index):
+        return torch.rand(2, generator=self.generator), 0
+
+def data():
+    Windows.generator.manual_seed(0)
+    return Windows()
+"""
+
+
+def test_pipelines_can_tell_that_a_data_set_from_a_file_gives_them_copies():
+    Path("mine.py").write_text(WINDOWS)
+    first, second = (
+        datasets.load("mine.py:data", loaders=LoaderOptions(pipeline=pipeline, pipelines=2)).train.draws
+        for pipeline in range(2)
+    )
+    assert first == second is not None
+
+
 @thorough(except_cases=["LazyFile"])
 @pytest.mark.parametrize("kind", [LazyFile, LazyZip, LazyLmdb])
 def test_each_loader_process_opens_a_file_for_itself(kind):
