@@ -13,6 +13,8 @@ In the paper's form a rounding error in x acts as a step and is repeated forever
 D-PSGD stalls at a distance from the optimum that grows with the heterogeneity of the data; D2 converges to it.
 
 Mixing with V is a difference from the D2 in RelaySGD's code.
+
+Where it runs: `Mixer` (`replicas/mixers.py`) drives this file's arithmetic, through the `mix` of `base.py`.
 """
 
 from __future__ import annotations

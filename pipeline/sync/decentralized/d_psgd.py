@@ -6,6 +6,9 @@ first the update, then the mixing, as in their section 4:
     x_i <- sum_j W[i][j] (x_j - lr d_j)          d: the local step direction; momentum stays local
 
 On the complete graph this is the global mean, which under plain SGD equals an all-reduce of the gradients.
+
+Where it runs: `Mixer` (`replicas/mixers.py`) drives `base.py`, which mixes the neighbours' weights. On the complete
+graph, `replicas/p2p/allreduce.py` computes their mean.
 """
 
 from __future__ import annotations

@@ -6,6 +6,8 @@ with a residual e_i per replica and no neighbour estimates:
     x_i <- x_i - lr d_i ;  v_i <- x_i + e_i ;  e_i <- v_i - C(v_i) ;  x_i <- x_i + gamma (sum_j w_ij C(v_j) - C(v_i))
 
 With no compression and gamma 1 this is D-PSGD. As in `ef_sgd`, unbiased compressors need no residual.
+
+Where it runs: `Mixer` (`replicas/mixers.py`) drives this file's arithmetic, through the `mix` of `base.py`.
 """
 
 from __future__ import annotations

@@ -9,6 +9,8 @@ for the estimate x~, and a = t / 2 in step t:
 Compression errors decay only if they do not grow with z: bf16 and finer compressors work, coarser ones diverge. x_i is
 sent uncompressed (a = 1) after a restart, and every 1000 steps to clear accumulated rounding errors.
 ChocoSGD's code compresses those messages too. Here t is one less, and `top-k` changes all coordinates of the estimate.
+
+Where it runs: `Mixer` (`replicas/mixers.py`) drives this file's arithmetic, through the `mix` of `base.py`.
 """
 
 from __future__ import annotations

@@ -11,6 +11,9 @@ and for a single replica, v = m.
 
 Unlike the authors' code, this scales `sign` by the mean magnitude, starts the tracked gradient at 0, and sends the
 first messages uncompressed. A parameter without a gradient is skipped only while its tracked gradient is zero.
+
+Where it runs: `Mixer` (`replicas/mixers.py`) drives this file's gossip, and `replicas/synchroniser_reducer.py` gives it
+the gradients.
 """
 
 from __future__ import annotations

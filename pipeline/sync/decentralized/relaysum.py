@@ -11,6 +11,8 @@ After as many steps as the tree's diameter, x_i is a mean over all replicas, eac
 trees (their section 5), each carries an equal part of the weights.
 
 For replicas that it has not heard from, a replica uses its own weights; the authors' code uses the initial ones.
+
+Where it runs: `Mixer` (`replicas/mixers.py`) drives this file's arithmetic, through the `mix` of `base.py`.
 """
 
 from __future__ import annotations

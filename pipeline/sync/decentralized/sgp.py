@@ -19,6 +19,8 @@ OSGP (algorithm 2) overlaps the push with the next tau updates, and adds those u
 
 The paper applies messages on arrival. Here all replicas apply them after the same update, so runs are reproducible.
 The sequence of peers is one step ahead of that of the authors' `GossipDataParallel`.
+
+Where it runs: `Mixer` (`replicas/mixers.py`) drives this file's arithmetic, through the `mix` of `base.py`.
 """
 
 from __future__ import annotations

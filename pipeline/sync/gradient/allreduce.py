@@ -2,8 +2,8 @@
 
     x <- x - lr mean(g_i)
 
-In a job that is not elastic, torch.distributed reduces the gradients during the backward (`replicas/reducer.py`). This
-class does the same for workers that are threads of one process.
+Where it runs: `replicas/reducer.py` has torch.distributed average buckets of gradients during the backward, through
+`replicas/all_reduce.py`, or `replicas/int8_mean.py` under int8. This class serves only workers that are threads.
 """
 
 from __future__ import annotations

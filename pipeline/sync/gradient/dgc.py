@@ -16,6 +16,9 @@ The warm-up's sparsities are 75 %, 93.75 %, 98.4 % and 99.6 %, as far as they ar
 spends one epoch on each.
 
 Unlike ChocoSGD's DGC, this applies weight decay outside the compression, and masks momentum as the paper does.
+
+Where it runs: `replicas/synchroniser_reducer.py` drives `combine`. Every replica gathers all payloads, and combines
+them here.
 """
 
 from __future__ import annotations

@@ -8,6 +8,9 @@ The residual v_i - h_i vanishes as v_i converges, even on non-IID data, where th
 is the original EF21, for full gradients (Richtárik, Sokolov, Fatkhullin, NeurIPS 2021).
 
 Replicas restart from h_i = v_i, sent uncompressed: at the start, after a sync point, and when membership changes.
+
+Where it runs: `replicas/synchroniser_reducer.py` drives `combine`. Every replica gathers all payloads, and combines
+them here.
 """
 
 from __future__ import annotations

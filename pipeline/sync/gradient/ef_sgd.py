@@ -17,6 +17,9 @@ With `--momentum-order after` the optimiser applies weight decay and momentum to
 `combine` is then given d_i (`pipeline.replicas.momentum.DecayFirstReducer`).
 
 In both orders, `--clip-grad-norm` acts on the mean.
+
+Where it runs: `replicas/synchroniser_reducer.py` drives `combine`. Every replica gathers all payloads, and combines
+them here.
 """
 
 from __future__ import annotations

@@ -14,6 +14,9 @@ a member is lost during a step, a replica uses g_i and keeps e_i.
 
 A GPU multiplies matrices of one shape as a batch, to save launches. The products with M_i and Q_i may round as the
 device likes, since they are averaged or stay local. P and P Q^T have the same bits on any device and in any batch.
+
+Where it runs: `replicas/synchroniser_reducer.py` drives `combine` before each update, and `replicas/p2p/allreduce.py`
+averages the factors.
 """
 
 from __future__ import annotations

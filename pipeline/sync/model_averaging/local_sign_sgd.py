@@ -8,6 +8,8 @@ in the authors' code. The anchor a holds the common weights after the last excha
 
 All replicas must have the same anchor, but one that missed an exchange because of a failure has a stale one. So each
 message carries a fingerprint of the anchor; if these differ, all replicas average their uncompressed weights.
+
+Where it runs: `Mixer` (`replicas/mixers.py`) drives `mix`. Every replica gathers all payloads, and averages them here.
 """
 
 from __future__ import annotations

@@ -20,6 +20,9 @@ that differ, whose c_i are left out.
 The last assignment to x_i keeps what was learnt during a round, where the paper mixes x_i and a half and half. The
 anchor, the momentum or residual, and about five copies of a fragment lie in host memory. A replica that joins needs
 five times the weights' bytes: weights, AdamW's two moments, anchor, and momentum or residual.
+
+Where it runs: `replicas/delayed_mixer.py` drives `round` on a thread. Every replica gathers all payloads, and averages
+them here.
 """
 
 from __future__ import annotations

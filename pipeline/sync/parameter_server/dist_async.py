@@ -9,6 +9,9 @@ The learning rate is sent with the gradient. The last layers' gradients are push
 backward still runs; the weights are used once it is over. Staleness compensation is done by the servers
 (`pipeline.replicas.parameter_server.optimizer`).
 So a replica that is lost during a backward may have updated only the last layers.
+
+Where it runs: `replicas/mixers.py` drives the pushes and pulls of `client.py`. The servers apply each gradient, in
+`replicas/parameter_server/shard_store.py` and `optimizer.py` beside it.
 """
 
 from __future__ import annotations

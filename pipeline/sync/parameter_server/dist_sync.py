@@ -6,6 +6,9 @@ MXNet's kvstore `dist_sync`, with the optimiser on the workers as in BytePS (Jia
                                  mean(g_i) ◄── mean ── servers   summed in pipeline order
 
 A replica that is lost before it joins is not waited for. Once it has joined, its gradient counts even if it is lost.
+
+Where it runs: `replicas/synchroniser_reducer.py` drives the pushes of `client.py`. The gradients are averaged on the
+servers, in `replicas/parameter_server/shard_store.py`.
 """
 
 from __future__ import annotations

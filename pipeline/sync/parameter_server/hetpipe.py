@@ -18,6 +18,9 @@ Waves are counted anew in every segment, which is the part of a run between two 
 The coordinator keeps the clock (`coordination/state/wave_clock.py`), and `replicas/parameter_server/` has the servers.
 
 A lost pipeline loses the updates that it has not pushed.
+
+Where it runs: `replicas/mixers.py` drives the pushes and pulls of `client.py`. The pipelines' updates are added up on
+the servers, in `replicas/parameter_server/shard_store.py`.
 """
 
 from __future__ import annotations
