@@ -52,12 +52,12 @@ def remaining_loss(weights, replicas):
         return float(loss(model, samples) / loss(pretrained(), samples))
 
 
-def plain_weights(replicas):
+def plain_weights(replicas, updates=UPDATES):
     """Return the weights of replicas that take their exact mean after every update."""
     models = [pretrained() for _ in range(replicas)]
     optimizers = [torch.optim.AdamW(model.parameters(), RATE) for model in models]
     batches = zip(*(column.split(BATCH_SIZE) for column in data(replicas)), strict=True)
-    for _ in range(UPDATES):
+    for _ in range(updates):
         for model, optimizer in zip(models, optimizers, strict=True):
             optimizer.zero_grad()
             loss(model, next(batches)).backward()
