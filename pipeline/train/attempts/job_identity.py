@@ -114,7 +114,8 @@ def identify_task(settings: Settings, task_of: Callable[[], Task], world: World)
     held_out = {"validation": task.val, **task.evaluation.named, "test": task.evaluation.test}
     splits = {"training": task.training_data, **held_out}
     parts = {name: (split.inputs, split.targets) for name, split in splits.items() if split is not None}
-    with whole_fingerprints(parts) as values:
+    processes = {name: getattr(split, "startup", None) for name, split in splits.items()}
+    with whole_fingerprints(parts, processes) as values:
         columns = stored_fingerprint(task.training_data)
         if columns is None:
             warn_of_unread_samples()
