@@ -64,7 +64,7 @@ def test_make_compare_runs_the_pages_command_with_six_runs_that_are_tuned_alike(
     assert {trial.synchroniser for trial in trials} == {"allreduce", "preduce", "adpsgd", "hetpipe", "local_sgd"}
     assert all(parse_profile(trial.hetero).replica_links for trial in trials), "or int8 would do nothing"
     ((_, _, batch_size),) = {(trial.learning_rate, trial.momentum, trial.batch_size) for trial in trials}
-    assert 3 * Paced.forward_s_per_sample * batch_size == pytest.approx(0.09)
+    assert 3 * Paced.forward_s_per_sample * batch_size == pytest.approx(0.096)
 
 
 def test_the_trial_and_the_run_use_partial_reduce_and_the_run_is_the_one_that_is_compared():

@@ -29,8 +29,8 @@ _DATA_FILE = "datasets/data/digits.csv.gz"  # within scikit-learn
 
 def load(options: Options) -> Splits:
     """Return the digits as (3, image_size, image_size), by default 32, in 10 classes."""
-    pixels, labels = _read(options.image_size or 32)
-    train, val = _held_out(labels)
+    pixels, labels = read_images(options.image_size or 32)
+    train, val = held_out(labels)
     normalise = Normalise((MEAN,) * 3, (STD,) * 3)
     shift = Chain((PadAndCrop(max(1, pixels.shape[-1] // 16)), normalise))
     return Splits(
@@ -44,7 +44,7 @@ def _split(pixels: Tensor, labels: Tensor, transform: Chain | Normalise, seed: i
     return Split(inputs=images, targets=Labels(labels), size=len(labels), num_classes=10)
 
 
-def _read(image_size: int) -> tuple[Tensor, Tensor]:
+def read_images(image_size: int) -> tuple[Tensor, Tensor]:
     """Return the images, (1797, 1, image_size, image_size) in [0, 1], and the labels, (1797,) int64."""
     table = torch.from_numpy(_read_table())
     small = table[:, :-1].reshape(-1, 1, 8, 8).float() / 16
@@ -66,7 +66,7 @@ def _read_table() -> NDArray[np.float64]:
     return np.column_stack(load_digits(return_X_y=True))
 
 
-def _held_out(labels: Tensor) -> tuple[Tensor, Tensor]:
+def held_out(labels: Tensor) -> tuple[Tensor, Tensor]:
     """Return training and validation indices; a fifth of each class is held out."""
     train = []
     val = []
