@@ -149,6 +149,7 @@ def test_unchanged_programs_send_a_quarter_of_the_bytes_and_the_recipes_equal_on
     (tmp_path / "train.py").write_text(
         "from tests.helpers.scripts import unchanged_ddp\nunchanged_ddp.main()\n"
         "from tests.helpers.scripts import ddp_recipes\nddp_recipes.main()\n"
+        "import torch.distributed as dist\ndist.barrier()\ndist.destroy_process_group()\n"
     )
     with two_hosts() as net:
         words = [*HETURUN, "-c", "hosts.yml", "-i", str(net.key), *OPTION, sys.executable, "train.py"]

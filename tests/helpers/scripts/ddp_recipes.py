@@ -134,7 +134,7 @@ def check_lightning():
 def check_fabric():
     fabric = lightning.Fabric(accelerator="cpu", devices=1, num_nodes=2, strategy="ddp")
     fabric.launch()
-    recipe = LOOP.replace("for epoch in", "loader = fabric.setup_dataloaders(loader)\nfor epoch in")
+    recipe = LOOP.replace("model(inputs)", "model(fabric.to_device(inputs))")
     recipe = recipe.replace("(loss / accumulation).backward()", "fabric.backward(loss / accumulation)")
     saved = False
     for first_epoch, epochs in [(0, 1), (1, EPOCHS)]:

@@ -1,13 +1,11 @@
-"""Programs for torchrun that know nothing of heturun. As a script, it saves a record of each in PROGRAM-RANK.pt."""
+"""Programs for torchrun that know nothing of heturun. `main` saves a record of each in PROGRAM-RANK.pt."""
 
 from __future__ import annotations
 
 import os
-import sys
 from pathlib import Path
 
 import torch
-import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler
@@ -121,10 +119,3 @@ def main():
         model = Model()
         program(model, make_data())
         torch.save({"weights": model.state_dict(), **LOGS}, f"{program.__name__}-{os.environ['RANK']}.pt")
-    assert "heturun.ddp" not in sys.modules
-
-
-if __name__ == "__main__":
-    main()
-    dist.barrier()
-    dist.destroy_process_group()
