@@ -18,7 +18,7 @@ import sys
 import zlib
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from copy import deepcopy
 from time import perf_counter
 from typing import Any, NamedTuple
@@ -97,7 +97,6 @@ class StreamReader:
         self._held: tuple[int, int] | None = None  # the epoch and index of `hold_from`
         self._bytes_before_held = 0
         self._sent: Mapping[tuple[int, int], Any] | None = None  # in a loader process
-        self._returns_copies = False
         self._is_reading = False
         self._most_bytes = WINDOW_BYTES
         self._stateful: Any = stream if _has_state(stream) else None
@@ -143,9 +142,6 @@ class StreamReader:
             self._failed = False
             explain_answers()
             sample, _ = self._recent[position - self._epoch * self._size - self._next]
-            if self._returns_copies:
-                with suppress(Exception):  # it may hold a lock or an open file
-                    return deepcopy(sample)
             return sample
 
     @contextmanager
@@ -161,16 +157,6 @@ class StreamReader:
                     yield
             finally:
                 self._is_reading = False
-
-    @contextmanager
-    def on_trial(self) -> Iterator[None]:
-        """Let `read` return copies in the body, since a `collate` may change samples that are still to be trained."""
-        with generator_lock():
-            self._returns_copies = True
-            try:
-                yield
-            finally:
-                self._returns_copies = False
 
     def answer_with(self, samples: Mapping[tuple[int, int], Any]) -> None:
         """In a loader process, let `read` return these samples by epoch and index, and never touch the stream."""
