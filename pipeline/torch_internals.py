@@ -1,7 +1,7 @@
 """The private modules, classes and functions of torch that heturun uses: the first place to look after an upgrade.
 
 Most are aliases, not wrappers. A wrapper would slow every operator of a model, and would add a frame where code looks
-for its caller. What only one feature needs is looked up when it is called, so that its absence breaks no other.
+for its caller. If a release lacks a name, only its use fails, with a line that names the tested versions.
 
 `tests/project/test_torch_internals.py` keeps such names out of all other modules. It allows `torch._foreach_*`, which
 torch documents, and attributes of objects, such as `module._parameters`. `core/patches.py` lists what is replaced,
@@ -15,22 +15,13 @@ from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from datetime import timedelta
 from importlib import import_module
-from typing import Any, TypeVar, cast
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast
 
 import torch
 from torch import Tensor
-from torch._subclasses.fake_tensor import FakeTensor, FakeTensorMode, is_fake, unset_fake_temporarily
-from torch._utils import ExceptionWrapper
-from torch.autograd.graph import _engine_run_backward as engine_run_backward
-from torch.nn.modules.batchnorm import _BatchNorm as BatchNormBase
-from torch.nn.modules.batchnorm import _LazyNormBase as LazyNormBase
-from torch.nn.modules.batchnorm import _NormBase as NormBase
-from torch.nn.modules.dropout import _DropoutNd as DropoutBase
-from torch.overrides import TorchFunctionMode, _get_current_function_mode, _pop_mode_temporarily
-from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_flatten, tree_leaves, tree_map, tree_map_only, tree_unflatten
-from torch.utils.data._utils import worker as loader_worker
-from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter as MultiProcessingLoaderIter
+
+from pipeline.core.tested_versions import missing_name
 
 __all__ = [
     "BatchNormBase",
@@ -72,6 +63,7 @@ __all__ = [
     "loader_worker",
     "parse_to",
     "preserving_versions",
+    "private",
     "saved_tensors_show_hooks",
     "storage_use_count",
     "swap_tensor_impl",
@@ -88,12 +80,84 @@ __all__ = [
 _C: Any = torch._C  # its stubs are incomplete, and differ between releases
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 
+
+# --- names that a release may lack
+
+
+def private(owner: object, name: str) -> Any:
+    """Return an attribute of a module or object of torch, or raise a `UserError` that names the tested versions."""
+    try:
+        return getattr(owner, name)
+    except AttributeError:
+        raise missing_name("torch", f"{getattr(owner, '__name__', type(owner).__name__)}.{name}") from None
+
+
+class _Gone(type):
+    """The type of a stand-in for such a name. It may be imported and subclassed; any other use raises that error."""
+
+    def _fail(cls, *arguments: Any, **keywords: Any) -> NoReturn:
+        gone = next(base for base in reversed(cls.__mro__) if isinstance(base, _Gone))
+        raise missing_name("torch", gone.__name__)
+
+    __call__ = __instancecheck__ = __subclasscheck__ = _fail
+
+    def __getattr__(cls, name: str) -> Any:
+        if name.startswith("__"):  # `typing` and `inspect` probe for these
+            raise AttributeError(name)
+        cls._fail()
+
+
+def _alias(module: str, name: str) -> Any:
+    """Return a member of a module, or a stand-in for it."""
+    try:
+        return attrgetter(name)(import_module(module))
+    except (ImportError, AttributeError):
+        return _Gone(f"{module}.{name}", (), {})
+
+
+if TYPE_CHECKING:
+    from torch._subclasses.fake_tensor import FakeTensor, FakeTensorMode, is_fake, unset_fake_temporarily
+    from torch._utils import ExceptionWrapper
+    from torch.autograd.graph import _engine_run_backward as engine_run_backward
+    from torch.nn.modules.batchnorm import _BatchNorm as BatchNormBase
+    from torch.nn.modules.batchnorm import _LazyNormBase as LazyNormBase
+    from torch.nn.modules.batchnorm import _NormBase as NormBase
+    from torch.nn.modules.dropout import _DropoutNd as DropoutBase
+    from torch.overrides import TorchFunctionMode, _get_current_function_mode, _pop_mode_temporarily
+    from torch.utils._python_dispatch import TorchDispatchMode
+    from torch.utils._pytree import tree_flatten, tree_leaves, tree_map, tree_map_only, tree_unflatten
+    from torch.utils.data._utils import worker as loader_worker
+    from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter as MultiProcessingLoaderIter
+else:
+    FakeTensor = _alias("torch._subclasses.fake_tensor", "FakeTensor")
+    FakeTensorMode = _alias("torch._subclasses.fake_tensor", "FakeTensorMode")
+    is_fake = _alias("torch._subclasses.fake_tensor", "is_fake")
+    unset_fake_temporarily = _alias("torch._subclasses.fake_tensor", "unset_fake_temporarily")
+    ExceptionWrapper = _alias("torch._utils", "ExceptionWrapper")
+    engine_run_backward = _alias("torch.autograd.graph", "_engine_run_backward")
+    BatchNormBase = _alias("torch.nn.modules.batchnorm", "_BatchNorm")
+    LazyNormBase = _alias("torch.nn.modules.batchnorm", "_LazyNormBase")
+    NormBase = _alias("torch.nn.modules.batchnorm", "_NormBase")
+    DropoutBase = _alias("torch.nn.modules.dropout", "_DropoutNd")
+    _get_current_function_mode = _alias("torch.overrides", "_get_current_function_mode")
+    _pop_mode_temporarily = _alias("torch.overrides", "_pop_mode_temporarily")
+    TorchDispatchMode = _alias("torch.utils._python_dispatch", "TorchDispatchMode")
+    tree_flatten = _alias("torch.utils._pytree", "tree_flatten")
+    tree_leaves = _alias("torch.utils._pytree", "tree_leaves")
+    tree_map = _alias("torch.utils._pytree", "tree_map")
+    tree_map_only = _alias("torch.utils._pytree", "tree_map_only")
+    tree_unflatten = _alias("torch.utils._pytree", "tree_unflatten")
+    loader_worker = _alias("torch.utils.data._utils", "worker")
+    MultiProcessingLoaderIter = _alias("torch.utils.data.dataloader", "_MultiProcessingDataLoaderIter")
+
 # --- dispatch
 
-DisableTorchFunction: Callable[[], AbstractContextManager[None, None]] = _C.DisableTorchFunction
-DisableTorchFunctionSubclass: Callable[[], AbstractContextManager[None, None]] = _C.DisableTorchFunctionSubclass
-InferenceMode: Callable[[bool], AbstractContextManager[None, None]] = _C._InferenceMode
-DispatchKey = _C.DispatchKey
+DisableTorchFunction: Callable[[], AbstractContextManager[None, None]] = _alias("torch._C", "DisableTorchFunction")
+DisableTorchFunctionSubclass: Callable[[], AbstractContextManager[None, None]] = _alias(
+    "torch._C", "DisableTorchFunctionSubclass"
+)
+InferenceMode: Callable[[bool], AbstractContextManager[None, None]] = _alias("torch._C", "_InferenceMode")
+DispatchKey = _alias("torch._C", "DispatchKey")
 
 
 def without_mode(mode: TorchFunctionMode) -> AbstractContextManager[object]:
@@ -104,17 +168,17 @@ def without_mode(mode: TorchFunctionMode) -> AbstractContextManager[object]:
 
 
 def has_kernel(operator: Any, dispatch_key: str) -> bool:
-    return bool(_C._dispatch_has_kernel_for_dispatch_key(operator.name(), dispatch_key))
+    return bool(private(_C, "_dispatch_has_kernel_for_dispatch_key")(operator.name(), dispatch_key))
 
 
 # --- tensors and their memory
 
-TensorBase = _C.TensorBase
-has_storage: Callable[[Tensor], bool] = _C._has_storage
-is_alias_of: Callable[[Tensor, Tensor], bool] = _C._is_alias_of
-swap_tensor_impl: Callable[[Tensor, Tensor], None] = _C._swap_tensor_impl
+TensorBase = _alias("torch._C", "TensorBase")
+has_storage: Callable[[Tensor], bool] = _alias("torch._C", "_has_storage")
+is_alias_of: Callable[[Tensor, Tensor], bool] = _alias("torch._C", "_is_alias_of")
+swap_tensor_impl: Callable[[Tensor, Tensor], None] = _alias("torch._C", "_swap_tensor_impl")
 # Returns the device, dtype, `non_blocking` and memory format that the arguments of `to` ask for.
-parse_to: Callable[..., tuple[Any, Any, bool, Any]] = _C._nn._parse_to
+parse_to: Callable[..., tuple[Any, Any, bool, Any]] = _alias("torch._C", "_nn._parse_to")
 # Returns the references to the storage with this `_cdata`. It is None in a build that does not expose them.
 storage_use_count: Any = getattr(_C, "_storage_Use_Count", None)
 
@@ -127,47 +191,50 @@ def count_storage_users(tensor: Tensor) -> int:
 
 # --- autograd and tracing
 
-are_functorch_transforms_active: Callable[[], bool] = _C._are_functorch_transforms_active
-is_jit_tracing: Callable[[], bool] = _C._is_tracing
+are_functorch_transforms_active: Callable[[], bool] = _alias("torch._C", "_are_functorch_transforms_active")
+is_jit_tracing: Callable[[], bool] = _alias("torch._C", "_is_tracing")
 
 
 def is_profiling() -> bool:
     """Whether `torch.profiler` records, or `emit_nvtx` is active."""
-    return torch.autograd.profiler._is_profiler_enabled
+    return bool(private(torch.autograd.profiler, "_is_profiler_enabled"))
 
 
 def is_forward_ad_active() -> bool:
-    return torch.autograd.forward_ad._current_level >= 0
+    return bool(private(torch.autograd.forward_ad, "_current_level") >= 0)
 
 
 def is_caching_parametrisations() -> bool:
     """Whether a context of `parametrize.cached` is active."""
-    return bool(torch.nn.utils.parametrize._cache_enabled)
+    return bool(private(torch.nn.utils.parametrize, "_cache_enabled"))
 
 
 def is_in_backward() -> bool:
     """Whether this thread runs a node of a backward pass."""
-    return bool(_C._current_graph_task_id() != -1)
+    return bool(private(_C, "_current_graph_task_id")() != -1)
 
 
 def backward_retains_graph() -> bool:
     """Return the `retain_graph` of the backward pass that is running."""
-    return bool(_C._autograd._get_current_graph_task_keep_graph())
+    return bool(private(_C._autograd, "_get_current_graph_task_keep_graph")())
 
 
 def has_saved_tensors_hooks() -> bool:
     """Whether a context of `saved_tensors_hooks` is active."""
-    return _C._autograd._top_saved_tensors_default_hooks(True) is not None
+    return private(_C._autograd, "_top_saved_tensors_default_hooks")(True) is not None
 
 
 def saved_tensors_show_hooks() -> bool:
     """Whether this torch tells which tensors of a graph were saved through hooks."""
-    return hasattr(_C._autograd.SavedTensor, "unpack_hook")
+    return hasattr(private(_C._autograd, "SavedTensor"), "unpack_hook")
 
 
 def preserving_versions(tensors: Iterable[Tensor]) -> AbstractContextManager[object]:
     """Return a context in which writing to the tensors leaves the graphs that have saved them valid."""
-    return torch.autograd._unsafe_preserve_version_counter(tuple(tensors))  # type: ignore[attr-defined]
+    preserve: Callable[..., AbstractContextManager[object]] = private(
+        torch.autograd, "_unsafe_preserve_version_counter"
+    )
+    return preserve(tuple(tensors))
 
 
 # --- torch.compile
@@ -180,7 +247,7 @@ def import_dynamo() -> Any:
 
 def without_dynamo(function: _Function) -> _Function:
     """As `torch.compiler.disable`, but TorchDynamo is imported only when the function is called."""
-    return cast(_Function, torch._disable_dynamo(function))
+    return cast(_Function, private(torch, "_disable_dynamo")(function))
 
 
 def forcing_eager() -> AbstractContextManager[object]:
@@ -206,23 +273,24 @@ def empty_host_cache() -> None:
 
 
 def allgather_options() -> Any:
-    return _C._distributed_c10d.AllgatherOptions()
+    return private(_C._distributed_c10d, "AllgatherOptions")()
 
 
 def group_timeout(group: Any, device: torch.device) -> timedelta | None:
     """Return how long a process group's collectives on this device may wait; None if its backend does not tell."""
-    options = getattr(group._get_backend(device), "options", None)
+    options = getattr(private(group, "_get_backend")(device), "options", None)
     return getattr(options, "_timeout", None)
 
 
 def count_collectives(group: Any, device: torch.device) -> int | None:
     """Return how many collectives a process group has launched on this device; None if its backend does not count."""
     try:
-        return int(group._get_backend(device)._get_sequence_number_for_group())
+        backend = private(group, "_get_backend")(device)
+        return int(private(backend, "_get_sequence_number_for_group")())
     except RuntimeError:
         return None
 
 
 def default_store() -> Any:
     """Return the store of the default process group."""
-    return torch.distributed.distributed_c10d._get_default_store()
+    return private(torch.distributed.distributed_c10d, "_get_default_store")()

@@ -23,8 +23,12 @@ from pipeline.cluster.rank_info import MPI_VARIABLES, identify
 from pipeline.core import patches
 from pipeline.core.extra_arguments import ADDED_ARGS, USER_ARGS, arguments_in
 from pipeline.core.import_hooks import when_imported
+from pipeline.core.log import get_logger
+from pipeline.core.tested_versions import missing_name
 from pipeline.errors import UserError, attempt
 from pipeline.placement import is_shape, shape_gpu_index
+
+logger = get_logger(__name__)
 
 _MPI_LOCAL_VARIABLES = (  # the local rank and size under Open MPI and MPICH
     ("OMPI_COMM_WORLD_LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_SIZE"),
@@ -87,8 +91,16 @@ def select_gpu_early() -> None:
 
     CUDA is not started here, since the script may still set its variables, fork, or use no GPU.
     """
-    when_imported("torch.cuda", lambda cuda: cuda._lazy_call(_select_expected_gpu))
+    when_imported("torch.cuda", _select_when_started)
     when_imported("transformers.training_args", _adapt_training_arguments)
+
+
+def _select_when_started(cuda: Any) -> None:
+    if hasattr(cuda, "_lazy_call"):
+        cuda._lazy_call(_select_expected_gpu)
+    else:
+        problem = missing_name("torch", "cuda._lazy_call").problem
+        logger.warning(f"warning: until the job starts, every rank's current GPU is the first: {problem}")
 
 
 def is_importing_hook() -> bool:

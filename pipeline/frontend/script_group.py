@@ -15,7 +15,7 @@ from pipeline.cluster.rendezvous import adopt_store
 from pipeline.cluster.world import World
 from pipeline.core.log import get_logger, logging_rank
 from pipeline.errors import UserError
-from pipeline.torch_internals import default_store
+from pipeline.torch_internals import default_store, private
 
 logger = get_logger(__name__, rank_zero_only=True)
 
@@ -41,7 +41,7 @@ def join_script_group(world: World, wrapper: DistributedDataParallel | None) -> 
         world.uses_script_group = True
         adopt_store(world.identity, default_store())
     if wrapper is not None:
-        wrapper._remove_autograd_hooks()  # type: ignore[no-untyped-call]
+        private(wrapper, "_remove_autograd_hooks")()
         with logging_rank(world.rank):
             logger.info("heturun averages the gradients in place of DDP, whose settings and hooks have no effect")
 

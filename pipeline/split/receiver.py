@@ -35,7 +35,7 @@ from pipeline.split.pickling import receive_pickle
 from pipeline.split.private_files import writing_privately
 from pipeline.split.refusal import reason_of, tentatively
 from pipeline.split.stage_trial import try_first_call, unpack_inputs
-from pipeline.torch_internals import DisableTorchFunction, MultiProcessingLoaderIter, import_dynamo
+from pipeline.torch_internals import DisableTorchFunction, MultiProcessingLoaderIter, import_dynamo, private
 from pipeline.train.profiling.benchmark import benchmark
 from pipeline.unchanged.mapped_loading import promised
 
@@ -202,7 +202,7 @@ def _free_all_but(tensors: dict[str, Tensor], attributes: Attributes) -> None:
         if id(tensor) not in needed and tensor.is_leaf and type(tensor) in (Tensor, nn.Parameter):
             release(tensor, "a tensor that the model was not seen to use is only on the last stage")
     for loader in live_objects(MultiProcessingLoaderIter):
-        loader._shutdown_workers()
+        private(loader, "_shutdown_workers")()
     reachable = {id(holder) for holder in attributes.holders.values()}
     for dataset in live_objects(Dataset):
         if id(vars(dataset)) not in reachable:

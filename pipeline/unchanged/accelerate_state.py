@@ -137,6 +137,13 @@ def _adapt(module: ModuleType) -> None:
             connect_to_store(identify_quietly(os.environ))
 
     patches.SINGLE_PROCESS_STATE.set(kind, __init__=build_single)
+    if kind._shared_state:
+        _adapt_main_first(kind)
+
+
+@cache
+def _adapt_main_first(kind: type) -> None:
+    """Call this once there is a state; transformers imports Accelerate also where nothing uses it."""
     patches.SCRIPT_BARRIERS.set(
         kind,
         main_process_first=lambda state: main_first(state, local=False),
@@ -149,6 +156,7 @@ def _adapt_barrier(module: ModuleType) -> None:
 
 
 def _make_single(state: Any) -> None:
+    _adapt_main_first(type(state))
     me = identify_quietly(os.environ)
     patches.SINGLE_PROCESS_STATE.set(
         state,

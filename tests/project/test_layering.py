@@ -29,7 +29,7 @@ TRAIN_MAY = (
 # Package of `pipeline` -> the other packages that it may import. All may import `errors` and `torch_internals`.
 LAYERS: dict[str, str] = {
     "errors": "",
-    "torch_internals": "",
+    "torch_internals": "core",
     "core": "",
     "placement": "core",
     "settings": "core placement hetero schedules models sync zoo",  # their configs and registries

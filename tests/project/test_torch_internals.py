@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import ast
 import re
+import runpy
 from pathlib import Path
 
 import pytest
+
+from pipeline import torch_internals
+from pipeline.errors import UserError
 
 ROOT = Path(__file__).resolve().parents[2]
 HOME = ROOT / "pipeline/torch_internals.py"
@@ -58,3 +62,44 @@ def test_private_names_of_torch_stay_in_one_module() -> None:
 )
 def test_every_spelling_of_a_private_name_is_found(source: str, expected: set[str]) -> None:
     assert private_names(source) == expected
+
+
+def internals_without(monkeypatch: pytest.MonkeyPatch, *paths: str) -> dict:
+    """Return the members of a copy of that module, as it loads where torch lacks these names."""
+    with monkeypatch.context() as without:
+        for path in paths:
+            without.delattr(path)
+        return runpy.run_path(str(HOME))
+
+
+def test_a_name_that_is_gone_fails_only_where_it_is_used(monkeypatch: pytest.MonkeyPatch) -> None:
+    internals = internals_without(
+        monkeypatch,
+        "torch.utils.data.dataloader._MultiProcessingDataLoaderIter",
+        "torch.utils._python_dispatch.TorchDispatchMode",
+        "torch._C.DispatchKey",
+        "torch._C._is_alias_of",
+    )
+    assert internals["tree_leaves"]({"a": [1]}) == [1]
+
+    class Mode(internals["TorchDispatchMode"]):
+        pass
+
+    for name, use in [
+        ("_MultiProcessingDataLoaderIter", lambda: isinstance(1, internals["MultiProcessingLoaderIter"])),
+        ("TorchDispatchMode", Mode),
+        ("DispatchKey", lambda: internals["DispatchKey"].Python),
+        ("_is_alias_of", lambda: internals["is_alias_of"](1, 2)),
+    ]:
+        with pytest.raises(UserError, match=rf"has no torch\S+{name}, .* a tested version \(2\.9 to "):
+            use()
+
+
+def test_so_does_one_that_is_looked_up_at_each_call(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr("torch._C._current_graph_task_id")
+    with pytest.raises(UserError, match=r"has no torch._C._current_graph_task_id, .* a tested version"):
+        torch_internals.is_in_backward()
+
+
+def test_this_release_has_every_name() -> None:
+    assert [name for name, value in vars(torch_internals).items() if isinstance(value, torch_internals._Gone)] == []
