@@ -23,8 +23,8 @@ class LaunchCosts(NamedTuple):
 
     @property
     def trial_step_s(self) -> float:
-        """The time of a trial step, which makes an optimiser's step and its copies for each of a few buckets."""
-        return 4 * self.update_s
+        """The time of a trial step, with its copies and four or five buckets; 3 to 6 ms for 50 tensors."""
+        return 5 * self.update_s
 
     def microbatch_s(self, neighbours: int) -> float:
         """Return the time for both passes of a micro-batch, and for its messages to and from this many stages."""

@@ -33,6 +33,7 @@ from pipeline.models.partition import stage_ranges
 from pipeline.models.profile_file import BlockCost, Profile, TiedSize, read_profile_file
 from pipeline.planning.device_types import resized
 from pipeline.planning.links import link_between
+from pipeline.schedules.pipedream import prediction_cost
 from pipeline.settings import Settings
 from pipeline.stage.optim.factory import make_optimizer
 from pipeline.train.choices.layout_costs import runs_over_nccl
@@ -167,6 +168,7 @@ def emulated_device(timing: EmulatedTiming, plan: RunPlan, *, pipeline: int, wor
     durations = next(iter(by_stage.values()))
     if update_s:  # a worker updates all its stages in one action
         durations[Op.UPDATE] = update_s
+        durations[Op.PREDICT_WEIGHTS] = update_s * prediction_cost(worker, plan.spec)
     return EmulatedDevice(durations, timing.clock, by_stage=by_stage, host=timing.host)
 
 

@@ -38,8 +38,9 @@ def loss_after_four_updates(name, setting):
 
 
 @pytest.mark.parametrize("name", TASKS)
-def test_passes_that_are_differentiated_together_train_as_single_ones_do(name, monkeypatch):
-    setting = PRESETS._replace(sync="preduce", replicas=2, accumulate=4, updates_per_round=1)
+@pytest.mark.parametrize("predicts", [0, 1])
+def test_passes_that_are_differentiated_together_train_as_single_ones_do(name, predicts, monkeypatch):
+    setting = PRESETS._replace(sync="preduce", replicas=2, accumulate=4, updates_per_round=1, predict_weights=predicts)
     together = loss_after_four_updates(name, setting)
     differentiate = StackedModel.differentiate
 

@@ -338,6 +338,17 @@ def test_update_and_recomputation_times_are_included(
     assert 32 / found.samples_per_s == pytest.approx(batch_ms / 1e3, rel=0.01)
 
 
+@pytest.mark.parametrize(("accumulate", "steps_per_prediction"), [(4, 16 / 7), (1, 8 / 7)])
+def test_predicting_weights_takes_time_on_the_stage_that_sets_the_pace(
+    tmp_path: Path, accumulate: int, steps_per_prediction: float
+) -> None:
+    profile = write_profile(tmp_path, update_s=0.004)
+    words = f"--predict-weights --accumulate {accumulate} --batch-size 8 --max-steps 50 --partition 8,2"
+    found = predicted(words, grid(2, 1), profile=profile)
+    update_s = 8 * (0.003 * accumulate + 0.004 * (1 + steps_per_prediction))
+    assert 8 * accumulate / found.samples_per_s == pytest.approx(update_s, rel=0.03)
+
+
 @pytest.mark.parametrize(
     ("words", "pipelines", "slower"),
     [("", 1, 1.0), ("", 2, 1 + 0.1 * 0.564), ("", 8, 1 + 0.1 * 1.424), ("--sync adpsgd", 8, 1.0)],
