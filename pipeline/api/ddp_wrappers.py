@@ -12,9 +12,11 @@ from torch.utils.hooks import RemovableHandle
 
 
 def existing_wrappers() -> list[DistributedDataParallel]:
-    """Return all of this process. A model has no reference to its wrapper, so this looks at every object."""
-    wrappers = [each for each in gc.get_objects() if issubclass(type(each), DistributedDataParallel)]
-    return [wrapper for wrapper in wrappers if hasattr(wrapper, "reducer")]
+    """Return all of this process. A model has no reference to its wrapper, but a wrapper has one to its class."""
+    classes = [DistributedDataParallel]
+    for each in classes:  # the list grows meanwhile
+        classes.extend(each.__subclasses__())
+    return [each for each in gc.get_referrers(*classes) if type(each) in classes and hasattr(each, "reducer")]
 
 
 def when_wrapping(callback: Callable[[DistributedDataParallel, nn.Module], None]) -> RemovableHandle:
