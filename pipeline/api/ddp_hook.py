@@ -7,7 +7,9 @@ DDP itself deals with `no_sync` and unused parameters. `ddp_buckets.py` exchange
 
 import os
 import socket
+import time
 from functools import cache
+from itertools import count
 from multiprocessing.context import get_spawning_popen
 from pathlib import Path
 from typing import Any
@@ -25,12 +27,16 @@ from pipeline.api.ddp_wrappers import existing_wrappers, hook_name, may_join, wh
 from pipeline.core.all_reduce_codecs import INT8, PRETEND_HOSTS
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
-from pipeline.torch_internals import without_dynamo
+from pipeline.torch_internals import default_store, without_dynamo
 
 logger = get_logger(__name__)
 
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+EARLY_WAIT_S = 30.0  # for the other ranks' first forward pass
+POLL_S = 0.01
 _WEIGH = "leave out sampler=, and write loss = sampler.weigh(loss, len(labels))"
+
+_meetings = count()
 
 
 class HookState:
@@ -49,6 +55,7 @@ class HookState:
     """
 
     _sampler: ShareSampler | None = None  # also in a pickle of an earlier release
+    _has_tried_early = False  # to connect
 
     def __init__(self, model: nn.Module, *, compressor: str | None = INT8, sampler: ShareSampler | None = None) -> None:
         if not isinstance(model, nn.Module):
@@ -101,9 +108,11 @@ class HookState:
     def before_forward(self, wrapper: DistributedDataParallel) -> None:
         """Connect the ranks before a training pass, while the GPU has room for NCCL's buffers."""
         _check_wrapper(wrapper)
-        is_on_all_ranks = wrapper.training and not may_join(wrapper)  # otherwise, the first bucket connects them
-        if is_on_all_ranks and not self._is_connected:
-            self._check_shares()
+        if self._is_connected or self._has_tried_early or not wrapper.training or may_join(wrapper):
+            return
+        self._check_shares()
+        self._has_tried_early = True
+        if _all_ranks_come():  # otherwise, the first bucket connects them
             self._connect(wrapper.device)
 
     def _average(self, bucket: GradBucket) -> torch.futures.Future[Tensor]:
@@ -211,6 +220,20 @@ def _before_forward(wrapper: DistributedDataParallel, _: Any) -> None:
     for _hook, state in getattr(wrapper, "_comm_hooks", ()):
         if isinstance(state, HookState) and not state._is_connected and hook_name(wrapper):
             state.before_forward(wrapper)
+
+
+def _all_ranks_come() -> bool:
+    """Return the same on all ranks: whether they are here at one time. One may run a pass alone, as for a summary."""
+    store = default_store()
+    key = f"heturun/first forward/{next(_meetings)}"
+    deadline = time.monotonic() + EARLY_WAIT_S
+    try:
+        is_last = store.add(f"{key}/ranks", 1) == dist.get_world_size()
+    except RuntimeError:  # a group over MPI has no store
+        return False
+    while not is_last and not store.check([key]) and time.monotonic() < deadline:
+        time.sleep(POLL_S)
+    return bool(store.compare_set(key, "", "all" if is_last else "some") == b"all")  # the first verdict stands
 
 
 def _host_name() -> str:

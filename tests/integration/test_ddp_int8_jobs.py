@@ -21,6 +21,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import default_collate
 
+from pipeline.api import ddp_hook
 from pipeline.api.ddp_automatic import AutomaticHooks
 from pipeline.api.ddp_speeds import SpeedReport
 from pipeline.api.ddp_wrappers import when_wrapping
@@ -80,6 +81,16 @@ def test_a_model_gets_the_hook_in_its_first_training_pass(habit):
             if habit == "copies":
                 assert error_of_the_mean(copy.deepcopy(model), rank) < 1e-5
     assert not warnings
+
+
+@scenario("2x2")
+def test_one_rank_may_run_a_training_forward_alone_while_the_others_wait_at_a_barrier():
+    with automatic_hooks() as (rank, _), mock.patch.object(ddp_hook, "EARLY_WAIT_S", 0.1):
+        model = DistributedDataParallel(Model())
+        if rank == 0:
+            model(*make_data()[:2])
+        dist.barrier()
+        assert 0.001 < error_of_the_mean(model, rank) < 0.02
 
 
 @scenario("2x2")
