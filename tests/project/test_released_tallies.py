@@ -92,9 +92,11 @@ def test_a_job_under_overlapped_partial_reduce_trains_each_remaining_sample_once
     torch.testing.assert_close(tally, released, rtol=0.15, atol=0)
 
 
+@thorough(except_cases=["intact"])
 @pytest.mark.integration
 @pytest.mark.forkable
-def test_a_replanned_job_continues_from_its_snapshot_under_a_longer_timeout(tmp_path):
+@pytest.mark.parametrize("snapshots", ["intact", "lost"])
+def test_a_replanned_job_continues_from_its_newest_state_under_a_longer_timeout(snapshots, tmp_path):
     job = RELEASE_0_8 / "tally_replan"
     shutil.copytree(job / "mid_epoch", tmp_path / "mid_epoch")
     shutil.copy(tally_script.__file__, tmp_path)
@@ -104,12 +106,17 @@ def test_a_replanned_job_continues_from_its_snapshot_under_a_longer_timeout(tmp_
     shutil.copytree(job / "state", state)
     state.chmod(0o700)
     (state / "job.key").chmod(0o600)
-    step = max(int(snapshot.name.split(".")[1].removeprefix("step-")) for snapshot in state.glob("snapshots/attempt-*"))
+    if snapshots == "lost":
+        for part in state.glob("snapshots/*/*.safetensors"):
+            part.unlink()
 
     with local_hosts(tmp_path, [], HETURUN_ARGS=f"{TALLY_REPLAN_FLAGS} --timeout 600") as hosts:
         launcher = hosts.start("home", *tally_command("replan", sys.executable))
         launcher.ends_with(0)
-    assert int(launcher.wait_for(RESUMED)[1]) == step
+    if snapshots == "lost":
+        launcher.wait_for(r"(?s)costs steps 13 to 15.*resumed from mid_epoch/\S+ after 12 updates")
+    else:
+        assert int(launcher.wait_for(RESUMED)[1]) == 15
     weights, released = (load_file(folder / "finished.safetensors") for folder in (tmp_path, job))
     torch.testing.assert_close(weights, released, rtol=0, atol=1e-6)
     assert not state.exists()

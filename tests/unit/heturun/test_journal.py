@@ -70,6 +70,17 @@ def test_the_same_command_continues_a_job_that_was_interrupted_or_lost_its_launc
     assert re.match(r"\S{10} \S+ command", (tmp_path / NAME).read_text().splitlines()[-2])
 
 
+@pytest.mark.parametrize("has_trained", [False, True])
+def test_another_command_in_between_changes_nothing_unless_it_has_trained(tmp_path, has_trained):
+    trained(tmp_path).end(143, "ended by SIGTERM")
+    other = f"{COMMAND} --seed 7"
+    between = trained(tmp_path, other) if has_trained else Journal(other, JournalFile(tmp_path))
+    between.end(2, "it cannot resume")
+    later = Journal(COMMAND, JournalFile(tmp_path))
+    later.end(0, "done")
+    assert later.continues is not has_trained
+
+
 def test_a_second_launcher_neither_continues_nor_writes_the_journal_of_one_that_lives(tmp_path):
     trained(tmp_path).end(143, "ended by SIGTERM")
     first = Journal(COMMAND, JournalFile(tmp_path))

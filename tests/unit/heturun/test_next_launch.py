@@ -47,7 +47,7 @@ def test_hosts_are_tried_after_each_change_until_one_deadline(wait_s, may_grow, 
 class Site:
     """Stands in for the members, the keeper and the console. The job's snapshot lies on the host `holder`."""
 
-    superseded = has_saved = False
+    superseded = has_saved = starts_over = False
     adopted = link = newest = relay_host = None
     here = "a"
 
