@@ -1,9 +1,11 @@
 """All-reduce over the emulated link of `--hetero link:between=replicas`.
 
     backward    [ bucket 0 ][ bucket 1 ]
-    thread                  [ its bytes' time ][ Gloo ][ its bytes' time ][ Gloo ]
+    link                    [ bucket 0 ...... ][ bucket 1 ...... ]
+    thread                                     [ Gloo ]           [ Gloo ]
 
-Gloo's collective follows the wait, so all replicas get a bucket when the slowest link has carried it.
+Gloo's collective follows the wait, so all replicas get a bucket when the slowest link has carried it. Under int8, a
+bucket takes the link only when the one before it is decoded, as it does between real hosts.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ import torch
 from torch import Tensor
 
 from pipeline.core.replica_link import LinkQueue
-from pipeline.replicas.all_reduce import BucketSpec, Mean, Timeout, Wait
+from pipeline.replicas.all_reduce import BucketSpec, FlatMean, Mean, Timeout, Wait
 from pipeline.replicas.background import ThreadRunner
 from pipeline.replicas.buckets import flat_traffic
 
@@ -31,13 +33,20 @@ class PacedMean:
 
     def start(self, bucket: Tensor, codec: str | None) -> Wait:
         stream = torch.cuda.current_stream(bucket.device) if bucket.is_cuda else None
-        return self._thread.start(partial(self._average, bucket, codec, stream)).result
+        due = self._enqueue(bucket, codec) if isinstance(self._inner, FlatMean) else None
+        return self._thread.start(partial(self._average, bucket, codec, stream, due)).result
 
-    def _average(self, bucket: Tensor, codec: str | None, stream: torch.cuda.Stream | None) -> None:
+    def _enqueue(self, bucket: Tensor, codec: str | None) -> float:
+        """Put a bucket's traffic on the link, and return when it has passed."""
+        traffic = flat_traffic(BucketSpec(bucket.numel(), bucket.dtype, codec), self._hosts, nccl=False)
+        return time.monotonic() + self._link.enqueue(traffic.between_hosts)
+
+    def _average(self, bucket: Tensor, codec: str | None, stream: torch.cuda.Stream | None, due: float | None) -> None:
         if stream is not None:
             torch.cuda.set_stream(stream)
-        traffic = flat_traffic(BucketSpec(bucket.numel(), bucket.dtype, codec), self._hosts, nccl=False)
-        time.sleep(self._link.enqueue(traffic.between_hosts))
+        if due is None:
+            due = self._enqueue(bucket, codec)
+        time.sleep(max(0.0, due - time.monotonic()))
         wait = self._inner.start(bucket, codec)
         wait()
 
