@@ -23,6 +23,7 @@ from heturun.compare.results import DIVERGED
 from heturun.compare.scenarios import hetero_title
 from heturun.compare.table import MISSING, Aggregate
 from heturun.compare.units import NO_UNIT, Unit, Units
+from pipeline.core.target import Target
 from pipeline.report.plots import smooth
 
 COLOURS = (
@@ -124,7 +125,7 @@ def _bar_charts(first: Aggregate) -> dict[str, list[Bars]]:
     speed = [Bars("throughput", Unit("samples/s", 1), attrgetter("speeds"), attrgetter("speed_up"))]
     if first.to_target is not None:
         target = first.to_target.target
-        goal = units.target(target).replace(target.metric, METRIC_NAMES.get(target.metric, target.metric), 1)
+        goal = describe_target(target, units)
         speed.append(Bars(f"time to {goal}", units.time, _seconds_to_target, attrgetter("to_target.times_sooner")))
     costs = [
         Bars("idle", SHARE_OF_TIME, partial(_figure, "bubble")),
@@ -133,6 +134,12 @@ def _bar_charts(first: Aggregate) -> dict[str, list[Bars]]:
         Bars("peak memory", units.memory, partial(_figure, "peak_bytes")),
     ]
     return {"speed": speed, "costs": costs}
+
+
+def describe_target(target: Target, units: Units) -> str:
+    """Return a text such as "accuracy ≥ 75 %"."""
+    condition = units.target(target).removeprefix(target.metric)
+    return METRIC_NAMES.get(target.metric, target.metric) + condition.replace(">=", "≥").replace("<=", "≤")
 
 
 def _seconds_to_target(aggregate: Aggregate) -> list[float]:
@@ -375,6 +382,7 @@ def _panels(rows: int, columns: int, *, size: tuple[float, float], theme: Theme)
     )
     style |= {"axes.spines.top": False, "axes.spines.right": False, "text.parse_math": False}
     style |= {"axes.labelsize": 9, "xtick.labelsize": 8, "ytick.labelsize": 9}
+    style["figure.constrained_layout.h_pad"] = 0.08  # inches
     style["pdf.fonttype"] = 42  # publishers refuse the default, Type 3
     with matplotlib.rc_context(style):
         figure = Figure(figsize=size, dpi=DPI, layout="constrained")

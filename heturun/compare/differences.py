@@ -20,6 +20,7 @@ EARLIER_RELEASE = (
 WITHOUT_REPLIES = "measured by heturun 0.6.0 or earlier, which did not count the bytes that parameter servers send"
 HAS_GAP = "its metrics lack some records, so it may have met a target sooner than they show"
 SETTING_SINCE_REPLIES = "flushes_each_batch"  # which the records of those releases lack
+MOST_LISTED = 3  # runs that share the most common value of a setting
 LabelsByText = Mapping[str, Sequence[str]]
 
 
@@ -57,6 +58,8 @@ def differences(comparison: Comparison) -> list[str]:
                 seen.update(values[name])
         if name == "synchroniser":
             labels_by_text = _not_named_by(labels_by_text)
+        elif all(name in values for values in values_by_label.values()):
+            _call_majority_the_others(labels_by_text)
         if len(seen) > 1 and labels_by_text:
             lines.append(f"{_title(name)}: {describe_groups(labels_by_text)}")
 
@@ -67,6 +70,13 @@ def differences(comparison: Comparison) -> list[str]:
         if len(labels) > 1:
             lines.append(f"{listed(labels)} do not differ: all of heturun's settings are the same")
     return lines
+
+
+def _call_majority_the_others(labels_by_text: dict[str, list[str]]) -> None:
+    text = max(labels_by_text, key=lambda text: len(labels_by_text[text]))
+    if len(labels_by_text[text]) > MOST_LISTED:
+        del labels_by_text[text]  # so that it comes last
+        labels_by_text[text] = ["the others"]
 
 
 def _not_named_by(labels_by_synchroniser: LabelsByText) -> defaultdict[str, list[str]]:
@@ -81,7 +91,7 @@ def _not_named_by(labels_by_synchroniser: LabelsByText) -> defaultdict[str, list
 
 
 def _letters(text: str) -> str:
-    return "".join(filter(str.isalnum, text.lower()))
+    return "".join(filter(str.isalnum, text.lower())).replace("partialreduce", "preduce")
 
 
 def warning_lines(comparison: Comparison) -> list[str]:

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from html import escape
 from typing import NamedTuple
 
-from heturun.compare.charts import DPI, METRIC_NAMES, VALIDATION
+from heturun.compare.charts import DPI, METRIC_NAMES, VALIDATION, describe_target
 from heturun.compare.launcher_options import without_env_values
 from heturun.compare.notes import Notes
 from heturun.compare.results import Comparison
@@ -98,7 +98,7 @@ def _section(section: Section) -> str:
         _part("Validation", *(figures[name] for name in drawn if name.startswith(VALIDATION))),
         _part("Training loss", figures["losses"], figures["traffic"]),
         _part("Costs", figures["costs"]),
-        _part("How it was measured", _method(section), _data_files(section.data_files)),
+        _part("How it was measured", _method(section.comparison), _data_files(section.data_files)),
     ]
     return "\n".join(part for part in parts if part)
 
@@ -160,7 +160,7 @@ def _caption(name: str, section: Section) -> list[str]:
     if subject is None:
         subject = f"Validation {METRIC_NAMES.get(metric, metric)} against training time, epochs and data sent"
     elif name == "speed" and first.to_target is not None:
-        subject += f", and training time until a validation has {first.units.target(first.to_target.target)}"
+        subject += f", and training time until a validation has {describe_target(first.to_target.target, first.units)}"
     sentences = [f"{subject}."]
 
     rounds = _rounds(section.comparison)
@@ -191,9 +191,8 @@ def _data_files(names: Sequence[str]) -> str:
     return f"<p>The data of the curves are in {' and '.join(names)}.</p>" if names else ""
 
 
-def _method(section: Section) -> str:
+def _method(comparison: Comparison) -> str:
     """Return the commands that reproduce the comparison, and the versions that have run them."""
-    comparison = section.comparison
     commands = [*comparison.typed]
     sentences = []
     if comparison.command:
@@ -204,10 +203,9 @@ def _method(section: Section) -> str:
             length = f"{comparison.steps} measured steps after {comparison.warmup} warm-up steps"
         sentences.append(f"{rounds} of {length}.")
         if comparison.target is not None:
-            target = section.aggregates[0].units.target(comparison.target) if section.aggregates else comparison.target
-            sentences.append(f"Each round has its own seed. The target is {target}.")
+            sentences.append("Each round has its own seed.")
         if comparison.stops_at_target:
-            sentences.append("A trial stops there.")
+            sentences.append("A trial stops at the target.")
         ended = [result for result in comparison.results if result.has_ended]
         if versions := dict.fromkeys(result.version or "0.8.0 or earlier" for result in ended):
             sentences.append(f"Measured with heturun {' and '.join(versions)}.")

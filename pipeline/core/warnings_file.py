@@ -19,7 +19,7 @@ MAX_UNWRITTEN = 100
 # The start-up lines that say that a compressor does nothing. They are recorded too, since a comparison would credit it.
 NOT_COMPRESSED = re.compile(
     r"--compressor \S+ nothing is compressed.*"
-    r"|int8: this model is so small.*"
+    r"|(?:int8|bf16): this model is so small.*"
     r"|--activation-compression \S+ does nothing.*"
 )
 

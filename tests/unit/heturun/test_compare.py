@@ -18,9 +18,11 @@ from heturun.compare.storage import lock_directory
 from heturun.compare.table import aggregate_results, markdown
 from heturun.compare.variants import Variant, check_variants, parse_variant
 from heturun.compare.verdicts import ONE_ROUND, conclusions
+from pipeline.core.all_reduce_codecs import describe_codec, describe_exact_limit
 from pipeline.errors import UserError
 from pipeline.hetero.load import read_profile
 from pipeline.placement import Place
+from pipeline.train import startup
 from pipeline.train.run import warn_if_slowdown_unused
 from tests.helpers.log_capture import logged_lines
 
@@ -461,6 +463,18 @@ SCENARIOS = {
 
 def test_every_kind_of_scenario_is_put_into_words() -> None:
     assert {hetero: hetero_label(hetero) for hetero in SCENARIOS} == SCENARIOS
+
+
+def test_each_start_up_line_on_a_compressor_that_does_nothing_marks_the_run() -> None:
+    def mark(line: str) -> str:
+        return extract_metrics(log=f"[w0/0/0] {line}\n", warmup=0).uncompressed
+
+    idle = [describe_codec("int8", [1, 1], nccl=False), describe_exact_limit(8, [8], codec="bf16", sent="weights")]
+    assert list(map(mark, idle)) == ["nothing was compressed"] * 2
+    assert mark(describe_codec("int8", [1, 2], nccl=False)) == mark(describe_exact_limit(8, [8, 9])) == ""
+    edges = [(0, 1, "A")]
+    assert mark(startup._describe("int8", "aa", edges)) == "no activation was compressed"
+    assert mark(startup._describe("int8", "ab", edges)) == ""
 
 
 def test_rounds_show_their_range() -> None:

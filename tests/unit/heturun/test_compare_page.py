@@ -141,7 +141,7 @@ def test_seeds_are_a_median_in_a_band_and_the_first_figure_has_their_ranges(axes
     assert panel.get_title("left") == "Pipeline 1 is 5 times slower"
 
     speed, time = charts["speed"]
-    assert time.get_xlabel() == "time to accuracy >= 75 % (min)"
+    assert time.get_xlabel() == "time to accuracy ≥ 75 % (min)"
     assert [bar.get_width() for bar in time.patches] == pytest.approx([200 / 60])
     assert time.lines[0].get_xdata() == pytest.approx([100 / 60, 300 / 60])
     assert [text.get_text() for text in time.texts] == ["3.33   1.00x", "missed in 2 of 3\nnothing was compressed"]
@@ -160,6 +160,23 @@ def test_tables_have_the_units_of_the_charts_and_say_what_their_columns_mean(pag
     assert "time to target (min)" in visible and "3.33 (1.67 to 5)" in visible and "after 3.33 min" in visible
     assert "sent to target (kB)" in visible and "final value (%)" in visible and "90 (80 to 90)" in visible
     assert visible.index("90 (80 to 90)") < visible.index("the first run's time over") < visible.index("The whole runs")
+
+
+def test_the_notes_leave_out_what_is_equal_or_obvious(page_of) -> None:
+    def run(label, synchroniser, seconds=(1, 1), **settings):
+        settings = {"synchroniser": synchroniser, "compressor": None, **settings}
+        for number, at_s in enumerate(seconds, 1):
+            validations = (Validation(at_s, 1, 0, {"loss": 0.0}),)
+            figures = {"settings": settings, "global_batch": 8, "gradient_age": 1, "validations": validations}
+            yield result(Trial(Variant(label, ()), "", number), **figures)
+
+    results = [*run("all-reduce", "allreduce", (10, 30)), *run("mine", "allreduce", (20, 24), compressor="int8")]
+    results += [*run("AD-PSGD", "adpsgd", (30, 12)), *run("partial reduce", "preduce", (9, 35))]
+    results += run("local SGD", "local_sgd", (35, 9))
+    visible = page_of(Comparison(command=("train",), results=tuple(results), target=Target.parse("loss=1")))
+    assert "after a median of 20 to 22 s, but cannot be ranked. More --rounds may" in visible
+    assert "staleness: replicas that drift apart between averages for AD-PSGD, partial reduce, local SGD." in visible
+    assert "synchroniser: allreduce for mine --compressor: int8 for mine; not given for the others" in visible
 
 
 def test_an_earlier_releases_log_still_marks_a_compressor_that_did_nothing(tmp_path, page_of) -> None:
