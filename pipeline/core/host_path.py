@@ -8,7 +8,8 @@ from typing import NamedTuple
 class HostPath(NamedTuple):
     """The rates at which one elastic replica works through an average, however fast the links are.
 
-    The defaults are those that `bench/host_work.py` measures with one core per replica.
+    The defaults are those that `bench/host_work.py` measures with one core per replica. The rate of rounding was
+    measured on a slower machine, and is scaled like that of sending.
 
     Attributes:
         remote_bytes_per_s: of the bytes that it sends to other hosts; it receives and adds as many meanwhile.
@@ -18,7 +19,7 @@ class HostPath(NamedTuple):
 
     remote_bytes_per_s: float = 0.78e9
     local_bytes_per_s: float = 2.1e9
-    rounding_bytes_per_s: float = 1.5e9
+    rounding_bytes_per_s: float = 1.8e9
 
     def seconds(self, nbytes: float, *, sent_bytes: float, members: int, rounded_bytes: float = 0.0) -> float:
         """Return the time for a vector of `nbytes`, on a host whose `members` share the sending of `sent_bytes`.

@@ -16,7 +16,6 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from itertools import islice
-from math import isfinite
 from typing import NamedTuple
 
 import torch
@@ -29,6 +28,8 @@ from pipeline.sync.compression.int8 import Int8
 from pipeline.sync.compression.int8_rows import is_quantised
 from pipeline.sync.compression.ops.dispatch import LEAST, numba_kernels_for
 from pipeline.sync.protocol import Part
+
+LARGEST_UNIT = 1e37  # no block of finite float32 values has such a scale
 
 
 class Run(NamedTuple):
@@ -102,11 +103,15 @@ class WeightRounding:
         return runs
 
     def _encode(self, values: Tensor) -> Payload:
-        # An infinity, as in a learnt mask, is sent as 0. It then stays where it is, and spoils no other element.
-        if not values.is_cpu or not isfinite(values.sum()):
-            values = values.nan_to_num(0.0, 0.0, 0.0)
-        payload, _ = self._compressor.encode(values, ())
-        return payload
+        """Round values, of which some may be infinite, as in a learnt mask. Those stay where they are."""
+        if not self._is_int8:  # which saturates
+            return self._compressor.encode(values, ())[0]
+        if values.is_cpu:  # the scales show an infinity, without a further pass over the values
+            (levels, units), _ = self._compressor.encode(values, ())
+            if units.max() < LARGEST_UNIT:
+                return levels, units
+        # An infinity would spoil its whole block, so it is sent as 0.
+        return self._compressor.encode(values.nan_to_num(0.0, 0.0, 0.0), ())[0]
 
     def add(self, target: Tensor, sent: Payload, weight: float = 1.0) -> None:
         """Add `weight` times the values that were sent to `target`, (n,)."""
