@@ -22,7 +22,7 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from functools import cache, wraps
 from types import FrameType, ModuleType
@@ -31,7 +31,7 @@ from weakref import WeakSet
 
 from pipeline.core import patches, rank_reads, single_group
 from pipeline.core.import_hooks import when_imported
-from pipeline.core.log import get_logger
+from pipeline.core.log import get_logger, logging_rank
 from pipeline.core.rank_reads import RANK_VARIABLES, SIZE_VARIABLES, is_data, is_in, true_value
 from pipeline.errors import UserError
 
@@ -100,7 +100,9 @@ def streams_as_one_process() -> Iterator[None]:
         yield
     finally:
         _searches.pop()
-        explain_answers()
+        if _streams.exist:
+            with _logging_by_variables():
+                explain_answers()
 
 
 def hide_rank_from(*sources: Any) -> None:
@@ -166,6 +168,12 @@ def _warn_of_a_stored_size() -> None:
         )
 
 
+def _logging_by_variables() -> AbstractContextManager[None]:
+    """Return a context in which only rank 0 prints, for code that runs outside the job's calls."""
+    rank = true_value("RANK") or true_value("OMPI_COMM_WORLD_RANK") or true_value("SLURM_PROCID")
+    return logging_rank(0 if rank in (None, "0") else -1)
+
+
 def _is_first_time(kind: str) -> bool:
     is_new = kind not in _streams.said
     _streams.said.add(kind)
@@ -220,7 +228,8 @@ def _adapt_fetcher(module: ModuleType) -> None:
         batch = stock_fetch(*arguments, **keywords)
         process = sys.modules["torch.utils.data"].get_worker_info()
         if process is not None and process.id == 0:
-            _warn_of_a_stored_size()
+            with _logging_by_variables():
+                _warn_of_a_stored_size()
         return batch
 
     patches.HIDDEN_RANK.set(fetcher_class, fetch=fetch)

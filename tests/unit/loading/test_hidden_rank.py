@@ -265,7 +265,8 @@ def test_it_gets_no_warning_in_a_job_of_one_process(capsys, monkeypatch):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("ask", [guarded_rank, lambda: int(os.environ["RANK"])])
-def test_it_gets_that_warning_in_a_trainers_loader_process_too(ask, capfd):
+def test_it_gets_that_warning_in_a_trainers_loader_process_too(ask, capfd, monkeypatch):
+    monkeypatch.setenv("RANK", "0")  # only that prints
     loader = DataLoader(StoresItsSize(ask), num_workers=1, multiprocessing_context="fork")
     hide_rank_from(loader)
     with group_hidden():
