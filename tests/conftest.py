@@ -94,7 +94,7 @@ def seed_global_generators() -> None:
 def forget_the_job() -> Iterator[None]:
     """Disconnect the process's progress board from the store or the launcher that a test has joined."""
     yield
-    if (progress := sys.modules.get("pipeline.cluster.progress")) is not None:
+    if (progress := sys.modules.get("pipeline.core.progress")) is not None:
         from pipeline.core.startup import listen_to_progress
 
         listen_to_progress(lambda phase: None)
@@ -102,6 +102,7 @@ def forget_the_job() -> Iterator[None]:
             board.rank = 0
             board.size = 1
             board.values = None
+            board.latest = ""
             board.reach = lambda: None
 
 

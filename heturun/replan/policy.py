@@ -29,7 +29,7 @@ from math import inf
 from typing import NamedTuple
 
 from heturun.launch.supervisor.faults import Cause, Fault
-from heturun.launch.supervisor.recovery import JOB, WAIT_S, Kind, Part, Recovery
+from heturun.launch.supervisor.recovery import JOB, SLOW_USERS_CODE, WAIT_S, Kind, Part, Recovery
 from heturun.replan.slowdowns import (
     CLEAR,
     Backoff,
@@ -436,6 +436,10 @@ class ReplanState:
         state = replace(self, paused_at=now if self.paused_at is None else self.paused_at)
         if ending.cause is not Cause.DRAINED:
             state = replace(state, transfer_s=0.0)
+        recovery = state.recovery.without_timeouts() if ending.saved else state.recovery
+        state = replace(state, history=recovery.counting_timeout(ending.fault, now))
+        if state.recovery.keeps_timing_out:
+            return state, Decision(Step.END, SLOW_USERS_CODE)
         if ending.saved:
             state = replace(state, history=state.recovery.progressed())
         elif ending.has_stepped:

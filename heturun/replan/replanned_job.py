@@ -211,6 +211,7 @@ class ReplannedJob(Job):
         return Ending(
             fault.cause,
             hosts.pop() if len(hosts) == 1 else None,
+            error=fault.error if hang.users_code else "",
             may_pass=fault.may_pass,
             devices=self._devices_of(ranks),
             has_hung=bool(ranks),

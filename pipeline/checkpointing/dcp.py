@@ -41,6 +41,7 @@ from pipeline.checkpointing.directory import (
     Writer,
     begin,
     checkpoints,
+    find_replaced,
     has_checkpoint_of,
     next_number,
     publish,
@@ -582,10 +583,21 @@ def _write_manifest(
             shutil.rmtree(folder / f"stage-{stage}")
         files[METADATA_FILE] = file_checksum(folder / METADATA_FILE)
         self_contained = not any(name.startswith(BASE) for name in merged.state_dict_metadata)
-        manifest = Manifest(step, dict(values), files, writer.run, writer.job, next_number(directory), self_contained)
+        job, number = _job_and_number(directory, step, writer, pipelines=values.get("pipelines"))
+        manifest = Manifest(step, dict(values), files, writer.run, job, number, self_contained)
         write_bytes(folder / VALUES_FILE, to_text(manifest).encode())
     except OSError as error:
         raise UserError(describe_write_error(error, folder)) from error
+
+
+def _job_and_number(directory: Path, step: int, writer: Writer, *, pipelines: int | None) -> tuple[str, int]:
+    """Return them for a new checkpoint. By the job of one that it replaces, it finds that one's per-replica state."""
+    replaced = find_replaced(directory, step, writer)
+    if replaced is None:
+        return writer.job, next_number(directory)
+    _, old = replaced
+    has_same_replicas = not writer.is_per_replica and old.values.get("pipelines") == pipelines
+    return old.job if has_same_replicas else writer.job, old.number
 
 
 def _publish(folder: Path, directory: Path, step: int, writer: Writer, *, keep: int) -> str:

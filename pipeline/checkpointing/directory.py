@@ -11,6 +11,8 @@
 A checkpoint gets its name by one rename, after all its files have reached the disk; `latest` changes by another.
 Unfinished files are removed once their writer is certainly gone: it is of another job, which no longer holds the lock,
 or of an earlier generation of a pipeline. Rotation removes only the same run's checkpoints, oldest first.
+
+A checkpoint whose validation is outstanding is replaced by the next one of its step, which takes its name and number.
 """
 
 from __future__ import annotations
@@ -21,11 +23,12 @@ import re
 import secrets
 import shutil
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from types import MappingProxyType
 from typing import NamedTuple
 
-from pipeline.checkpointing.manifest import HEAD_BYTES, ManifestHeader, head
+from pipeline.checkpointing.manifest import HEAD_BYTES, Manifest, ManifestHeader, from_text, head
 from pipeline.core.io.atomic_write import atomic_replace, fsync_directory, write_bytes
 
 TRAINER_STATE_DIRECTORY = "heturun"  # in a Trainer's checkpoint-N: the stages' weights and optimiser state
@@ -33,6 +36,7 @@ VALUES_FILE = "checkpoint.json"
 POINTER = "latest"
 SPARED = "keep"
 ADVISED = "keep-advised"
+UNVALIDATED = "unvalidated"  # in the values of a checkpoint whose validation is outstanding
 _NAME = re.compile(r"step-(\d+)(?:-(\d+))?")
 _UNFINISHED = re.compile(r"\.(?:step-.*|latest|lock)\.tmp-(?:([0-9a-f]+)\.p(\d+)\.g(\d+)\.)?[0-9a-f]+")
 _TAKEN = (errno.ENOTEMPTY, errno.EEXIST, errno.ENOTDIR)
@@ -117,13 +121,41 @@ def publish(folder: Path, directory: Path, step: int, writer: Writer, *, keep: i
     """Rename a finished checkpoint into place, update `latest` and remove the run's oldest; return its name."""
     if writer.keep_every and head_of(folder).number % writer.keep_every == 0:
         (folder / SPARED).touch()  # a file, so that it also holds for later jobs without the option
+    replaced = find_replaced(directory, step, writer)
     fsync_directory(folder)
     name = _rename_into_place(folder, directory, step)
     fsync_directory(directory)
     if not _is_behind(directory, step, writer):
         _write_pointer(directory, name, writer)
+    if replaced is not None:
+        name = _replace(replaced[0], directory / name, writer)
     _rotate(directory, writer, keep=keep, but=name)
     return name
+
+
+def find_replaced(directory: Path, step: int, writer: Writer) -> tuple[Path, Manifest] | None:
+    """Return the unvalidated checkpoint that a save of this step replaces, and its manifest."""
+    for newest in checkpoints(directory)[-1:]:
+        if head_of(newest).step == step and run_of(newest) == writer.run:
+            with suppress(ValueError):  # a damaged one stays
+                manifest = from_text((newest / VALUES_FILE).read_bytes())
+                if manifest.values.get(UNVALIDATED):
+                    return newest, manifest
+    return None
+
+
+def _replace(old: Path, new: Path, writer: Writer) -> str:
+    """Give a published checkpoint the name and the marks of `old`, so that one of the two is complete at any time."""
+    for mark in (SPARED, ADVISED):
+        if (old / mark).exists():
+            (new / mark).touch()
+    is_latest = _read_pointer(new.parent) == new
+    remove(old, writer)
+    os.rename(new, old)
+    fsync_directory(old.parent)
+    if is_latest:
+        _write_pointer(old.parent, old.name, writer)
+    return old.name
 
 
 def find_latest(directory: str | Path) -> Path | None:

@@ -102,7 +102,7 @@ class Disk:
         """
         if self._overdue is not None:
             if not self._overdue.finishes_by(self.patience_s(is_optional=is_optional)):
-                raise self._no_answer(self._overdue)
+                raise self._no_answer(self._overdue, is_optional=is_optional)
             self._overdue = None
             self._hangs += 1
         task = DiskTask.start(work)
@@ -113,7 +113,7 @@ class Disk:
             task.finishes_by(task.age_s + INTERRUPTED_S)
             raise
         if not has_finished:
-            raise self._no_answer(task)
+            raise self._no_answer(task, is_optional=is_optional)
         self._overdue = None
         result: T = task.future.result()
         return result
@@ -131,7 +131,10 @@ class Disk:
         with suppress(UserError):  # its thread goes on
             self.call(work, is_optional=True)
 
-    def _no_answer(self, task: DiskTask) -> UserError:
+    def _no_answer(self, task: DiskTask, *, is_optional: bool) -> UserError:
         if monotonic() + SLICE_S > self._grace_ends_at:
             return UserError("--grace leaves no time for it")
-        return UserError(f"{self._name} has not answered for {task.age_s:.0f} s (if it is only slow, raise --timeout)")
+        remedy = "raise --timeout"
+        if is_optional and self.patience_s(is_optional=True) < self.patience_s(is_optional=False):
+            remedy = "the next checkpoint waits longer for it"
+        return UserError(f"{self._name} has not answered for {task.age_s:.0f} s (if it is only slow, {remedy})")

@@ -73,6 +73,7 @@ class CheckpointStore:
         self._has_warned_of_delay = False  # of these writes
         self._buffers: dict[str, StagingBuffers] = {}
         self._saves_alone = False
+        self._reported: Path | None = None  # the last checkpoint that the launcher was told of
         self._has_warned_of_grace = False
         self.save_s = 0.0
         self._quota_saves_left = 0  # a quota shows only when a write fails
@@ -259,7 +260,8 @@ class CheckpointStore:
         self._quota_saves_left = max(0, self._quota_saves_left - 1)
         self._has_deleted_in_vain = False
         world = self._collectives.world
-        if world.stage == 0:
+        if world.stage == 0 and checkpoint != self._reported:  # else it has replaced an unvalidated one
+            self._reported = checkpoint
             report_save(world, Save(str(checkpoint), step, self.run))
 
     def save_replica(

@@ -1,7 +1,7 @@
 """Error handling for training scripts: report the error to the launcher, print it and set the exit status.
 
 UserError            one line      status 2
-lost peer            traceback     status 1     secondary: the launcher shows the peer's error instead;
+lost peer, timeout   one line      status 1     secondary: the launcher shows the peer's error, or else this traceback;
                                                 under --replan nothing is printed
 UntrustedMessage     one line      status 1
 anything else        traceback     status 1
@@ -83,14 +83,18 @@ def report_failures(control: LauncherConnection | None = None) -> Iterator[None]
         text = traceback.format_exc()
         secondary = is_secondary(error)
         is_torchs_timeout = secondary and "timed out" in str(error).lower()
-        if isinstance(error, PeerOverdue) or is_torchs_timeout:
+        is_timeout = isinstance(error, PeerOverdue) or is_torchs_timeout
+        if is_timeout:
             _notify(control, lambda channel: channel.overdue())
         report = report_of(error)
         is_reported = _notify(
             control, lambda channel: channel.failed(text, secondary=secondary, status=ERROR_STATUS, error=report)
         )
-        is_routine = secondary and is_reported and HOST_DIRECTORY in os.environ  # under --replan, hosts come and go
-        _exit("" if is_routine else text, status=ERROR_STATUS)
+        if secondary and is_reported and HOST_DIRECTORY in os.environ:  # under --replan, hosts come and go
+            text = ""
+        elif (secondary and is_reported) or (is_timeout and isinstance(error, PeerLost)):
+            text = "".join(traceback.format_exception_only(error))  # this rank's stack would only hide the cause
+        _exit(text, status=ERROR_STATUS)
     except SystemExit as error:
         if error.code:
             abort_mpi(error.code if isinstance(error.code, int) else ERROR_STATUS)

@@ -29,7 +29,7 @@ from typing import Any, NamedTuple, Protocol
 from torch.distributed import PrefixStore, Store, TCPStore  # type: ignore[attr-defined]
 
 from pipeline.cluster.interfaces import LOCAL_ADDRESS, Networks, choose_address, common_address, networks, set_interface
-from pipeline.cluster.progress import BOARD, ProgressDeadline, SharedValues, StoreValues
+from pipeline.cluster.progress import StoreValues
 from pipeline.cluster.rank_info import RankInfo, import_mpi
 from pipeline.cluster.relay import client as relay
 from pipeline.cluster.secure.authenticated_store import authenticated, job_key
@@ -37,6 +37,7 @@ from pipeline.cluster.secure.channel import join_address, split_address
 from pipeline.core.clock_offset import HostClock
 from pipeline.core.error_report import ErrorReport
 from pipeline.core.io.safe_parse import parse_json
+from pipeline.core.progress import BOARD, ProgressDeadline, SharedValues
 from pipeline.core.startup import listen_to_progress
 from pipeline.errors import PeerLost, UntrustedMessage, UserError
 

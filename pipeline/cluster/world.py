@@ -6,7 +6,7 @@
 
 torch.distributed spans either the whole job or, in elastic jobs, only one row, which then depends on no other row.
 Every wait has a timeout whose message names the missing ranks. The waits of start-up do not time out while any rank
-reports progress (`pipeline.cluster.progress`).
+reports progress (`pipeline.core.progress`).
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from pipeline.cluster.hardware.cpu_limits import available_cores, cgroup_cpu_quo
 from pipeline.cluster.hardware.devices import choose_device, cuda_device_count, gpu_vendor, layout_device
 from pipeline.cluster.interfaces import choose_address, networks, set_interface
 from pipeline.cluster.json_collectives import broadcast_value, gather_values_at
-from pipeline.cluster.progress import ProgressDeadline, naming_stalled_phases, wait_for_keys
+from pipeline.cluster.progress import naming_stalled_phases, wait_for_keys
 from pipeline.cluster.rank_info import RankInfo, identify, import_mpi
 from pipeline.cluster.relay import gloo as relayed_gloo
 from pipeline.cluster.relay.client import is_relayed
@@ -55,6 +55,7 @@ from pipeline.cluster.tunnel import TUNNEL_VARIABLE, bind_to_tunnel
 from pipeline.core.all_reduce_codecs import PRETEND_HOSTS
 from pipeline.core.limits import MAX_TIMEOUT_S
 from pipeline.core.log import get_logger
+from pipeline.core.progress import ProgressDeadline
 from pipeline.core.replica_link import ReplicaLink
 from pipeline.errors import PeerLost, UntrustedMessage, UserError, one_line
 from pipeline.placement import LOCAL, Device, Place, Placement, gpu, load_placement
@@ -524,7 +525,7 @@ class World:
         return self._communicator if self._communicator.Get_size() == self.num_stages else None
 
     def barrier(self, what: str = "a barrier") -> None:
-        """Wait for all ranks that torch.distributed spans, for as long as any rank reports start-up progress.
+        """Wait for all ranks that torch.distributed spans, for as long as any rank reports progress.
 
         Call it between a start-up phase and any direct use of torch.distributed, whose timeouts are fixed.
         """
@@ -652,7 +653,7 @@ def _announce(store: Any, size: int, timeout_s: float, name: Callable[[Sequence[
     return agreed
 
 
-# A Gloo barrier whose deadline moves while ranks make start-up progress.
+# A Gloo barrier whose deadline moves while ranks make progress.
 #
 # Gloo's own timeouts are fixed, and break the group when they pass. So a thread waits without one, and the caller
 # keeps the deadline. A peer that exits is still noticed at once.

@@ -65,7 +65,7 @@ def startup_phase(name: str, *, quiet: bool = False) -> Iterator[None]:
 
 
 def report_progress() -> None:
-    """Note that this rank has completed a piece of its start-up, such as one layer. It does not block.
+    """Note that this rank has completed a piece of slow work, such as reading one layer. It does not block.
 
     The other ranks' --timeout then starts again.
     """

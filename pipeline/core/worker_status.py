@@ -30,6 +30,7 @@ class WorkerStatus(NamedTuple):
         line: the file and line that its training thread is at.
         is_gpu_busy: whether its GPU has work that it has not finished.
         begun: how many NCCL operations its GPU has reached, by a name that all ranks of those operations use.
+        timeout_s: its --timeout; 0 if that is not known.
     """
 
     doing: str
@@ -40,3 +41,4 @@ class WorkerStatus(NamedTuple):
     line: str = ""
     is_gpu_busy: bool = False
     begun: Mapping[str, int] = {}
+    timeout_s: float = 0.0

@@ -15,6 +15,7 @@ from pipeline.models.replay.batch import Loss
 from pipeline.models.replay.function_recorder import FunctionRecorder
 from pipeline.stepped.job import SteppedJob
 from pipeline.train.evaluation.last_stages import transfer
+from pipeline.transport.gloo_wait import GlooWait
 
 
 class NotInStages(UserError):
@@ -99,5 +100,7 @@ class ForwardPasses:
 
     def _gather(self, value: Any) -> list[Any]:
         world = self._world
-        with world.waiting("a forward pass", world.placement.ranks_of(world.pipeline)):
-            return gather_values(value, world.pipeline_group())
+        group = world.pipeline_group()
+        ranks = world.placement.ranks_of(world.pipeline)
+        with world.waiting("a forward pass", ranks), GlooWait(group, world.timeout_s):
+            return gather_values(value, group)

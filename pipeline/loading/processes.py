@@ -17,6 +17,7 @@ import os
 import pickle
 import random
 import signal
+import sys
 import weakref
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
@@ -26,6 +27,7 @@ from multiprocessing.connection import Connection
 from queue import SimpleQueue
 from threading import Event
 from time import monotonic, perf_counter
+from types import TracebackType
 from typing import Any, NamedTuple, Protocol
 
 import numpy as np
@@ -313,6 +315,7 @@ def _serve(role: _Role, pipe: Connection, inherited_pipe: Connection | None, par
     parent = parent or os.getppid()
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the training process reports Ctrl-C, and ends this one
     signal.signal(signal.SIGTERM, signal.SIG_DFL)  # not a handler of the script's
+    sys.excepthook = _print_unless_disconnected
     dataset = role.reader if role.options.dataset is None else role.options.dataset
     become_worker(role.number, role.processes, role.seed, dataset)
     init_error = None
@@ -335,6 +338,12 @@ def _serve(role: _Role, pipe: Connection, inherited_pipe: Connection | None, par
                 wrapper = ExceptionWrapper(where="in a data loader process")  # type: ignore[no-untyped-call]
                 mark_bad_sample(wrapper, bad_sample_of(error))
                 pipe.send(wrapper)
+
+
+def _print_unless_disconnected(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+    """Keep the thread that hands over shared memory quiet if the training process ends in the middle of that."""
+    if not isinstance(error, ConnectionError | EOFError):
+        sys.__excepthook__(kind, error, trace)
 
 
 def become_worker(number: int, count: int, seed: int, dataset: Any) -> None:

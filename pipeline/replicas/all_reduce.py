@@ -9,7 +9,6 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from datetime import timedelta
 from typing import Any, NamedTuple, Protocol
 
 import torch
@@ -18,6 +17,7 @@ from torch import Tensor
 
 from pipeline.core.all_reduce_codecs import BF16
 from pipeline.errors import PeerLost, PeerOverdue
+from pipeline.transport.gloo_wait import GlooWait
 
 Wait = Callable[[], None]  # returns once a mean is in place; on a GPU, once the current stream waits for it
 
@@ -98,8 +98,7 @@ class FlatMean:
         self._group = weakref.ref(group)
         self._replicas = replicas
         self._timeout = timeout
-        # Given a timeout, NCCL would block the host; its watchdog has one.
-        self._wait_arguments = () if nccl else (timedelta(seconds=timeout.timeout_s),)
+        self._nccl = nccl
         self._casts: dict[int, Tensor] = {}  # by the bucket's address
 
     def start(self, bucket: Tensor, codec: str | None) -> Wait:
@@ -108,17 +107,24 @@ class FlatMean:
             if bucket.data_ptr() not in self._casts:
                 self._casts[bucket.data_ptr()] = torch.empty_like(bucket, dtype=torch.bfloat16)
             message = torch.div(bucket, self._replicas, out=self._casts[bucket.data_ptr()])
-        work: Any = dist.all_reduce(message, group=self._group(), async_op=True)
+        with self._gloo_wait():
+            work: Any = dist.all_reduce(message, group=self._group(), async_op=True)
 
         def wait() -> None:
-            with self._timeout.naming_failures():
-                work.wait(*self._wait_arguments)
+            with self._timeout.naming_failures(), self._gloo_wait() as timeout:
+                if self._nccl:  # given a timeout, it would block the host; its watchdog has one
+                    work.wait()
+                else:
+                    work.wait(timeout)
             if codec == BF16:
                 bucket.copy_(message)
             else:
                 bucket.div_(self._replicas)
 
         return wait
+
+    def _gloo_wait(self) -> GlooWait:
+        return GlooWait(None if self._nccl else self._group(), self._timeout.timeout_s)
 
     def close(self) -> None:
         self._casts = {}

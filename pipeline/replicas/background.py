@@ -15,6 +15,7 @@ from typing_extensions import override
 
 from pipeline.coordination.rpc.future import DeadlineFuture
 from pipeline.core.device_thread import DeviceThread
+from pipeline.core.progress import ProgressDeadline
 
 
 class BackgroundRunner(Protocol):
@@ -81,7 +82,8 @@ class ThreadRunner:
         DeviceThread(target=self._run, name=what).start()
 
     def start(self, work: Callable[[], None]) -> Future[None]:
-        done: Future[None] = DeadlineFuture(self._longest_s, f"{self._what} to end")
+        renewed = ProgressDeadline(self._longest_s).renew
+        done: Future[None] = DeadlineFuture(self._longest_s, f"{self._what} to end", renewed=renewed)
         self._queue.put((work, done))
         return done
 

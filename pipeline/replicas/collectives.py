@@ -22,6 +22,7 @@ from pipeline.cluster.world import World
 from pipeline.core.agreement import Fold, Record, decode_record, encode_record, fold_records
 from pipeline.errors import Fenced, UserError
 from pipeline.report.training_log import MetricsExchange, SynchronousExchange
+from pipeline.transport.gloo_wait import GlooWait
 
 
 class Sums(NamedTuple):
@@ -81,7 +82,7 @@ class Collectives(Protocol):
 
         Args:
             last_stages: agree among the last stages, which alone call this.
-            patient: wait beyond --timeout while a rank reports start-up progress. An elastic job always does.
+            patient: at start-up; the wait can be interrupted, and a timeout names the phases that have stalled.
             if_cut_off: what to return instead of raising the errors below, where the pipeline's other stages might not
                 raise them. All stages then meet the error at their next request for a batch.
 
@@ -207,7 +208,7 @@ class StaticCollectives:
         if patient:
             assert not last_stages, "the barrier needs all ranks"
             world.barrier(awaited)
-        with world.waiting(awaited, ranks):
+        with world.waiting(awaited, ranks), GlooWait(group, world.timeout_s):
             values = reduce_values(encode_record(record), group, _fold_or_refuse)
         return decode_record(type(record), values)
 
@@ -220,8 +221,10 @@ class StaticCollectives:
     def from_last_stage(self, value: Any) -> Any:
         world = self.world
         last = world.last_worker
-        with world.waiting("a value of the last stage", [world.rank_of(world.pipeline, last)]):
-            return broadcast_value(value, world.pipeline_group(), source=last)
+        group = world.pipeline_group()
+        awaited = [world.rank_of(world.pipeline, last)]
+        with world.waiting("a value of the last stage", awaited), GlooWait(group, world.timeout_s):
+            return broadcast_value(value, group, source=last)
 
     def broadcast_from_zero(self, value: Any) -> Any:
         return self.world.broadcast_from_zero(value)

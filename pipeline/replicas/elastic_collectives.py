@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any
 
 from pipeline.cluster.json_collectives import broadcast_value, from_envelope, to_envelope
 from pipeline.cluster.launcher_client import COORDINATOR_SILENT, NO_SUCCESSOR, successor_key
-from pipeline.cluster.progress import ProgressDeadline, naming_stalled_phases
+from pipeline.cluster.progress import naming_stalled_phases
 from pipeline.cluster.relay.client import is_relayed
 from pipeline.cluster.rendezvous import read_value
 from pipeline.cluster.secure.channel import OUTAGE_S
@@ -36,6 +36,7 @@ from pipeline.core.agreement import Record, decode_record, encode_record, fold_r
 from pipeline.core.device_thread import DeviceThread
 from pipeline.core.log import STDOUT, get_logger
 from pipeline.core.peers import server
+from pipeline.core.progress import ProgressDeadline
 from pipeline.core.sections import Sections
 from pipeline.core.server_ring import check_server_replicas
 from pipeline.errors import Fenced, PeerLost, UntrustedMessage
@@ -57,6 +58,7 @@ from pipeline.sync import make_synchroniser
 from pipeline.sync.protocol import is_in_lockstep
 from pipeline.sync.registry import GOSSIPING
 from pipeline.transport import device_waiter
+from pipeline.transport.gloo_wait import GlooWait
 from pipeline.transport.shared_memory import log_fallback
 
 if TYPE_CHECKING:
@@ -163,7 +165,7 @@ class ElasticCollectives:
         self._closing = threading.Event()
         self._nccl: dict[int | None, NcclCarrier] = {}  # by section
         self._server_hosts: list[str] = []
-        self._startup = ProgressDeadline(world.timeout_s)
+        self._progress = ProgressDeadline(world.timeout_s)
 
     # --- joining
 
@@ -208,7 +210,7 @@ class ElasticCollectives:
             on_server=self.elastic_group.on_server,
             max_silence_s=OUTAGE_S,
             on_silent=None if world.control is None else partial(report_silence, world.control.publish),
-            progressed=lambda: not self.elastic_group.has_begun and self._startup.renew(),
+            progressed=self._progress.renew,
         )
         self._client = client
         self.elastic_group.client = client
@@ -462,7 +464,8 @@ class ElasticCollectives:
             return value
         group = self.world.pipeline_group()
         if group is not None:  # needs no coordinator, which may be gone
-            return broadcast_value(value, group, source=self.world.last_worker)
+            with GlooWait(group, self.world.timeout_s):
+                return broadcast_value(value, group, source=self.world.last_worker)
         mine = fit(value, MESSAGE_BYTES) if self.world.is_last_stage else None
         return self.elastic_group.gather("from last", mine, scope="pipeline", fold="given")
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Sequence
+from contextlib import ExitStack
 from functools import partial
 from typing import NamedTuple
 
@@ -27,6 +28,7 @@ from pipeline.replicas.all_reduce import BucketSpec, Timeout, Wait
 from pipeline.replicas.background import ThreadRunner
 from pipeline.replicas.buckets import round_up
 from pipeline.sync.compression.int8_rows import decode, decode_sum, encode
+from pipeline.transport.gloo_wait import GlooWait
 
 MAX_BLOCKS = 1 << 15  # 32 MiB of gradients. A larger bucket goes in parts, which bounds the buffers at 48 MiB
 
@@ -195,6 +197,7 @@ class GlooInt8Mean:
 
     def __init__(self, groups: HostGroups, largest: int, timeout: Timeout) -> None:
         self._exchange = Int8Exchange(groups, largest, torch.device("cpu"))
+        self._groups = [weakref.ref(group) for group in (groups.inside, groups.between) if group is not None]
         self._timeout = timeout
         self._thread = ThreadRunner("the exchange of int8 gradients", longest_s=3 * timeout.timeout_s)
         self._host_copies: dict[int, Tensor] = {}  # by the bucket's address
@@ -220,7 +223,9 @@ class GlooInt8Mean:
     def _average(self, bucket: Tensor, codec: str | None, filled: torch.cuda.Event | None = None) -> None:
         if filled is not None:
             filled.synchronize()
-        with self._timeout.naming_failures():
+        with self._timeout.naming_failures(), ExitStack() as waits:
+            for group in self._groups:
+                waits.enter_context(GlooWait(group(), self._timeout.timeout_s))
             self._exchange.average(bucket, codec)
 
     def close(self) -> None:

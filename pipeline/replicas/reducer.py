@@ -34,6 +34,7 @@ from pipeline.replicas.paced_mean import PacedMean
 from pipeline.replicas.rounding_watch import Matrix, RoundingWatch
 from pipeline.stage.profiler_ranges import profiler_range
 from pipeline.stage.weights import Weights
+from pipeline.transport.gloo_wait import GlooWait
 
 DEFAULT_BUCKET_BYTES = BUCKET_BYTES
 
@@ -119,6 +120,7 @@ class GradientReducer:
         last = next(section.group for section in reversed(sections) if section.group is not None)
         # A weak reference: the group's threads must end with torch.distributed, before Python exits.
         self._weights = weights
+        self._timeout_s = timeout_s
         self._group = weakref.ref(last)
         self._replicas = dist.get_world_size(last)
         self._late = late
@@ -282,7 +284,8 @@ class GradientReducer:
         flat = torch.stack(counts)
         if self._nccl:
             self.before_collective(self._group_name)
-        dist.all_reduce(flat, group=self._group())
+        with GlooWait(None if self._nccl else self._group(), self._timeout_s):
+            dist.all_reduce(flat, group=self._group())
         return tuple(flat.div_(self._replicas))
 
     def finish(self) -> None:

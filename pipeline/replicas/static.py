@@ -35,6 +35,7 @@ from pipeline.stage.sections import StageSection, split_stage
 from pipeline.stage.stage import Stage
 from pipeline.stage.state_dict import floating_buffers
 from pipeline.stage.weight_average import WeightAverage
+from pipeline.transport.gloo_wait import GlooWait
 
 logger = get_logger(__name__, rank_zero_only=True)
 
@@ -204,7 +205,11 @@ class StaticReplicas:
 
     def share_buffers(self, *, are_alike: bool = False) -> None:
         for section, buffers in zip(self._sections, self._buffers, strict=True):
-            buffers.broadcast(self._group(section), are_alike=are_alike)
+            with self._waiting_for(self._group(section)):
+                buffers.broadcast(self._group(section), are_alike=are_alike)
+
+    def _waiting_for(self, group: dist.ProcessGroup) -> GlooWait:
+        return GlooWait(group, self._collectives.world.timeout_s)
 
     @torch.no_grad()
     def final_sync(self) -> None:
@@ -247,14 +252,16 @@ class StaticReplicas:
         if len(set(self._batch_sizes)) > 1:  # in float64, which leaves frozen statistics exactly as they are
             flat = flat.double() * self._batch_sizes[self._collectives.world.pipeline]
             total_weight = sum(self._batch_sizes)
-        dist.all_reduce(flat, group=group)
+        with self._waiting_for(group):
+            dist.all_reduce(flat, group=group)
         means = torch.split(flat.div_(total_weight), [buffer.numel() for buffer in buffers])
         for buffer, mean in zip(buffers, means, strict=True):
             buffer.copy_(mean.view_as(buffer))
 
     def _gather_statistics(self, flat: Tensor, buffers: list[Tensor], group: dist.ProcessGroup) -> dict[str, Tensor]:
         rows = [torch.empty_like(flat) for _ in range(self._pipelines)]
-        dist.all_gather(rows, flat, group=group)
+        with self._waiting_for(group):
+            dist.all_gather(rows, flat, group=group)
         columns = torch.split(torch.stack(rows), [buffer.numel() for buffer in buffers], dim=1)
         by_address = {buffer.data_ptr(): column for buffer, column in zip(buffers, columns, strict=True)}
         return {

@@ -16,6 +16,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
+from math import inf
 from time import perf_counter
 from typing import Any, Protocol
 
@@ -23,6 +24,7 @@ import torch
 
 from pipeline.core.actions import Action, Handlers, Op
 from pipeline.core.frame_stack import with_room_for_callees
+from pipeline.core.progress import SlowPasses
 from pipeline.models.labels import LateChecks
 from pipeline.schedules.orders import Program
 from pipeline.schedules.passes import with_late_rounds
@@ -197,6 +199,7 @@ class Executor:
         run_ahead: limits how many forwards are queued on a GPU, in training and in validation.
         late_checks: lets a forward on a GPU check its labels without waiting for the result.
         before_exchange: is called with the peer, before transfers under NCCL are queued.
+        timeout_s: that of the other ranks, which the first slow passes and loads start again.
     """
 
     def __init__(
@@ -217,6 +220,7 @@ class Executor:
         run_ahead: RunAheadLimit | None = None,
         late_checks: LateChecks | None = None,
         before_exchange: Callable[[int], object] = lambda peer: None,
+        timeout_s: float = inf,
     ) -> None:
         self.stage = stage
         self.transport = transport
@@ -241,6 +245,7 @@ class Executor:
         if late_checks is not None:
             self._checking_labels = late_checks.collecting
         self._busy_s = 0.0
+        self._slow_passes = SlowPasses(timeout_s)
         handlers = self._handlers()
         self._evaluation = handlers | {Op.FORWARD: self._evaluate, Op.BACKWARD: self._acknowledge}
         training = handlers if wrap is None else wrap(handlers)
@@ -324,6 +329,7 @@ class Executor:
         updated = self.hooks.updated
         update = Op.UPDATE  # an enum lookup is slow in older versions of Python
         begin = self.flight_recorder.started.append
+        slow_s = self._slow_passes.slow_s
         actions = self._run_exchanges(program) if self._ordered else self._post_receives(program)
         for action in actions:
             op = action.op
@@ -335,6 +341,8 @@ class Executor:
             else:
                 handlers[op](action)
             end = perf_counter()
+            if end - start > slow_s and (op in _COMPUTING or op is Op.LOAD):
+                self._slow_passes.finished((op, action.stage, handlers is self._evaluation))
             if op in _COMPUTING:
                 start = self._after_waiting(action, start)
                 self._busy_s += end - start

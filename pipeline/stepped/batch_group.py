@@ -17,6 +17,7 @@ from pipeline.cluster.world import World
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.models.replay.structure import Described, Known, rebuild
 from pipeline.train.evaluation.last_stages import as_bytes, from_bytes, transfer
+from pipeline.transport.gloo_wait import GlooWait
 
 
 @dataclass(frozen=True)
@@ -36,14 +37,14 @@ class BatchGroup:
 
     def gather(self, value: Any) -> dict[int, Any]:
         """Return each rank's JSON value."""
-        with self.world.waiting("comparing batches", self.ranks):
+        with self.world.waiting("comparing batches", self.ranks), GlooWait(self.group, self.world.timeout_s):
             return dict(zip(self.ranks, gather_values(value, self.group), strict=True))
 
     def share(self, batch: Any) -> Any:
         """Return the source's batch. The classes of its objects are looked up in this rank's own."""
         is_source = self.world.rank == self.source
         message = self._as_message(batch) if is_source else None
-        with self.world.waiting("a batch", self.ranks):
+        with self.world.waiting("a batch", self.ranks), GlooWait(self.group, self.world.timeout_s):
             message = transfer(message, self.group, source=self.ranks.index(self.source))
         return batch if is_source else self._from_message(message, like=batch)
 
@@ -60,7 +61,7 @@ class BatchGroup:
                 batch = own_batch if pipeline == world.pipeline else batch_of(pipeline)
                 by_rank |= dict.fromkeys(world.placement.ranks_of(pipeline), as_bytes(self._as_message(batch)))
         lengths = torch.tensor([len(by_rank.get(rank, ())) for rank in self.ranks], device="cpu")
-        with world.waiting("a batch", self.ranks):
+        with world.waiting("a batch", self.ranks), GlooWait(self.group, world.timeout_s):
             dist.broadcast(lengths, self.source, group=self.group)
             received = torch.empty(int(lengths.max()), dtype=torch.uint8, device="cpu")
             if is_source:

@@ -25,8 +25,9 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from pipeline.cluster.progress import SharedValues, StoreValues
+from pipeline.cluster.progress import StoreValues
 from pipeline.cluster.world import World
+from pipeline.core.progress import SharedValues
 
 _TOGETHER = "together"
 _FIRST_PAUSE_S = 0.001

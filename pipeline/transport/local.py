@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from pipeline.core.host_data import is_host_data
+from pipeline.core.progress import ProgressDeadline
 from pipeline.transport.protocol import HOST_CHANNELS, BaseTransport, Tensors, WorkerId, channels_of
 
 Queues = dict[tuple[int, int, str], "Queue[tuple[int, Tensors]]"]
@@ -36,10 +37,15 @@ class LocalTransport(BaseTransport):
         self._queues[self._who.stage, to, channel].put((microbatch, tuple(map(_copy, tensors))))
 
     def recv(self, source: int, channel: str, microbatch: int) -> Tensors:
-        try:
-            number, tensors = self._queues[source, self._who.stage, channel].get(timeout=self._timeout_s)
-        except Empty:
-            raise self._who.lost(source, channel, microbatch, self._timeout_s) from None
+        queue = self._queues[source, self._who.stage, channel]
+        deadline = ProgressDeadline(self._timeout_s)
+        while True:
+            try:
+                number, tensors = queue.get(timeout=deadline.poll_s)
+                break
+            except Empty:
+                if deadline.expired():
+                    raise self._who.lost(source, channel, microbatch, self._timeout_s) from None
         if number != microbatch:
             raise self._who.wrong(source, channel, microbatch, number)
         if self._device is None or channel in HOST_CHANNELS:

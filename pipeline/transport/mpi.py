@@ -26,6 +26,7 @@ import torch
 from torch import Tensor
 
 from pipeline.core.device_thread import DeviceThread
+from pipeline.core.progress import ProgressDeadline
 from pipeline.errors import PeerLost
 from pipeline.transport.buffer_pool import ReceiveSlot, SlotRing
 from pipeline.transport.protocol import (
@@ -265,12 +266,12 @@ class MpiTransport(BaseTransport):
 
     def _wait(self, test: Callable[[], bool]) -> bool:
         """Poll `test`, spinning at first and then sleeping ever longer. Returns False at the deadline."""
-        deadline = time.perf_counter() + self._timeout_s
         if self._spin(test):
             return True
+        deadline = ProgressDeadline(self._timeout_s)
         pause = MIN_SLEEP_S
         while not test():
-            if time.perf_counter() >= deadline:
+            if deadline.expired():
                 return False
             self._reap()
             time.sleep(pause)

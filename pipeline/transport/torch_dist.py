@@ -21,7 +21,6 @@ import math
 import struct
 import time
 from collections import deque
-from datetime import timedelta
 from math import inf
 from typing import Any
 
@@ -32,6 +31,7 @@ from typing_extensions import override
 
 from pipeline.errors import PeerLost, first_line
 from pipeline.transport.buffer_pool import ReceiveSlot, SlotRing
+from pipeline.transport.gloo_wait import GlooWait
 from pipeline.transport.protocol import (
     CHANNELS,
     NEIGHBOUR_CHANNELS,
@@ -173,7 +173,6 @@ class TorchTransport(BaseTransport):
         self._group: Any = group
         self._who = who
         self._timeout_s = timeout_s
-        self._timeout = timedelta(seconds=timeout_s)
         self._outboxes: dict[tuple[int, str], _DistOutbox] = {}
         self._inboxes: dict[tuple[int, str], _DistInbox] = {}
         self._to_post: list[_DistInbox] = []
@@ -266,7 +265,7 @@ class TorchTransport(BaseTransport):
 
     def _wait_sent(self, work: Any, outbox: _DistOutbox, number: int) -> None:
         try:
-            work.wait(self._timeout)
+            self._wait(work)
         except RuntimeError as error:
             raise PeerLost(
                 f"{self._who} waited {self._timeout_s:g} s for {self._who.name(outbox.peer)} to take "
@@ -384,13 +383,17 @@ class TorchTransport(BaseTransport):
     def _await(self, work: Any, inbox: _DistInbox, microbatch: int) -> None:
         start = time.monotonic()
         try:
-            work.wait(self._timeout)
+            self._wait(work)
         except RuntimeError as error:
             # at most the deadline: on a busy machine this thread may learn of it a little later
-            waited_s = min(time.monotonic() - start, self._timeout.total_seconds())
+            waited_s = min(time.monotonic() - start, self._timeout_s)
             why = first_line(error)
-            late = waited_s >= self._timeout.total_seconds()
+            late = waited_s >= self._timeout_s
             raise self._who.lost(inbox.peer, inbox.channel, microbatch, waited_s, why, late=late) from error
+
+    def _wait(self, work: Any) -> None:
+        with GlooWait(self._group, self._timeout_s, of_collectives=False) as timeout:
+            work.wait(timeout)
 
     def close(self) -> None:
         self._inboxes.clear()

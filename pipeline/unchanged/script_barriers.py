@@ -19,12 +19,12 @@ from itertools import count
 from typing import Any
 
 from pipeline.cluster.exit_handler import control_channel
-from pipeline.cluster.progress import SharedValues
 from pipeline.cluster.rank_info import RankInfo, identify_quietly
 from pipeline.core import patches
 from pipeline.core.extra_arguments import STARTED_FOR, started_for
 from pipeline.core.hidden_rank import is_in_stream
 from pipeline.core.log import get_logger
+from pipeline.core.progress import SharedValues
 from pipeline.errors import PeerLost, UserError
 from pipeline.unchanged.trainer_program import is_trainer_program
 

@@ -37,6 +37,15 @@ def test_a_rank_that_waits_for_data_is_named_but_keeps_its_device(tmp_path):
 
 
 @thorough
+def test_a_hang_in_a_later_step_ends_the_job_after_one_timeout_and_without_a_healthy_ranks_traceback(tmp_path):
+    with local_hosts(tmp_path, [*SCRIPT, "--timeout", "8", "--no-shared-memory"], HANGS_IN="model") as hosts:
+        launcher = hosts.start("home", "-w", "2", *hosts.script)
+        launcher.ends_with(1, "pipeline 1) hangs in F")
+    assert "PeerOverdue: waited 8 s for the gradients" in launcher.text()
+    assert "Traceback" not in launcher.text() and "no progress for" not in launcher.text()
+
+
+@thorough
 def test_a_standstill_is_reported_long_before_the_timeout_and_ends_nothing(tmp_path, monkeypatch):
     set_deadlines(monkeypatch, still_s=2.0)
     with local_hosts(tmp_path, SCRIPT, HANGS_IN="callback") as hosts:

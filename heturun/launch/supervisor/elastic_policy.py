@@ -413,7 +413,8 @@ class SupervisorState:
             return replace(self, hang_at=-inf)
         failed = {failure.rank for pipeline in self.pipelines for failure in pipeline.outcome.failures}
         timed_out_at = self.timed_out_at if report.rank is None else now
-        return replace(self, hang=diagnose(report.statuses, failed=failed), hang_at=now, timed_out_at=timed_out_at)
+        hang = diagnose(report.statuses, failed=failed, timed_out=report.rank)
+        return replace(self, hang=hang, hang_at=now, timed_out_at=timed_out_at)
 
     def with_hang(self, verdict: RootCause, now: float, tail: Tail = lambda _: ()) -> RootCause:
         """Return a failure with its hang, if it is a worker's timeout, or has followed from one."""
@@ -558,7 +559,7 @@ class SupervisorState:
         """Record a pipeline's loss, and ask the recovery policy about it."""
         fault = self._classify(verdict, pipeline.outcome, tail, is_restart=self.is_restart or pipeline.incarnation > 0)
         worked_s = None if pipeline.began_at is None else now - pipeline.began_at
-        recovery = self.recovery.failed(pipeline.part, fault, now, worked_s=worked_s)
+        recovery = self._counting_timeout(fault, now).failed(pipeline.part, fault, now, worked_s=worked_s)
         secondary = pipeline.outcome.primary is None or is_stop(verdict)
         loss = PipelineLoss(
             pipeline.number,
@@ -649,6 +650,8 @@ class SupervisorState:
         user_error = self._user_error
         if user_error is not None:
             return user_error
+        if self.recovery.keeps_timing_out and self.losses:
+            return self.losses[-1].verdict
         if self.left >= self.wanted or now < self._settled_at:
             return None
         return TooFewPipelines(self.left, self.wanted, self._cause)
@@ -713,7 +716,13 @@ class SupervisorState:
     def ended_by(self, fault: Fault, now: float, *, saved: bool) -> SupervisorState:
         """Return the state in which the recovery policy has judged this attempt. `saved`: it has made progress."""
         worked_s = None if self.began_at is None else now - self.began_at
-        return replace(self, recovery=self.recovery.failed(JOB, fault, now, worked_s=worked_s, saved=saved))
+        recovery = self._counting_timeout(fault, now).failed(JOB, fault, now, worked_s=worked_s, saved=saved)
+        return replace(self, recovery=recovery)
+
+    def _counting_timeout(self, fault: Fault, now: float) -> Recovery:
+        """Count a timeout by its report, since it may cost several pipelines and then the job."""
+        is_reported = now <= self.timed_out_at + HANG_EXPLAINS_S + self.rules.stop_s
+        return self.recovery.counting_timeout(fault, self.timed_out_at if is_reported else now)
 
     @property
     def _settled_at(self) -> float:

@@ -35,6 +35,7 @@ OUTAGE = re.compile(
 # torch's watchdog aborts any process that waits so long, also a healthy one. torch 2.16 has the last two wordings.
 NCCL_TIMEOUT = re.compile(r"collective operation timeout|on rank \d+ due to timeout|NCCL operation timed out")
 NO_PROGRESS = "no progress for"  # from a worker's own watchdog
+USERS_TIMEOUT = "a timeout in metrics or callbacks"  # the `error` of such a fault
 
 
 class Cause(Enum):
@@ -55,7 +56,8 @@ class Fault(NamedTuple):
     """A failure, as the policy sees it.
 
     Attributes:
-        error: what identifies an error or a native crash, without numbers; "" for a kill, a timeout or an outage.
+        error: what identifies an error or a native crash, without numbers; "" for a kill, an outage, or a timeout
+            other than `USERS_TIMEOUT`.
         may_pass: whether an error may go away by itself, if it keeps a job that has trained from starting.
         is_bad_sample: whether one sample cannot be read, although others can. Its `error` keeps its numbers.
     """
@@ -116,6 +118,8 @@ def classify(
     """
     if secondary and is_restart and not has_started:
         return Fault(Cause.UNREACHABLE)
+    if verdict.hang is not None and verdict.hang.users_code:
+        return Fault(Cause.WORKER_LOST, USERS_TIMEOUT)
     if secondary or is_stop(verdict) or verdict.exited in (None, *KILLED):
         return Fault(Cause.WORKER_LOST)
 

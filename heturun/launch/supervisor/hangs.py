@@ -9,6 +9,7 @@
     waits for data, saves, or runs a callback or other code            yes        no
     waits for other ranks                                              no
 
+Only a rank that has been still for about as long as the one that timed out is named, since a shorter pass may yet end.
 If some rank computes or has such a GPU, only those are named. If all ranks of a job would be named, none is.
 """
 
@@ -20,6 +21,7 @@ from typing import NamedTuple
 from pipeline.core.worker_status import STILL_S, Activity, WorkerStatus
 
 SUSPECT_S = 5.0  # a rank that has begun an action within this time is working, unless the whole wait was short
+BLAMED_SHARE = 0.75  # of the wait; a rank that hangs has begun its action up to a step after the others' waits
 
 
 class Suspect(NamedTuple):
@@ -31,9 +33,14 @@ class Suspect(NamedTuple):
 
 
 class Hang(NamedTuple):
-    """What a hang report shows. Without `suspects`, it does not show the cause."""
+    """What a hang report shows. Without `suspects`, it does not show the cause.
+
+    Attributes:
+        users_code: the ranks that keep the job waiting in the user's metrics or callbacks, even if all do.
+    """
 
     suspects: tuple[Suspect, ...] = ()
+    users_code: tuple[int, ...] = ()
 
     @property
     def ranks(self) -> list[int]:
@@ -43,27 +50,36 @@ class Hang(NamedTuple):
         """Return it as the cause for which an elastic job has lost the pipeline of these ranks."""
         own = tuple(suspect for suspect in self.suspects if suspect.rank in ranks)
         if own:
-            return Hang(own)
+            return Hang(own, tuple(rank for rank in self.users_code if rank in ranks))
         # A device is charged once, when its own pipeline is lost.
-        return Hang(tuple(suspect._replace(is_device_at_fault=False) for suspect in self.suspects))
+        return self._replace(suspects=tuple(suspect._replace(is_device_at_fault=False) for suspect in self.suspects))
 
 
-def diagnose(statuses: Mapping[int, WorkerStatus | None], *, failed: Collection[int] = ()) -> Hang:
+def diagnose(
+    statuses: Mapping[int, WorkerStatus | None], *, failed: Collection[int] = (), timed_out: int | None = None
+) -> Hang:
     """Apply the module's table.
 
     Args:
         statuses: by rank; None for one that has not replied.
         failed: the ranks that are exiting, of which only the GPUs count.
+        timed_out: the rank that has; without one, the longest wait counts.
     """
     replies = {rank: status for rank, status in sorted(statuses.items()) if status is not None}
     silent = [rank for rank in sorted(statuses) if rank not in replies and rank not in failed]
     longest_s = max((status.seconds for status in replies.values()), default=0.0)
     least_s = max(STILL_S, min(SUSPECT_S, longest_s / 2))
     still = {rank: status for rank, status in replies.items() if status.seconds >= least_s}
+    waited_s = replies[timed_out].seconds if timed_out in replies else longest_s
+    # A longer wait has been extended by other ranks' progress.
+    waited_s = min([waited_s, *(status.timeout_s for status in replies.values() if status.timeout_s)])
 
     hung = []
+    users_code = []
     delayed = [Suspect(rank, "does not reply: it is frozen, or unreachable", True) for rank in silent]
     for rank, status in still.items():
+        if status.seconds < BLAMED_SHARE * waited_s:
+            continue
         if status.is_gpu_busy:
             if _has_hung_gpu(rank, still, have_all_replied=len(replies) == len(statuses)):
                 hung.append(Suspect(rank, "hangs on its GPU, which does not finish its own work", True))
@@ -73,11 +89,15 @@ def diagnose(statuses: Mapping[int, WorkerStatus | None], *, failed: Collection[
             hung.append(Suspect(rank, f"hangs in {status.doing}, at {status.line}", True))
         else:
             delayed.append(Suspect(rank, f"is stuck while it {status.activity.value}, at {status.line}", False))
+            if status.activity is Activity.CALLS_BACK:
+                users_code.append(rank)
 
+    if hung:
+        users_code = []
     suspects = hung or sorted(delayed)
     if len(suspects) == len(statuses) > 1:
-        return Hang()
-    return Hang(tuple(suspects))
+        suspects = []
+    return Hang(tuple(suspects), tuple(users_code))
 
 
 def _has_hung_gpu(rank: int, still: Mapping[int, WorkerStatus], *, have_all_replied: bool) -> bool:

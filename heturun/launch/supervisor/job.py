@@ -429,7 +429,7 @@ class Job:
         elif isinstance(event, Lost):
             self.connected.difference_update((rank, event.incarnation) for rank in event.ranks)
         elif isinstance(event, Published) and event.key == LAST_SAVE:
-            self.saves = self.saves.after(Save.from_json(event.value), is_restart=self._earlier_saves is not None)
+            self._note_save(Save.from_json(event.value))
         elif isinstance(event, Published) and event.key == OWN_LOOP:
             self.job_state = replace(self.job_state, has_own_loop=True)
         elif isinstance(event, KeyRequested) and not self.stopping:
@@ -445,12 +445,19 @@ class Job:
         elif isinstance(event, HangReport) and not self.stopping:
             self._print_hang_report(event)
 
+    def _note_save(self, save: Save) -> None:
+        advances = self.saves.advances
+        self.saves = self.saves.after(save, is_restart=self._earlier_saves is not None)
+        if self.saves.advances > advances:
+            self.job_state = replace(self.job_state, recovery=self.job_state.recovery.without_timeouts())
+
     def _print_hang_report(self, report: HangReport) -> None:
         if report.rank is not None:  # the failure that follows names the cause
             self.console.note(*format_hang_report(report, self.plan.processes))
         elif report.still_s is not None and self.grace.number is None:
-            finding = self.report.describe_hang(diagnose(report.statuses))
-            advice = f"warning: {finding}; the job waits on, until its --timeout"
+            hang = diagnose(report.statuses)
+            limit = "for a multiple of its --timeout" if hang.users_code else "until its --timeout"
+            advice = f"warning: {self.report.describe_hang(hang)}; the job waits on, {limit}"
             self.console.note(*format_hang_report(report, self.plan.processes), advice)
 
     def _write_journal(self, event: Published, before: SupervisorState) -> None:

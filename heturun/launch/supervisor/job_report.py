@@ -72,7 +72,11 @@ class JobReport:
             return [f"heturun: {self._headline(verdict)}:", *lines, f"heturun: {NO_RENDEZVOUS_REMEDY}"]
         if verdict.hang is not None:
             timeout = f"heturun: {self._name(verdict.rank)} has given up waiting:"
-            return [timeout, *lines, f"heturun: {self.describe_hang(verdict.hang)}"]
+            is_healthy = bool(verdict.hang.suspects) and verdict.rank not in verdict.hang.ranks
+            if is_healthy and verdict.error is not None:
+                lines = [verdict.error.line]
+            remedy = "; if that is only slow, raise --timeout" if verdict.hang.users_code else ""
+            return [timeout, *lines, f"heturun: {self.describe_hang(verdict.hang)}{remedy}"]
         if not may_name_a_cause(lines[-1]):
             return [f"heturun: {self.describe(verdict)}:", *lines]
         return [f"heturun: {self._headline(verdict)}:", *lines]
@@ -97,6 +101,8 @@ class JobReport:
 
     def describe_hang(self, hang: Hang) -> str:
         """Name the ranks that keep the job waiting, or say that they are not known."""
+        if not hang.suspects and hang.users_code:
+            return "the job is stuck while its ranks run a callback or compute metrics"
         if not hang.suspects:
             return "the job hangs, and heturun cannot tell which rank is the cause"
         findings = [f"{self._name(suspect.rank)} {suspect.finding}" for suspect in hang.suspects[:MAX_SUSPECTS]]

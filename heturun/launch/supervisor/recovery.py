@@ -5,6 +5,8 @@ The job is judged by what it has done. Progress is a save at a later step. The f
 the job                                                       it is tried again                  uses a restart
 has failed `SAME_ERRORS` times at one sample, while others    never
   can be read
+has timed out `SAME_ERRORS` times in the user's metrics or    never
+  callbacks, in any pipelines, since its last progress
 has trained, and meets an obstacle before its first step:     by `BLOCKED` or `UNREACHABLE`,     no
   any other failure; after an edit, only a kill, a timeout,     for --wait-for-hosts
   or the lack of a host, a device, memory or a file
@@ -40,7 +42,7 @@ from typing import NamedTuple
 
 from typing_extensions import override
 
-from heturun.launch.supervisor.faults import Cause, Fault
+from heturun.launch.supervisor.faults import USERS_TIMEOUT, Cause, Fault
 from pipeline.core.deadlines import DEADLINES
 from pipeline.placement import Device
 
@@ -49,6 +51,10 @@ HEALTHY_S = 600.0  # of work, after which earlier failures no longer lengthen th
 HEALTHY_DEVICE_S = 3600.0
 SAME_ERRORS = 3  # attempts that may end with one error, without progress between them
 UNFIT_HOST = (Cause.DEVICE_FAILED, Cause.HOST_DIFFERS)  # these keep a pipeline out until somebody mends them
+SLOW_USERS_CODE = (
+    f"its metrics or callbacks have timed out {SAME_ERRORS} times without a newer save (if they are only slow, raise "
+    "--timeout)"
+)
 
 
 class Backoff(NamedTuple):
@@ -134,6 +140,7 @@ class Recovery:
         has_trained: whether any attempt has made a step.
         has_progressed: whether any has made progress.
         bad_samples: each failure at a sample, with its error. Progress mends no sample, so they stay.
+        users_timeouts: when the user's metrics or callbacks have timed out since the last progress.
     """
 
     max_restarts: int = 0
@@ -143,6 +150,7 @@ class Recovery:
     has_trained: bool = False
     has_progressed: bool = False
     bad_samples: tuple[tuple[Part, str], ...] = ()
+    users_timeouts: frozenset[float] = frozenset()
 
     def of(self, part: Part) -> Record:
         return self.records.get(part, Record())
@@ -159,6 +167,21 @@ class Recovery:
         """Return the history once the job has saved at a later step."""
         records = {**self.records, JOB: self.of(JOB)._replace(errors=())}
         return replace(self, records=records, has_progressed=True).trains()
+
+    def counting_timeout(self, fault: Fault, at: float) -> Recovery:
+        """Return the history with this fault, if it is a `USERS_TIMEOUT`. Those of one time count once."""
+        if fault.error != USERS_TIMEOUT:
+            return self
+        return replace(self, users_timeouts=self.users_timeouts | {at})
+
+    def without_timeouts(self) -> Recovery:
+        """Return the history at the moment of a save at a later step, which an attempt's timeouts may follow."""
+        return replace(self, users_timeouts=frozenset())
+
+    @property
+    def keeps_timing_out(self) -> bool:
+        """Whether the user's metrics or callbacks have timed out so often that the job ends."""
+        return len(self.users_timeouts) >= SAME_ERRORS
 
     def tried_early(self, now: float) -> Recovery:
         """Return the history if the job is tried at once, on other hosts or devices. That try is not its last."""
@@ -178,7 +201,9 @@ class Recovery:
             history = history.trains(part)
         if fault.is_bad_sample:
             history = replace(history, bad_samples=(*history.bad_samples, (part, fault.error)))
-        if worked_s is None and history._waits_for(part.kind, fault):
+        if part.kind in (Kind.JOB, Kind.PIPELINE) and self.keeps_timing_out:
+            record = history.of(part)._replace(fault=fault, is_free=False, retry_at=inf, why_not=SLOW_USERS_CODE)
+        elif worked_s is None and history._waits_for(part.kind, fault):
             record = history._after_obstacle(part, fault, now)
         else:
             record = history._after_failure(part, fault, now, worked_s=worked_s, saved=saved)

@@ -14,9 +14,9 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from io import FileIO
-from time import monotonic
 from typing import NamedTuple
 
+from pipeline.core.progress import ProgressDeadline
 from pipeline.replicas.all_reduce import Timeout
 from pipeline.transport.shared_memory import Segment, SharedMemoryUnavailable
 
@@ -113,7 +113,7 @@ class Signals:
             self._received.update(_SIGNAL.iter_unpack(os.read(self._inbox.fileno(), _READ_BYTES)))
 
     def _wait_until_none(self, awaited: Callable[[], list[int]], *, check_s: float) -> None:
-        deadline = monotonic() + self._timeout.timeout_s
+        deadline = ProgressDeadline(self._timeout.timeout_s)
         while ranks := awaited():
             if self._poll.poll(check_s * 1e3):
                 self._receive()
@@ -121,5 +121,5 @@ class Signals:
             ended = [rank for rank in ranks if not self._members[rank].segment.owner_is_alive()]
             if ended and not self._poll.poll(0):  # a member may end right after its last signal
                 raise self._timeout.lost(f"rank {ended[0]} has ended")
-            if not ended and monotonic() > deadline:
+            if not ended and deadline.expired():
                 raise self._timeout.overdue(f"no answer from rank {', '.join(map(str, ranks))}")

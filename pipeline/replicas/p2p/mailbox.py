@@ -203,6 +203,7 @@ class Mailbox:
         *,
         deadline: float,
         probe: Callable[[int], bool],
+        renew: Callable[[], float] | None = None,
     ) -> list[Tensor]:
         """Wait for the parts `keys` and return them in that order.
 
@@ -210,6 +211,7 @@ class Mailbox:
             members: the round's pipelines, with their generations at its start.
             deadline: a time of the mailbox's clock.
             probe: whether the connection to a pipeline is broken; polled every `PROBE_S`.
+            renew: returns the deadline anew; polled likewise.
 
         Raises:
             GroupBroken: a missing part's sender is lost, or a member aborted the round.
@@ -233,6 +235,8 @@ class Mailbox:
             for sender in {key.sender for key in missing}:
                 if probe(sender):  # not under the lock: it takes others
                     self.cut(sender, members[sender], members[self.pipeline])
+            if renew is not None:
+                deadline = renew()
 
     def peek(self, key: PartKey) -> Tensor | None:
         """The part if it has come; it stays for `collect`."""

@@ -9,6 +9,7 @@ from typing import Protocol
 
 from torch import Tensor
 
+from pipeline.core.progress import ProgressDeadline
 from pipeline.errors import PeerLost
 from pipeline.replicas.p2p.frames import FrameKind, Header, View, view_of
 from pipeline.replicas.p2p.mailbox import Mailbox, PartKey
@@ -51,12 +52,19 @@ class Round:
         self.stream = stream
         self.generations = members
         self._others = others_in_turn(tuple(members), p2p.pipeline)
+        self._progress = ProgressDeadline(p2p.timeout_s)
         self.restart_clock()
 
     def restart_clock(self) -> None:
         """Renew the deadline: it bounds the wait for one slice, however long the whole vector takes."""
         self.began = self._p2p.now()
         self.deadline = self.began + self._p2p.timeout_s
+
+    def renewed_deadline(self) -> float:
+        """Return the deadline, which starts again if a rank has reported progress; a wait calls it regularly."""
+        if self._progress.renew():
+            self.restart_clock()
+        return self.deadline
 
     def post(self, sender: int, part: int, target: Tensor) -> None:
         """Have a sender's part received straight into `target`, unless it has arrived already."""
@@ -89,7 +97,9 @@ class Round:
     def collect_bytes(self, senders: Sequence[int], part: int) -> list[Tensor]:
         """Wait for a part from each sender, as (bytes,) uint8."""
         keys = [PartKey(sender, self.number, part, self.stream) for sender in senders]
-        return self._mailbox.collect(keys, self.generations, deadline=self.deadline, probe=self._p2p.is_disconnected)
+        return self._mailbox.collect(
+            keys, self.generations, deadline=self.deadline, probe=self._p2p.is_disconnected, renew=self.renewed_deadline
+        )
 
     def as_values(self, memory: Tensor, sender: int, like: Tensor, numel: int | None = None) -> Tensor:
         """View the bytes from a sender with the dtype of `like`.

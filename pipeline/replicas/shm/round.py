@@ -159,7 +159,7 @@ class SharedRound:
                 except SharedMemoryUnavailable as error:  # the peer has died or given up, as the check will find
                     problem = f": {error}"
             self.tcp.check([peer])
-            if self._p2p.now() >= self.tcp.deadline:
+            if self._p2p.now() >= self.tcp.renewed_deadline():
                 raise PeerOverdue(
                     f"pipeline {self._p2p.pipeline} waited {self._p2p.timeout_s:g} s for the weights of "
                     f"pipeline {peer} in round {self.tcp.number}{problem}"

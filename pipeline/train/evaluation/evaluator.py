@@ -17,6 +17,7 @@ from typing import Annotated, Any, NamedTuple
 from torch import Tensor
 
 from pipeline.core.agreement import Fold
+from pipeline.core.progress import running_users_code
 from pipeline.errors import UserError, one_line
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.outputs import Labels, OutputRecorder, concatenated
@@ -243,7 +244,8 @@ class Evaluator:
         try:
             outputs = concatenated([part for part in parts if part is not None])
             if compute_metrics and computes and labelled:
-                metrics = _checked(compute_metrics(_as_arrays(outputs)))
+                with running_users_code(self._world.timeout_s):
+                    metrics = _checked(compute_metrics(_as_arrays(outputs)))
         except Exception as error:
             return None, _ComputedMetrics(error=self._failure(error, "compute_metrics"))
         if not computes:

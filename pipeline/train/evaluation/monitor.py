@@ -22,6 +22,7 @@ from torch import Tensor
 from pipeline.checkpointing.directory import find_step
 from pipeline.core.agreement import Fold
 from pipeline.core.extra_arguments import TRIAL_GOES_ON, TRIAL_TARGET, is_switched_on
+from pipeline.core.progress import running_users_code
 from pipeline.core.target import FRACTIONS, Target
 from pipeline.errors import UserError
 from pipeline.models.replay.batch import default_loss
@@ -92,6 +93,7 @@ class Monitor(ValuesOnly):
         """Start or resume after `batches` batches."""
         self.name_run()
         self._call("on_train_begin", batches)
+        self._wait_for_callbacks()
 
     def name_run(self) -> None:
         """Give the trackers' run an id, unless the checkpoint has one. Elastic replicas copy the first one's."""
@@ -209,6 +211,12 @@ class Monitor(ValuesOnly):
     def end(self, batches: int) -> None:
         """End the run after `batches` batches."""
         self._call("on_train_end", batches)
+        self._wait_for_callbacks()
+
+    def _wait_for_callbacks(self) -> None:
+        """Wait on the host for all ranks' callbacks, since NCCL and the export have fixed timeouts."""
+        if self._callbacks:
+            self._collectives.barrier()
 
     def close(self) -> None:
         """Let the trackers write what is left; needs no other rank."""
@@ -256,7 +264,8 @@ class Monitor(ValuesOnly):
             log_history=self._history,
         )
         args = SimpleNamespace(**vars(settings) | training_arguments)
-        callbacks.call(self._callbacks, event, args, state, self.control, model=self._model, **more)
+        with running_users_code(self._collectives.world.timeout_s):
+            callbacks.call(self._callbacks, event, args, state, self.control, model=self._model, **more)
 
     # --- the best checkpoint
 

@@ -11,6 +11,7 @@ from contextlib import suppress
 from types import FrameType
 
 from pipeline.cluster.exit_handler import is_secondary
+from pipeline.core.progress import is_in_users_code
 from pipeline.core.worker_status import STILL_S, Activity, WorkerStatus
 from pipeline.stage.gpu_progress import GpuProgress
 
@@ -51,6 +52,8 @@ def with_activity(status: WorkerStatus, thread: int, gpu: GpuProgress | None) ->
     if frame is None:
         return status
     activity = Activity.WAITS if _has_lost_a_peer(thread) else activity_of(frame)
+    if activity is not Activity.WAITS and is_in_users_code(thread):  # which may save, or load data
+        activity = Activity.CALLS_BACK
     status = status._replace(activity=activity, line=f"{frame.f_code.co_filename}:{frame.f_lineno}")
     if gpu is not None:
         with suppress(RuntimeError):  # an error of the GPU, which the training thread meets too

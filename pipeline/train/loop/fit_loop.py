@@ -25,6 +25,7 @@ from typing_extensions import override
 from pipeline.checkpointing.last_save import report_first_step, report_step
 from pipeline.cluster.hardware.cpu_limits import host_memory
 from pipeline.cluster.signals import current_watch
+from pipeline.cluster.snapshots.store import local_snapshot
 from pipeline.coordination.rpc.errors import JobOver
 from pipeline.core.config.base import FIT
 from pipeline.core.log import get_logger
@@ -77,6 +78,7 @@ class FitLoop(Worker):
         self.step_schedule = self.plan.steps
         self.batches = self.step_schedule.start  # done at the last sync point
         self._validated = self.batches  # and at the last validation
+        self._has_validated = False  # whether one has succeeded since this start
         self.assignment: BatchAssignment  # of the current segment
         self.job_ended = False  # whether the job has ended without this rank
         self._supplied: MicrobatchSampler | None = None  # the sampler that the data loaders follow
@@ -316,8 +318,14 @@ class FitLoop(Worker):
         pipelines, index = self.replicas.size_and_index()
         asked = monitor.agree(TrainerControl())
         validates = schedule.validates(batches) or (asked.should_training_stop and schedule.validate_every > 0)
+        if self.settings.snapshot_every:
+            # Most segments that end early do so for a snapshot, and need no checkpoint.
+            is_due = schedule.checkpoints(batches)
+        else:
+            is_due = self.segments.checkpoints(segment)
         shards: dict[str, Shard] | None = {}
         if validates:
+            is_due |= self._save_before_first_validation(is_due or asked.should_save or asked.should_training_stop)
             shards = self._run_validation(pipelines, index, self._may_give_up_validation())
         vote = Vote(unvalidated=shards is None)
         if self.plan.is_interruptible:
@@ -331,17 +339,26 @@ class FitLoop(Worker):
         is_wanted = self.settings.checkpoint is not None and (stopping or vote.checkpoint_due or asked.should_save)
         if vote.snapshot_due or is_signalled:
             self.session.snapshot(batches, background=not is_signalled, unvalidated=vote.unvalidated)
-        if self.settings.snapshot_every:
-            # Most segments that end early do so for a snapshot, and need no checkpoint.
-            is_planned = schedule.checkpoints(batches)
-        else:
-            is_planned = self.segments.checkpoints(segment)
-        if is_wanted or is_planned:
+        if is_wanted or is_due:
             self.session.save(batches, stopping=stopping or monitor.awaits_checkpoints, unvalidated=vote.unvalidated)
             asked = monitor.saved(batches, asked, self.checkpoints.find)
         self.session.stop_if_signalled(vote, live=pipelines, progress=f"{schedule.updates_after(batches)} updates")
         if asked.should_training_stop:
             self._end_after(segment + 1)
+
+    def _save_before_first_validation(self, is_due: bool) -> bool:
+        """Write a checkpoint that is due now, since a start's first validation may fail; return whether one was due."""
+        may_be_first = not self._has_validated or self.collectives.is_elastic  # where a pipeline may have joined since
+        if self.settings.checkpoint is None or not may_be_first:
+            return False
+        vote = self.session.vote(Vote(has_validated=self._has_validated))
+        if vote.has_validated or vote.signal is not None:  # a grace period may be too short for two saves
+            return False
+        if not is_due and not vote.checkpoint_due:
+            return False
+        self.session.save(self.batches, stopping=False, unvalidated=True)
+        self.checkpoints.finish_save(self.batches)  # a failure would cancel a write in the background
+        return True
 
     def _count_damaged_samples(self) -> None:
         """Hold the samples that all pipelines have skipped against the limit."""
@@ -480,6 +497,7 @@ class FitLoop(Worker):
                 self.log.info(rate_message)
         self.monitor.evaluated(self.batches, metrics)
         self._validated = self.batches
+        self._has_validated = True
         step = self.step_schedule.updates_after(self.batches)
         if self._best_weights is not None and self.monitor.best.step == step:
             self._best_weights.keep(step)
@@ -491,15 +509,30 @@ class FitLoop(Worker):
             self.collectives.barrier()
 
     def _begin(self) -> None:
-        """Tell the callbacks, and make the validation that was interrupted just before the resumed checkpoint."""
+        """Tell the callbacks, and make the validation that the resumed checkpoint lacks."""
         describe_average(self.plan, info=self.log.info, warning=self.log.warning)
         self.monitor.begin(self.batches)
         asked = TrainerControl(should_training_stop=self.monitor.ends_run)
         if self.checkpoints.unvalidated and self.step_schedule.validate_every:
             self._after_validation(self._run_validation(*self._own_shard()) or {})
-            asked = self.monitor.agree(TrainerControl())
+            asked = self._save_validated(self.monitor.agree(TrainerControl()))
         if asked.should_training_stop:
             self._end_after(0)
+        self.checkpoints.trains_on = self.segments.has(0)
+
+    @property
+    def _resumes_snapshot(self) -> bool:
+        return self.plan.resume is not None and bool(local_snapshot(self.plan.resume.folder))
+
+    def _save_validated(self, asked: TrainerControl) -> TrainerControl:
+        """Make the save that would have followed that validation, and return what the callbacks ask for then."""
+        is_due = self.step_schedule.checkpoints(self.batches) or self.was_already_complete or not self._resumes_snapshot
+        is_wanted = asked.should_save or asked.should_training_stop
+        if self.settings.checkpoint is not None and self._has_validated and (is_due or is_wanted):
+            with suppress(Fenced):  # this pipeline meets that again
+                self.checkpoints.save_validated(self.batches)
+                return self.monitor.saved(self.batches, asked, self.checkpoints.find)
+        return asked
 
     def _finish(self) -> None:
         """Collect the final checkpoint if hosts share no directory; load the best weights if asked to; predict."""
@@ -509,6 +542,10 @@ class FitLoop(Worker):
                 saved = self.checkpoints.save_collected(self.batches, snapshots.final_directory)
                 if saved:
                     logger.info(f"the final checkpoint is {saved} on {self.world.host}")
+        elif self._resumes_snapshot and self.was_already_complete and not self._has_validated:
+            # The hosts delete the snapshots at the end, and a run that has been shortened has saved nothing else.
+            with suppress(Fenced):
+                self.session.save(self.batches, stopping=True, unvalidated=False)
         self.log.finished(self.batches)
         best = None
         if self.settings.load_best_model_at_end:

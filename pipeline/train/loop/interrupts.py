@@ -18,6 +18,7 @@ from pipeline.replicas.early_stop import ROUND_S, EarlyStop
 from pipeline.replicas.elastic import ElasticReplicas
 from pipeline.replicas.protocol import Replicas
 from pipeline.replicas.static import StaticReplicas
+from pipeline.transport.gloo_wait import GlooWait
 
 
 class Interrupts:
@@ -92,5 +93,6 @@ class Interrupts:
         """Return whether any stage of this pipeline knows of a signal; called by all of them."""
         known = bool(self._watch.number) or (self._early_stop is not None and self._early_stop.signalled)
         world = self._world
-        with world.waiting("validation", [world.rank_of(world.pipeline, stage) for stage in range(world.num_stages)]):
-            return any(gather_values(known, world.pipeline_group()))
+        group = world.pipeline_group()
+        with world.waiting("validation", world.placement.ranks_of(world.pipeline)), GlooWait(group, world.timeout_s):
+            return any(gather_values(known, group))

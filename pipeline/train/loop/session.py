@@ -51,6 +51,7 @@ class Vote(NamedTuple):
         wishes: what a Trainer's callbacks have asked for, such as "should_log".
         record: an encoded record of the loop's, which thus needs no agreement of its own.
         unvalidated: whether a validation was given up because of a signal.
+        has_validated: whether a rank has finished a validation since its start.
         signal: the one that a rank has received.
         leaving: the pipelines that were signalled.
         whole_job: whether the signal is for all pipelines.
@@ -64,6 +65,7 @@ class Vote(NamedTuple):
     wishes: Annotated[frozenset[str], Fold.UNION] = frozenset()
     record: Annotated[Any, Fold.RECORD] = None
     unvalidated: Annotated[bool, Fold.ANY] = False
+    has_validated: Annotated[bool, Fold.ANY] = False
     signal: Annotated[int | None, Fold.MIN] = None
     leaving: Annotated[frozenset[int], Fold.UNION] = frozenset()
     whole_job: Annotated[bool, Fold.ANY] = False

@@ -12,28 +12,37 @@ from contextlib import contextmanager, suppress
 from pipeline.cluster.exit_handler import ERROR_STATUS
 from pipeline.core.actions import Action
 from pipeline.core.device_thread import DeviceThread
+from pipeline.core.progress import USERS_CODE_TIMEOUTS, ProgressDeadline
+from pipeline.core.worker_status import Activity
+from pipeline.train.loop.activity import activity_of
 from pipeline.train.loop.fit_loop import FitLoop
 
 STEP_TIMEOUTS = 2  # for one action of a step; more than one, so that a wait for a peer reports itself first
-OTHER_TIMEOUTS = 10  # for what may compile or save: up to the first update, and between two programs
+OTHER_TIMEOUTS = USERS_CODE_TIMEOUTS  # for what may compile or save: up to the first update, and between two programs
 CHECKS = 10  # per timeout
 
 Started = tuple[Action | None, float]  # an entry of the flight recorder
 
 
-def wait_for_hang(newest: Callable[[], Started], warm: Callable[[], bool], ended: Callable[[], bool]) -> int | None:
+def wait_for_hang(
+    newest: Callable[[], Started],
+    warm: Callable[[], bool],
+    ended: Callable[[], bool],
+    excused: Callable[[], bool] = lambda: False,
+) -> int | None:
     """Wait until the worker hangs, and return for how many timeouts it has; return None if training ends first.
 
     Args:
         newest: returns what the worker has started last.
         warm: whether the worker has made an update.
         ended: waits for the next check. Checks are counted instead of seconds, so that a suspension is no hang.
+        excused: whether the worker waits for other ranks, and one has made progress since the last call.
     """
     previous = newest()
     idle_checks = 0
     while not ended():
         current = newest()
-        if current == previous:
+        if current == previous and not excused():
             idle_checks += 1
         else:
             idle_checks = 0
@@ -54,12 +63,18 @@ def ending_if_hung(worker: FitLoop) -> Iterator[None]:
     started = worker.executor.flight_recorder.started
     ended = threading.Event()
     training_thread = threading.get_ident()
+    others = ProgressDeadline(world.timeout_s)
+
+    def waits_for_progressing_ranks() -> bool:
+        frame = sys._current_frames().get(training_thread)
+        return frame is not None and activity_of(frame) is Activity.WAITS and others.renew()
 
     def watch() -> None:
         timeouts = wait_for_hang(
             lambda: started[-1] if started else (None, 0.0),
             lambda: worker.samples > 0,
             lambda: ended.wait(min(world.timeout_s / CHECKS, threading.TIMEOUT_MAX)),
+            waits_for_progressing_ranks,
         )
         if timeouts is None:
             return

@@ -309,7 +309,7 @@ class Worker(ABC):
         """Return this rank's live status, for `heturun top` and hang reports; safe to call from any thread."""
         throughput = self.live_stats.throughput()
         participants = self.replicas.participants()
-        standing = self.executor.flight_recorder.status(perf_counter())
+        standing = self.executor.flight_recorder.status(perf_counter())._replace(timeout_s=self.world.timeout_s)
         return {
             "rank": self.world.rank,
             "standing": with_activity(standing, self._training_thread, self._gpu_progress),
@@ -562,6 +562,7 @@ class Worker(ABC):
             run_ahead=run_ahead_limit(self.world.device, device_waiter(self.world)),
             late_checks=LateChecks(lambda event: device_waiter(self.world).wait_event(event, "the check of labels")),
             before_exchange=self._mark_exchange,
+            timeout_s=self.world.timeout_s,
         )
 
     def _mark_exchange(self, peer: int) -> None:

@@ -21,7 +21,13 @@ from typing import Any
 
 import torch
 
-from pipeline.checkpointing.directory import find_replica_checkpoint, find_replica_checkpoints, find_step, run_of
+from pipeline.checkpointing.directory import (
+    UNVALIDATED,
+    find_replica_checkpoint,
+    find_replica_checkpoints,
+    find_step,
+    run_of,
+)
 from pipeline.checkpointing.disk import Disk
 from pipeline.checkpointing.divergence import DivergenceCheck
 from pipeline.checkpointing.emergency import SAVED_BY
@@ -46,6 +52,7 @@ from pipeline.cluster.json_collectives import broadcast_value
 from pipeline.cluster.snapshots.store import local_snapshot
 from pipeline.core.extra_arguments import TRIAL, is_switched_on
 from pipeline.core.log import get_logger
+from pipeline.core.progress import running_users_code
 from pipeline.core.startup import startup_phase
 from pipeline.errors import PeerLost, UserError, attempt, one_line
 from pipeline.loading.epochs import DataPosition
@@ -65,7 +72,7 @@ from pipeline.train.checks.data import StoredFingerprint, check_resumed_data, no
 from pipeline.train.checks.output_paths import rescue_weights
 from pipeline.train.plan import RunPlan, Task, batching_of, untrimmed_size
 from pipeline.train.saving.gather import gather_weights, run_on_main_pipeline
-from pipeline.train.saving.stateful import States, kind_of, weights_with_average
+from pipeline.train.saving.stateful import OptimizerState, States, SynchroniserState, kind_of, weights_with_average
 from pipeline.train.saving.stream_state import stream_bookmark
 from pipeline.train.saving.user_optimizer import check_same_optimizer, without_optimizer
 
@@ -176,7 +183,8 @@ class CheckpointManager:
         order: that of a user's sampler.
 
     Attributes:
-        unvalidated: whether a signal interrupted the validation that precedes the checkpoint last loaded or saved.
+        unvalidated: whether the validation at the step of the checkpoint last loaded or saved is outstanding.
+        trains_on: whether steps remain. If not, replicas keep the mean of their weights, which is the result.
         best_steps: returns the steps of the best checkpoint, which rotation spares, and of its predecessors.
         snapshots: set under --replan.
         exports_into_out: whether the export goes into a new directory in --out, in place of --export.
@@ -215,6 +223,7 @@ class CheckpointManager:
         self._store = CheckpointStore(plan.settings, collectives, plan.resume)
         self._resumed_from: Path | None = None  # set if the checkpoint has as many pipelines as this run
         self.unvalidated = False
+        self.trains_on = True
         self.best_steps: Callable[[], tuple[int, ...]] = tuple
         self.snapshots: Snapshots | None = None
         self.exports_into_out = False
@@ -275,7 +284,7 @@ class CheckpointManager:
         shapes = dcp.read_shapes(resume.folder)
         shapes = {name: shape for name, shape in shapes.items() if not name.startswith(MODEL_FILES)}
         unaveraged = {name: shapes.pop(name) for name in list(shapes) if name.startswith(UNAVERAGED)}
-        self.unvalidated = values.get("unvalidated", False)
+        self.unvalidated = values.get(UNVALIDATED, False)
         self._resumed_has_average = any(name.startswith(AVERAGE) for name in shapes)
         residuals: tuple[str, ...] = ()  # the writer's would count once for each replica
         if self._settings.attempt is not None:
@@ -353,6 +362,8 @@ class CheckpointManager:
                 kinds = tuple(kind for kind in kinds if kind == "optim")
             if folder is None and earlier:  # inherit the optimiser's state of an earlier replica
                 folder = earlier[self._world.pipeline % len(earlier)]
+        if not self.trains_on:
+            kinds = tuple(kind for kind in kinds if kind != "model")
         if folder is None or not kinds:
             return False
         from pipeline.checkpointing import dcp
@@ -365,8 +376,18 @@ class CheckpointManager:
         with self._guard:
             others = {name: tensor for name, tensor in states.tensors().items() if not _is_left_out(name, loaded)}
             tensors = {**self._stage.copy_state(others), **loaded}
-            states.copy_from(tensors, dcp.read_values(folder).get("states", {}))
+            states.copy_from(tensors, self._replica_values(dcp.read_values(folder)))
         return True
+
+    def _replica_values(self, stored: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the values of a replica's states. What follows a validation is newer here, if they precede it."""
+        values = dict(stored.get("states", {}))
+        if stored.get(UNVALIDATED):
+            for member in self._states.members:
+                is_common = member.shared and member.name != SynchroniserState.name
+                if is_common or member.name == OptimizerState.name:  # a user's optimiser holds the learning rates
+                    values[member.name] = member.values()
+        return values
 
     # --- saving
 
@@ -391,6 +412,18 @@ class CheckpointManager:
         else:
             self._save_replica(batches, background=background)
             self._save_shared(batches, background=background)
+
+    def finish_save(self, batches: int) -> None:
+        """Wait until the last checkpoint is complete on all ranks, or its disk has had its time. Raises as `save`."""
+        self._store.wait_for_writes(background=True)
+        with self._deferring_failure(batches):
+            self.poll()
+        self._collectives.barrier()
+
+    def save_validated(self, batches: int) -> None:
+        """Write the shared checkpoint of the resumed step, before elastic replicas load their own state."""
+        self.unvalidated = False
+        self._save_shared(batches, last=True)
 
     @property
     def save_s(self) -> float:
@@ -504,8 +537,14 @@ class CheckpointManager:
         """Pass the weights to `Task.on_epoch_end` on the writer pipeline, at the end of an epoch."""
         on_epoch_end = self._task.on_epoch_end
         epochs = batches // self._plan.steps.batches_per_epoch
-        if on_epoch_end is not None:
-            self._run_on_writer(batches, lambda: on_epoch_end(epochs, self._stage.model_state()))
+        if on_epoch_end is None:
+            return
+
+        def call() -> None:
+            with running_users_code(self._world.timeout_s):
+                on_epoch_end(epochs, self._stage.model_state())
+
+        self._run_on_writer(batches, call)
 
     def _run_on_writer(self, batches: int, write: Callable[[], None], *, last: bool = False) -> None:
         self._replicas.run_on_writer(write, last=last or self._plan.ends_after(batches))
@@ -520,7 +559,7 @@ class CheckpointManager:
                 tensors={
                     name: tensor for name, tensor in self._states.tensors().items() if kind_of(name).startswith(kinds)
                 },
-                values={"states": self._states.values()},
+                values={"states": self._states.values(), **({UNVALIDATED: True} if self.unvalidated else {})},
                 group=self._world.pipeline_group(),
                 check_may_write=self._replicas.check_may_write,
                 background=background,
@@ -565,7 +604,7 @@ class CheckpointManager:
             values["partitions"] = [list(counts) for counts in self._plan.unequal]
         values["pipelines"] = world.num_pipelines
         if self.unvalidated:
-            values["unvalidated"] = True
+            values[UNVALIDATED] = True
         values["journal"] = self._collectives.from_last_stage(log_state)
 
         unaveraged = self._replicas.unaveraged if isinstance(self._replicas, StaticReplicas) else {}

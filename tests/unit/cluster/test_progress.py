@@ -1,10 +1,13 @@
 """Deadlines that follow the start-up progress of other ranks."""
 
+import threading
+
 import pytest
 import torch.distributed as dist
 
-from pipeline.cluster.progress import BOARD, ProgressDeadline, StoreValues, naming_stalled_phases
-from pipeline.core import startup
+from pipeline.cluster.progress import StoreValues, naming_stalled_phases
+from pipeline.core import progress, startup
+from pipeline.core.progress import BOARD, ProgressDeadline, SlowPasses
 from pipeline.errors import PeerTimeout
 
 
@@ -45,3 +48,24 @@ def test_a_phase_that_fails_gives_way_to_the_enclosing_one(monkeypatch, capsys):
         startup.report_progress()
     assert reports == ["tracing", "checking", "tracing", "tracing", ""]
     assert capsys.readouterr().out == "tracing\nchecking\n"
+
+
+def test_only_the_first_slow_passes_of_each_kind_are_progress(monkeypatch):
+    reports = []
+    monkeypatch.setattr(startup, "_listeners", [reports.append])
+    passes = SlowPasses(300)
+    for kind in ["forward", "backward"] * 10:
+        passes.finished(kind)
+    assert len(reports) == 6
+
+
+def test_a_board_that_does_not_answer_leaves_the_plain_timeout(values, monkeypatch):
+    answers = threading.Event()
+    monkeypatch.setattr(values, "peek", lambda keys: answers.wait() and [""])
+    monkeypatch.setattr(progress, "ANSWER_S", 0.01)
+    now = 0
+    deadline = ProgressDeadline(8, now=lambda: now)
+    while not deadline.expired():
+        now += 1
+    answers.set()
+    assert now == 8

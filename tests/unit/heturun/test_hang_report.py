@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from threading import Event
 from typing import Any
 
 import pytest
 
-from heturun.launch.events import Exited, Failed, HangReport, Started
+from heturun.launch.events import Elastic, Exited, Failed, HangReport, Started
 from heturun.launch.process_plan import Process
 from heturun.launch.supervisor.elastic_policy import FaultPolicy, SupervisorState
 from heturun.launch.supervisor.faults import Cause
 from heturun.launch.supervisor.hang_report import HangReporter, Places, Standstill, format_hang_report
 from heturun.launch.supervisor.hangs import Hang, diagnose
+from heturun.launch.supervisor.recovery import JOB, Recovery
 from heturun.launch.supervisor.status_poll import StatusPoller
 from pipeline.core.actions import parse
 from pipeline.core.error_report import ErrorReport
@@ -274,3 +276,55 @@ def test_ranks_that_move_on_between_polls_do_not_stand_still_unless_they_spin() 
 
     assert unchanged(Activity.OTHER, "abbcccc") == [False] * 5 + [True] * 2
     assert unchanged(Activity.WAITS, "abc") == unchanged(Activity.COMPUTES, "abc") == [False, False, True]
+
+
+@pytest.mark.parametrize(
+    ("waited_s", "computed_s", "blamed"),
+    [(30, 12, []), (30, 28, [1]), (75, 30, [1]), (75, 12, [])],  # 75: other ranks' progress has extended the wait
+)
+def test_only_a_rank_that_has_been_still_for_about_the_timeout_is_blamed(waited_s, computed_s, blamed) -> None:
+    statuses = [still(Activity.WAITS, waited_s), still(Activity.COMPUTES, computed_s)]
+    assert diagnose({rank: s._replace(timeout_s=30) for rank, s in enumerate(statuses)}, timed_out=0).ranks == blamed
+
+
+CALLS_BACK = still(Activity.CALLS_BACK)
+WATCHDOG = Failed(0, "no progress for 3000 s (10 times --timeout) at the line above", secondary=False, status=1)
+
+
+def failed_attempts(statuses: list[WorkerStatus], saves: list[bool]) -> list[bool]:
+    """Return whether each attempt is the last, if all time out before their first step and some have saved."""
+    recovery = Recovery(max_restarts=20).trains()
+    are_final = []
+    for attempt, saved in enumerate(saves):
+        now = 4000.0 * attempt
+        state = SupervisorState.of([[0], [1]], helpers=[], rules=FaultPolicy(max_restarts=20))
+        state = replace(state, recovery=recovery.without_timeouts() if saved else recovery)
+        for event in (Started(0), Started(1), HangReport(0, dict(enumerate(statuses))), WATCHDOG):
+            state = state.after(event, now)
+        fault = state.fault(state.with_hang(state.verdict(now + 10), now + 10))
+        recovery = state.ended_by(fault, now / 100, saved=saved).recovery
+        are_final.append("raise --timeout" in recovery.of(JOB).why_not)
+    return are_final
+
+
+@pytest.mark.parametrize("statuses", [[CALLS_BACK, WAITS], [CALLS_BACK, CALLS_BACK]])
+def test_the_third_timeout_in_the_users_code_since_a_save_ends_the_job(statuses) -> None:
+    assert failed_attempts(statuses, [True, False, True, False, False]) == [False, False, False, False, True]
+
+
+def test_other_timeouts_let_an_outage_pass() -> None:
+    assert not any(failed_attempts([still(Activity.LOADS), WAITS], [False] * 6))
+
+
+def test_the_timeouts_of_an_elastic_jobs_pipelines_count_together_and_those_of_one_moment_once() -> None:
+    state = SupervisorState.of([[rank] for rank in range(6)], helpers=[], rules=FaultPolicy())
+    for event in (*map(Started, range(6)), Elastic(0, 1)):
+        state = state.after(event, 0.0)
+    for now, ranks in [(3000.0, [0, 1, 2]), (6000.0, [3]), (9000.0, [4])]:
+        assert state.verdict(now) is None
+        statuses = {rank: CALLS_BACK if rank in ranks else WAITS for rank in range(ranks[0], 6)}
+        for event in (HangReport(ranks[0], statuses), *(WATCHDOG._replace(rank=rank) for rank in ranks)):
+            state = state.after(event, now)
+        state, _ = state.orders(now + 10, lambda rank: ())
+    verdict = state.verdict(9010.0)
+    assert "raise --timeout" in state.ended_by(state.fault(verdict), 9010.0, saved=False).recovery.of(JOB).why_not

@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from heturun.launch.supervisor.faults import Cause
+from heturun.launch.supervisor.faults import USERS_TIMEOUT, Cause
 from heturun.launch.supervisor.recovery import Kind, Part
 from heturun.replan.policy import (
     HOST_LOSSES,
@@ -411,3 +411,13 @@ def test_seeded_faults_never_load_an_incomplete_snapshot_or_relaunch_for_ever(se
             assert runs and len(late) <= 3, (seed, late)
         seen += simulation.seen
     assert all(seen[each] >= sequences / 50 for each in ("passed over", Step.RELAUNCH, Step.EXPEL, Step.END)), seen
+
+
+def test_the_third_timeout_in_the_users_code_since_a_save_ends_the_job() -> None:
+    state = training()
+    decided = []
+    for now, saved in enumerate([True, False, True, False, False]):
+        state, decision = state.ended(Ending(Cause.WORKER_LOST, error=USERS_TIMEOUT, saved=saved), 100.0 * now)
+        state = state.launched(AB)
+        decided.append(decision.step)
+    assert decided == [Step.RELAUNCH] * 4 + [Step.END] and "raise --timeout" in decision.reason

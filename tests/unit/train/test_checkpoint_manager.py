@@ -257,7 +257,7 @@ def test_export_and_summary_are_written_even_if_checkpoints_fail(
     with pytest.raises(UserError, match=r"some outputs were not written.*the disk is full: .* bytes are free on"):
         run_here(tmp_path, checkpoint=str(small_disk / "ck"), export=str(weights), max_steps=3, checkpoint_every=1)
     assert weights.exists() and (tmp_path / "out" / "summary.json").exists()
-    assert capsys.readouterr().err.count("WARNING: NO CHECKPOINT") == 3
+    assert capsys.readouterr().err.count("WARNING: NO CHECKPOINT") == 4, "also before the validation"
     with pytest.raises(UserError, match=r"^checkpoint .*step 1: .*the disk is full"):
         run_here(tmp_path, checkpoint=str(small_disk / "ck"), checkpoint_errors="stop", checkpoint_every=1)
 

@@ -28,3 +28,8 @@ def test_steps_get_two_timeouts_and_the_first_step_and_sync_points_ten(
 ) -> None:
     assert watch(action, lasts=limit - 0.5, warm=warm) is None
     assert watch(action, lasts=limit + 0.5, warm=warm) == limit
+
+
+def test_a_rank_that_waits_while_others_make_progress_does_not_hang() -> None:
+    checks = iter(range(30 * CHECKS))
+    assert wait_for_hang(lambda: (LOAD, 0.0), lambda: True, lambda: next(checks, None) is None, lambda: True) is None
