@@ -34,6 +34,7 @@ from pipeline.loading.augmented import attach_augmentation
 from pipeline.loading.batch_assignment import BatchAssignment
 from pipeline.loading.epochs import DataPosition, Segments
 from pipeline.loading.loader import InputSupply, KeptFeeds, MicrobatchSampler, TargetSupply, is_read_with_inputs
+from pipeline.loading.loader_options import loader_options_of
 from pipeline.loading.sampler import TrainSampler
 from pipeline.loading.sent_targets import HOST_MEMORY_SHARE, Updates
 from pipeline.models.criterion import NO_LOG_LINES
@@ -183,10 +184,7 @@ class FitLoop(Worker):
             log_changed_options(self.log, self.plan)
             log_schedule(self.log, self.plan, self.lr_scheduler, warns=not self._imitates_other_system)
         self._begin()
-        # A callback may change the data, which only new loader processes would see.
-        if not self.task.evaluation.callbacks and self.task.on_epoch_end is None:
-            splits = (self.task.training_data, *self.task.validation_sets.values())
-            self._feeds = KeptFeeds((split.inputs, split.targets) for split in splits)
+        self._feeds = KeptFeeds((split.inputs, split.targets) for split in self._splits_with_kept_feeds())
         try:
             with replicas.rejoin_if_fenced():
                 replicas.initial_sync(self.replica_state)
@@ -446,7 +444,8 @@ class FitLoop(Worker):
         """Run this pipeline's shard of each validation set; None if a signal has ended that."""
         sets = dict(self.task.validation_sets)
         if self._average is not None and self.task.val is not None:
-            sets["ema"] = ForAverage(self.task.val.inputs, self.task.val.targets, self.task.val.size)
+            val = self.task.val
+            sets["ema"] = ForAverage(val.inputs, val.targets, val.size, loader_options_of(val))
         shards = {}
         for name, data in sets.items():
             shard = self.evaluator.run(data, pipelines, index, interruptible=interruptible)
@@ -603,6 +602,17 @@ class FitLoop(Worker):
         self.log.sent(self.batches, self.collectives.sum_over_all(new_bytes))
 
     # --- data
+
+    def _splits_with_kept_feeds(self) -> Iterator[Split]:
+        """Yield the data whose loader processes outlast a segment or a validation."""
+        # A callback may change the data, which only new loader processes would see.
+        may_change = bool(self.task.evaluation.callbacks) or self.task.on_epoch_end is not None
+        for split in (self.task.training_data, *self.task.validation_sets.values()):
+            options = loader_options_of(split)
+            persistent = None if options is None else options.persistent
+            is_renewed_by_feed = split is self.task.train  # at each epoch
+            if persistent or (not may_change and (persistent is None or is_renewed_by_feed)):
+                yield split
 
     def _close_feeds(self) -> None:
         """End the loader processes, which would otherwise last as long as the script."""
