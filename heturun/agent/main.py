@@ -26,13 +26,14 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from queue import Empty
 from typing import IO, NamedTuple
 
 from heturun.agent import mpi_cleanup
+from heturun.agent.output import read_lines
 from heturun.agent.send_queue import SendQueue
 from heturun.launch.event_queue import EventQueue
 from pipeline.cluster.addresses import resolve
@@ -54,7 +55,6 @@ ABORT_GRACE_S = 0.3  # time for a rank that called MPI_Abort to exit with its ow
 DRAIN_S = 0.5  # time to drain output after an exit; a grandchild may keep the pipe open
 LAST_WORDS_S = 0.1  # for the output of a process that has crashed to be queued before its exit
 LOOPBACK = "127.0.0.1"  # the advertised address of a single-host job
-LONGEST_LINE_BYTES = 1 << 16
 CONNECT_S = 20.0
 CLOSE_S = 5.0
 PASS_SIGNAL = "pass signal"  # type of the launcher's message: send the "signal" to the processes of "ranks"
@@ -284,7 +284,7 @@ class Agent:
         self.events.put(Ended(child.rank, None))
 
     def _forward_output(self, rank: int, stream: str, pipe: IO[bytes]) -> None:
-        for lines in whole_lines(pipe):
+        for lines in read_lines(pipe):
             self.send_queue.put({"type": "output", "rank": rank, "stream": stream, "lines": lines})
 
     def _receive_requests(self) -> None:
@@ -319,27 +319,6 @@ def with_threads(env: dict[str, str]) -> dict[str, str]:
     workers = env.get("LOCAL_WORLD_SIZE")
     threads = 1 if workers is None else cpu_limits.threads_per_worker(int(workers))
     return {"OMP_NUM_THREADS": str(threads), **env}
-
-
-def whole_lines(pipe: IO[bytes]) -> Iterator[list[str]]:
-    """Yield the complete lines of a pipe in batches, as they arrive.
-
-    Of a line rewritten with carriage returns only the last state is kept. A line longer than 64 KiB is split.
-    """
-    rest = b""
-    while chunk := os.read(pipe.fileno(), 1 << 16):
-        *lines, rest = (rest + chunk).split(b"\n")
-        if len(rest) > LONGEST_LINE_BYTES:
-            lines = [*lines, rest]
-            rest = b""
-        if lines:
-            yield [_text(line) for line in lines]
-    if rest:
-        yield [_text(rest)]
-
-
-def _text(line: bytes) -> str:
-    return line.rstrip(b"\r").rpartition(b"\r")[2].decode(errors="replace")
 
 
 def advertised_address(address: str | None, interface: str | None, connected: str) -> str:

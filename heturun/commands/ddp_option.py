@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 RUN_ID = "TORCHELASTIC_RUN_ID"  # by which torch and Lightning recognise a worker of torchrun
 
-_FOR_FIXED_RANKS = ("invite", "replan", "replan_after", "wait_for_hosts", "listen", "relay", "min_replicas")
+_FOR_FIXED_RANKS = ("invite", "replan", "replan_after", "listen", "relay", "min_replicas")
 _ACCELERATE_SETTINGS = (
     ". Accelerate then reads no config file, so give its settings as ACCELERATE_* variables, such as "
     "--env ACCELERATE_MIXED_PRECISION=bf16"
@@ -63,8 +63,6 @@ def _check_options(options: Namespace) -> None:
         )
     if options.servers is not None:
         raise UserError("--servers with --ddp, whose program uses no parameter server; leave it out")
-    if options.max_restarts and options.print != "k8s":
-        raise UserError("--ddp cannot resume the program for --max-restarts; run it again with its own resume option")
     if options.launcher == "threads":
         raise UserError("--launcher threads has one process, but --ddp needs one for every rank; leave it out")
     if options.print == "slurm" and options.config is None and options.workers is None:

@@ -37,6 +37,8 @@ NOT_STARTED_STATUS = 127  # as in a shell
 def main() -> int:
     """Replace this process by the command in its arguments; return an exit status only if that fails."""
     command = sys.argv[1:]
+    if signal.getsignal(signal.SIGINT) is not signal.SIG_IGN:  # Ctrl-C before the program runs needs no traceback
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
     try:
         if is_python(command[0]) and module_of(command) == DDP_ENTRY:
             check_interpreter(command[0], DDP_ENTRY)

@@ -1,4 +1,4 @@
-"""Under --ddp, a signal on which a job would save reaches every rank of the program, which may have a handler."""
+"""Under --ddp, Ctrl-C or a signal on which a job would save reaches every rank, whose program may have a handler."""
 
 from __future__ import annotations
 
@@ -16,6 +16,8 @@ from heturun.launch.supervisor.grace_period import SAVING_SIGNALS, GracePeriod
 from pipeline.cluster.signals import HOLD, PREEMPT, PREEMPTION_SIGNALS, SIGNALLED
 from pipeline.core.config.output import DEFAULT_GRACE_S, GRACE_VARIABLE
 
+OWN_SIGNALS = (signal.SIGINT, *PREEMPTION_SIGNALS)  # these are passed on as they came
+
 
 class DdpGracePeriod(GracePeriod):
     """Passes the first such signal to all ranks, which then have the grace period to exit."""
@@ -30,11 +32,11 @@ class DdpGracePeriod(GracePeriod):
     def absorbs(self, number: int, now: float, *, stopping: bool) -> bool:
         if self.number is not None:
             return number != signal.SIGINT
-        if stopping or number not in SAVING_SIGNALS or not self._control.has_agents():
+        if stopping or number not in (*OWN_SIGNALS, *SAVING_SIGNALS) or not self._control.has_agents():
             return False
         self.number = number
         self.deadline = now + self._allowed_s
-        passed = number if number in PREEMPTION_SIGNALS else signal.SIGTERM  # for a closed terminal or pipe
+        passed = number if number in OWN_SIGNALS else signal.SIGTERM  # for a closed terminal or pipe
         self._control.announce({"type": PREEMPT, "signal": int(passed), "whole_job": True})
         self._control.announce({"type": PASS_SIGNAL, "ranks": self._ranks, "signal": int(passed)})
         name = signal.Signals(number).name

@@ -5,7 +5,7 @@
                └──┘  actions of `elastic_policy`: abandon or restart a pipeline; start helpers on demand
 
 The first Ctrl-C stops the job; a second one kills it at once. SIGTERM, SIGUSR1 and a closed terminal or pipe first let
-a job that writes checkpoints save one (`grace_period`).
+a job that writes checkpoints save one (`grace_period`). Under --ddp and --split, the program first gets any of these.
 """
 
 from __future__ import annotations
@@ -338,7 +338,8 @@ class Job:
         if isinstance(end, TooFewPipelines) and grace.number is None and self.checkpoint is not None and losses:
             number = (losses[-1].verdict.exited or 0) - 128  # the workers do not know heturun's --min-replicas
             grace.number = number if number in PREEMPTION_SIGNALS else None
-        if grace.number is None or end == Signalled(signal.SIGINT):
+        is_second_ctrl_c = end == Signalled(signal.SIGINT) and grace.verdict(time.monotonic()) != end
+        if grace.number is None or is_second_ctrl_c:
             return end
         if isinstance(grace, DdpGracePeriod):  # one rank may still be saving when the signal has ended another
             assert grace.deadline is not None

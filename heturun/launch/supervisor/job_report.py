@@ -83,7 +83,8 @@ class JobReport:
 
     def giving_up(self, verdict: RootCause, why: str, last_save: str) -> str:
         """Return the closing line of a job that is not tried again."""
-        return f"heturun: gave up, since {why}: {self.describe(verdict)}; {last_save}"
+        line = f"heturun: gave up, since {why}: {self.describe(verdict)}"
+        return line if self.plan.is_ddp else f"{line}; {last_save}"  # such a program reports no saves
 
     def closing_lines(self, end: RootCause | TooFewPipelines, last_save: str) -> list[str]:
         """Return the closing line of a job that lost too many pipelines, its coordinators or a server."""

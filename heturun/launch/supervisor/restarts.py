@@ -1,6 +1,7 @@
 """A job with a fixed layout. If it saves checkpoints, --max-restarts starts it again when `recovery.py` says.
 
 An elastic job gets here only once it cannot go on; until then, `elastic_policy` restarts single pipelines.
+A program under --ddp resumes by itself, so it is started again after any failure, as torchrun would.
 """
 
 from __future__ import annotations
@@ -70,7 +71,7 @@ def run_job(
         rules = rules._replace(wait_s=wait_s)
     mpirun = choose(launcher, plan)
     with handling_signals() as signals, contextlib.ExitStack() as stack:
-        if max_restarts:
+        if max_restarts and not plan.is_ddp:
             plan = stack.enter_context(with_standbys(_with_comparisons(plan), identity=identity))
         restarter = Restarter(plan, rules, mpirun=mpirun, identity=identity, log_dir=log_dir)
         status = run_attempts(restarter, signals)
@@ -93,7 +94,7 @@ def _with_comparisons(plan: ProcessPlan) -> ProcessPlan:
 
 def _continues(plan: ProcessPlan, rules: FaultPolicy, journal: Journal) -> bool:
     """Return whether the first attempt counts as a restart, as when the launcher's host has booted again."""
-    return bool(rules.max_restarts) and plan.options.resumes and journal.continues
+    return bool(rules.max_restarts) and not plan.is_ddp and plan.options.resumes and journal.continues
 
 
 def _earlier_saves(plan: ProcessPlan, rules: FaultPolicy, journal: Journal) -> SavedProgress | None:
@@ -175,6 +176,10 @@ class RestartableJob(Job):
         fault = self.job_state.fault(end, self.console.tail)
         if self.fallback_status == USER_STATUS:
             fault = Fault(Cause.USAGE_ERROR)
+        elif self.plan.is_ddp and not self.job_state.missing:  # only the program knows how far it has come
+            recovery = self.job_state.recovery.failed(JOB, fault, time.monotonic(), worked_s=0.0, saved=True)
+            self.job_state = replace(self.job_state, recovery=recovery)
+            return recovery.of(JOB)
         self.job_state = self.job_state.ended_by(fault, time.monotonic(), saved=self.has_progressed)
         return self.job_state.recovery.of(JOB)
 
@@ -222,7 +227,11 @@ class Restarter:
             else:
                 console = self._failed.console
                 console.forget_tails()
-                plan = replace(plan, env={**plan.env, RESTART_VARIABLE: json.dumps(sorted(self._failed.directories))})
+                if not plan.is_ddp:
+                    directories = json.dumps(sorted(self._failed.directories))
+                    plan = replace(plan, env={**plan.env, RESTART_VARIABLE: directories})
+            if plan.is_ddp:
+                plan = replace(plan, env={**plan.env, **self._torchruns_counts()})
             self._job = RestartableJob(
                 plan,
                 routes,
@@ -236,6 +245,10 @@ class Restarter:
             if self._failed is None:
                 console.note(*plan.notes)
             yield self._job
+
+    def _torchruns_counts(self) -> dict[str, str]:
+        restarts = 0 if self._failed is None else self._failed.job_state.recovery.of(JOB).restarts
+        return {"TORCHELASTIC_RESTART_COUNT": str(restarts), "TORCHELASTIC_MAX_RESTARTS": str(self._rules.max_restarts)}
 
     def has_saved(self) -> bool:
         """Return whether any attempt has written a checkpoint of a later step than the job began with."""
@@ -291,7 +304,7 @@ class Restarter:
         record = job.count_failure(end)
         if record.is_final:
             return job.give_up(end, record.why_not) if record.why_not else job.conclude(end)
-        if not job.directories and self._plan.options.checkpoint is None:
+        if not self._plan.is_ddp and not job.directories and self._plan.options.checkpoint is None:
             return job.give_up(end, "--max-restarts has no --checkpoint to resume from")
         is_repeat = before.is_free and record.is_free and before.fault == record.fault
         if job.signalled is None and not is_repeat:
@@ -318,6 +331,8 @@ class Restarter:
         if job.checkpoint is not None:  # the workers report a checkpoint only some time after it is complete
             origin = f"{job.checkpoint} or a later checkpoint"
         text = f"the job starts again from {origin} ({times})"
+        if self._plan.is_ddp:
+            text = f"all ranks start again ({times})"
         if record.delay_s:
             text += f" in {record.delay_s:g} s"
         return text

@@ -57,12 +57,11 @@ def test_a_batch_script_and_a_manifest_start_the_program_as_it_was_typed(capsys)
     [
         ("--replan python3 train.py", "--replan with --ddp"),
         ("--invite key python3 train.py", "--invite with --ddp"),
-        ("--wait-for-hosts 0 python3 train.py", "--wait-for-hosts with --ddp"),
+        ("--wait-for-hosts 0 python3 train.py", "only with --replan or --max-restarts"),
         ("--min-replicas 1 python3 train.py", "--min-replicas with --ddp"),
         ("-s 1 python3 train.py", "no parameter server"),
         ("--trainer python3 train.py", "give one of them"),
         ("--split python3 train.py", "give one of them"),
-        ("--max-restarts 1 python3 train.py", "its own resume option"),
         ("--launcher threads python3 train.py", "one for every rank"),
         ("torchrun train.py", r"launcher of its own \(torchrun\)"),
         ("accelerate launch train.py", r"launcher of its own \(accelerate launch\)"),
