@@ -6,7 +6,7 @@ import copy
 import math
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager
-from typing import Any
+from typing import Any, NamedTuple
 
 from pipeline.core.stateless_rng import draw
 from pipeline.loading.collate import Collator, copy_of_sample
@@ -17,11 +17,19 @@ from pipeline.loading.read_once import is_trial
 from pipeline.loading.read_retry import can_read_others, read_sample
 from pipeline.loading.sample_reader import SampleReader
 from pipeline.loading.seeding import TRAIN, VALIDATION, seeded_for_sample
-from pipeline.loading.startup_process import StartupProcess
+from pipeline.loading.startup_process import CannotSend, StartupProcess
 from pipeline.loading.streams import StreamReader
 from pipeline.loading.user_data import open_samples, startup_options
 
 Keys = Sequence[tuple[int, int]]  # (epoch, index) of each sample
+
+
+class _Collated(NamedTuple):
+    """A batch, and the columns that the process which has made it has left out so far."""
+
+    batch: Any
+    text_columns: Sequence[str] = ()
+    unused_columns: Sequence[str] = ()
 
 
 class BatchSource:
@@ -30,7 +38,7 @@ class BatchSource:
     Attributes:
         stream: whether the samples must be read in order.
         options: of the loader processes, with those of `data` if it is a DataLoader.
-        startup: makes all reads but those of a feed.
+        startup: reads and collates, except for a feed; of a stream, it only collates.
 
     Raises:
         UserError: `data` is not a data set.
@@ -104,27 +112,39 @@ class BatchSource:
 
     def batch(self, keys: Keys) -> Any:
         """Return the batch of these samples, as the loss function takes it."""
-        batch, text_columns, unused_columns = self.startup.call(self._original._read_batch, keys, self._pads)
-        self._collator.note_left_out(text=text_columns, unused=unused_columns)
+        if self.stream:  # which only the training process can read
+            batch = self.collate([self.sample(key) for key in keys], keys)
+        else:
+            batch = self._noted(self.startup.call(self._original._read_batch, keys, self._pads))
         return (batch,) if self._is_in_tuples else batch
 
-    def _read_batch(self, keys: Keys, pads: bool) -> tuple[Any, list[str], list[str]]:
-        if self._samples.gives_whole_batches:
-            whole = read_sample(lambda: self._samples.whole(keys), lambda: f"the micro-batch of sample {keys[0][1]}")
-            with self._seeded_for_collating(keys):
-                batch = self._collator.of_whole(whole)
-        else:
-            samples = self._samples.together(keys) or [self.sample(key) for key in keys]
-            batch = self.collate(samples, keys, pads=pads)
-        return batch, self._collator.text_columns, self._collator.unused_columns
-
-    def collate(self, samples: Sequence[Any], keys: Keys, *, pads: bool = True) -> Any:
+    def collate(self, samples: Sequence[Any], keys: Keys) -> Any:
         """Return the batch of the samples that were read under these keys."""
+        try:
+            collated = self.startup.call(self._original._collate, samples, keys, self._pads)
+        except CannotSend:  # training then collates them here, too, and says so
+            collated = self._collate(samples, keys, self._pads)
+        return self._noted(collated)
+
+    def _noted(self, collated: _Collated) -> Any:
+        self._collator.note_left_out(text=collated.text_columns, unused=collated.unused_columns)
+        return collated.batch
+
+    def _read_batch(self, keys: Keys, pads: bool) -> _Collated:
+        if not self._samples.gives_whole_batches:
+            samples = self._samples.together(keys) or [self.sample(key) for key in keys]
+            return self._collate(samples, keys, pads)
+        whole = read_sample(lambda: self._samples.whole(keys), lambda: f"the micro-batch of sample {keys[0][1]}")
+        with self._seeded_for_collating(keys):
+            return _Collated(self._collator.of_whole(whole))
+
+    def _collate(self, samples: Sequence[Any], keys: Keys, pads: bool) -> _Collated:
         collator = self._collator if pads else self._collator.without_padding()
         if collator.has_function and is_trial():  # it may change samples that are still to be trained
             samples = [copy_of_sample(sample) for sample in samples]
         with self._seeded_for_collating(keys):
-            return collator(samples, [index for _, index in keys])
+            batch = collator(samples, [index for _, index in keys])
+        return _Collated(batch, collator.text_columns, collator.unused_columns)
 
     def _seeded_for_collating(self, keys: Keys) -> AbstractContextManager[None]:
         return seeded_for_sample(draw(self._seed, len(keys)), self._split, keys[0])

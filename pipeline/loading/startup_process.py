@@ -40,6 +40,10 @@ _NUMPY_DTYPES = (torch.uint8, torch.int32, torch.int64, torch.bool, torch.float3
 _running: set[StartupProcess] = set()
 
 
+class CannotSend(Exception):
+    """The arguments of a call cannot be pickled, or not be unpickled in the process."""
+
+
 class StartupProcess:
     """Runs functions on a user's data in one loader process, which the first call starts.
 
@@ -67,11 +71,17 @@ class StartupProcess:
 
         Args:
             is_long: it may go through all the data, so the timeout of a read does not apply.
+
+        Raises:
+            CannotSend: the function has not been called.
         """
         if not self._options.workers or not is_trial() or get_worker_info() is not None:
             return function(*args)
         request = io.BytesIO()
-        _RequestPickler(request, self._shared).dump((function, args))
+        try:
+            _RequestPickler(request, self._shared).dump((function, args))
+        except Exception as error:  # any object may refuse in its own way
+            raise CannotSend(type_and_message(error)) from error
         with self._lock:
             processes = self._started()
             try:
@@ -126,7 +136,10 @@ class _Caller:
     shared: Sequence[object]
 
     def read_for_sending(self, request: bytes) -> bytes:
-        function, args = _RequestUnpickler(io.BytesIO(request), self.shared).load()
+        try:
+            function, args = _RequestUnpickler(io.BytesIO(request), self.shared).load()
+        except Exception as error:
+            return pickled(_Failure([CannotSend(type_and_message(error))], ""))
         try:
             with reading_microbatch(()):  # forgets the micro-batch during which this process was forked
                 return pickled(function(*args))

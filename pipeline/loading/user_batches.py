@@ -111,7 +111,7 @@ class UserData:
             reader=source.reader,
             is_collated_stream=source.is_collated_stream,
             loader_options=None if source.stream else source.options,
-            startup=source.startup,
+            startup=None if source.stream else source.startup,
             draws=self.draws if source is self.train else None,
         )
 

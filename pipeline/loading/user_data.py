@@ -144,7 +144,7 @@ def warn_of_ignored_options(ignored: Sequence[str], name: str) -> None:
 def startup_options(options: LoaderOptions, data: Any, *, has_collate: bool = False) -> LoaderOptions:
     """Return the options of a data set's `StartupProcess`, which has no use unless reading runs the user's code."""
     if isinstance(data, StreamReader):
-        return IN_PROCESS
+        return options if has_collate else IN_PROCESS
     if is_only_stored(data) and not has_collate and options.worker_init_fn is None:
         return IN_PROCESS
     return options

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import hashlib
 import math
-import pickle
 import sys
 from collections.abc import Iterator, Mapping, Sequence, Sized
 from contextlib import contextmanager
@@ -25,7 +24,7 @@ from torch import Tensor
 from torch.utils.data import ConcatDataset, Dataset, IterableDataset, Subset, TensorDataset
 from typing_extensions import override
 
-from pipeline.loading.startup_process import StartupProcess
+from pipeline.loading.startup_process import CannotSend, StartupProcess
 from pipeline.models.sample_walker import SampleWalker, has_path_shape, is_path
 
 FORMAT = 1
@@ -266,7 +265,7 @@ def whole_fingerprints(
         process = (processes or {}).get(name) or StartupProcess()
         try:
             return process.call(whole_fingerprint, *_sources(data_sets[name]), is_long=True)
-        except (pickle.PicklingError, AttributeError, TypeError):  # a script's own wrapper cannot be sent there
+        except CannotSend:  # such as a script's own wrapper around the data set
             return dict(_UNKNOWN)
 
     fingerprints = {name: fingerprint_of(name) for name in data_sets}

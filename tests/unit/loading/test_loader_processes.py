@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import multiprocessing
 import os
+import threading
 import zipfile
 from collections import namedtuple
 from functools import partial
@@ -430,6 +431,18 @@ class Stream(IterableDataset):
 
     def __iter__(self):
         return map(sample_of, range(SIZE))
+
+
+class StreamOfLocks(Stream):
+    def __iter__(self):
+        return ((*sample, threading.Lock()) for sample in super().__iter__())
+
+
+def test_the_start_up_collates_a_stream_in_a_loader_process_if_its_samples_can_be_sent():
+    loader = partial(DataLoader, batch_size=BATCH, num_workers=1)
+    assert_close(fitted(loader(Stream(), collate_fn=collate_in_loaders), 1), expected_weights(1))
+    with_locks = loader(StreamOfLocks(), collate_fn=lambda rows: default_collate([row[:2] for row in rows]))
+    assert_close(fitted(with_locks, 1), expected_weights(1))
 
 
 @pytest.mark.parametrize(
