@@ -10,6 +10,7 @@ the open file and share its position. So where loader processes are asked for, t
 from __future__ import annotations
 
 import io
+import mmap
 import pickle
 import sys
 import threading
@@ -36,6 +37,7 @@ from pipeline.loading.read_once import is_trial, reading_microbatch
 
 T = TypeVar("T")
 
+ANSWER_BYTES = 128 << 20  # of the memory through which a fork answers; only what it writes is allocated
 _NUMPY_DTYPES = (torch.uint8, torch.int32, torch.int64, torch.bool, torch.float32, torch.float64)
 _running: set[StartupProcess] = set()
 
@@ -60,6 +62,7 @@ class StartupProcess:
         self._shared = shared
         self._seed = options.startup_seed if seed is None else seed
         self._processes: LoaderProcesses | None = None
+        self._memory: mmap.mmap | None = None
         self._lock = threading.RLock()  # workers that are threads share their data
 
     @override
@@ -89,7 +92,10 @@ class StartupProcess:
             except BaseException:  # it may still be reading
                 self.close()
                 raise
-        outcome = pickle.loads(answer)
+            if isinstance(answer, int):
+                assert self._memory is not None
+                answer = memoryview(self._memory)[:answer]
+            outcome = pickle.loads(answer)
         if isinstance(outcome, _Failure):
             raise outcome.exception()
         result: T = outcome
@@ -103,8 +109,10 @@ class StartupProcess:
 
     def _started(self) -> LoaderProcesses:
         if self._processes is None:
+            if self._options.context is None:  # the start-up reads hundreds of samples, and a pipe is slow for images
+                self._memory = mmap.mmap(-1, ANSWER_BYTES)
             self._processes = LoaderProcesses(
-                _Caller(self._shared),
+                _Caller(self._shared, self._memory),
                 1,
                 received=lambda answer: answer,
                 timeout_s=self._options.timeout_s,
@@ -120,6 +128,7 @@ class StartupProcess:
             if self._processes is not None:
                 self._processes.close()
             self._processes = None
+            self._memory = None
             _running.discard(self)
 
 
@@ -134,20 +143,30 @@ class _Caller:
     """The `Reader` of the process."""
 
     shared: Sequence[object]
+    memory: mmap.mmap | None
 
-    def read_for_sending(self, request: bytes) -> bytes:
+    def read_for_sending(self, request: bytes) -> bytes | int:
+        """Return the pickled outcome of a call, or its length if it is in `memory`."""
         try:
             function, args = _RequestUnpickler(io.BytesIO(request), self.shared).load()
         except Exception as error:
             return pickled(_Failure([CannotSend(type_and_message(error))], ""))
         try:
             with reading_microbatch(()):  # forgets the micro-batch during which this process was forked
-                return pickled(function(*args))
+                return self._answer(function(*args))
         except Exception as error:
             if has_used_gpu_in_fork(error):
                 return pickled(_Failure([UserError(SAMPLES_ON_GPU)], ""))
             chain = [_sendable(link) for link in error_chain(error)]
             return pickled(_Failure(chain, traceback.format_exc()))
+
+    def _answer(self, result: Any) -> bytes | int:
+        if self.memory is not None:
+            with suppress(Exception):  # it is too large, or `pickled` reports the error
+                self.memory.seek(0)
+                _ResultPickler(self.memory, pickle.HIGHEST_PROTOCOL).dump(result)
+                return self.memory.tell()
+        return pickled(result)
 
     def describe_reads(self) -> str:
         return "process 0 was reading samples for the start-up"
