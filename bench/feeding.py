@@ -72,6 +72,7 @@ ROWS = {
     "split-stream": Row("`Pipeline`, that stream split by pipeline", "pipeline", "ddp", "decoding-stream"),
     "trainer": Row("`--trainer`", "trainer", "stock", "dicts"),
     "trainer-8": Row("`--trainer`, 8 replicas", "trainer", "stock", "dicts", replicas=8),
+    "trainer-stream": Row("`--trainer`, a stream that the collator decodes", "trainer", "stock", "raw-stream"),
     "evaluation": Row("`--trainer`, evaluation with an own loss", "trainer", "stock", "dicts", evaluates=True),
 }
 

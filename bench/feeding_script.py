@@ -97,6 +97,12 @@ class Model(nn.Module):
         return {"loss": cross_entropy(logits, labels)}
 
 
+def raw_stream():
+    import datasets
+
+    return datasets.Dataset.from_dict({"index": range(SAMPLES)}).to_iterable_dataset(SHARDS)
+
+
 def make_loader(shard: tuple[int, int] | None = None) -> DataLoader:
     """Return a loader of all the data, or of the shard (rank, number of ranks)."""
     if JOB.data in ("pairs", "dicts"):
@@ -108,7 +114,7 @@ def make_loader(shard: tuple[int, int] | None = None) -> DataLoader:
 
     import datasets.distributed
 
-    stream = datasets.Dataset.from_dict({"index": range(SAMPLES)}).to_iterable_dataset(SHARDS)
+    stream = raw_stream()
     if JOB.data == "decoding-stream":
         stream = stream.map(lambda row: decode(row["index"]), remove_columns="index")
     if shard is not None:
@@ -173,9 +179,14 @@ def run_trainer(model: nn.Module) -> None:
         report_to=[],
         save_strategy="no",
         disable_tqdm=True,
+        remove_unused_columns=JOB.data != "raw-stream",
+        accelerator_config={"dispatch_batches": False},  # each rank reads for itself, which is the faster way
     )
     trainer_class = OwnLoss if JOB.evaluated else Trainer
-    trainer = trainer_class(model, arguments, train_dataset=Files(SAMPLES))
+    if JOB.data == "raw-stream":
+        trainer = trainer_class(model, arguments, decode_and_collate, raw_stream())
+    else:
+        trainer = trainer_class(model, arguments, train_dataset=Files(SAMPLES))
     trainer.train()
     if JOB.evaluated:
         note("evaluation-began", 0)

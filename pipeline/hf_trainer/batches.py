@@ -59,7 +59,7 @@ class KeepingCollator(StandIn):
     """Adds its samples to a batch that has no row per sample, such as packed sequences or pairs of answers."""
 
     def __call__(self, samples: Sequence[Any]) -> Any:
-        copies = _copies(samples)
+        copies = copies_of(samples)
         batch = self._original(samples)
         if not isinstance(batch, Mapping):
             return batch
@@ -73,9 +73,13 @@ def without_samples(inputs: Mapping[str, Any]) -> dict[str, Any]:
     return {key: value for key, value in inputs.items() if key != SAMPLES}
 
 
-def _copies(samples: Sequence[Any]) -> list[Any]:
-    """Return samples that a collator may remove keys from."""
-    return [dict(sample) if isinstance(sample, Mapping) else sample for sample in samples]
+def copies_of(samples: Sequence[Any]) -> list[Any]:
+    """Return samples that a collator may remove keys from, and whose lists it may extend."""
+    return [_copy_of(sample) if isinstance(sample, Mapping) else sample for sample in samples]
+
+
+def _copy_of(sample: Mapping[Any, Any]) -> dict[Any, Any]:
+    return {key: value.copy() if type(value) is list else value for key, value in sample.items()}
 
 
 class Batch:
@@ -133,7 +137,7 @@ class Batch:
         indices = [row % self.size for row in rows]
         if self._kept is None:
             return dict(Rows(self.inputs).select(self.size, indices))
-        samples = _copies([self._kept.samples[index] for index in indices])
+        samples = copies_of([self._kept.samples[index] for index in indices])
         return dict(self._prepare(self._collate(samples)))
 
     def subset(self, rows: Sequence[int]) -> Batch:
@@ -212,7 +216,9 @@ class Shares(NamedTuple):
 
     Attributes:
         samples: of each batch. Where there are none, another pipeline's sample stands in.
-        order: a checksum of the indices of all pipelines' samples.
+        order: a checksum of the indices of all pipelines' samples, or of a stream's raw samples.
+        first_order: the same of a stream's first batch alone; None for a data set with indices.
+        first_sample: in the first update, the digest of this pipeline's, uncollated.
         digests: what the ranks compare of their data, in the first update of an epoch.
         read_whole: returns the step of the global batches; None if a subclass has changed the rows.
     """
@@ -220,6 +226,8 @@ class Shares(NamedTuple):
     samples: Sequence[int]
     usage: Sequence[Usage]
     order: int
+    first_order: int | None
+    first_sample: int | None
     digests: list[int | None]
     read_whole: Callable[[], Step] | None
 

@@ -30,7 +30,14 @@ logger = get_logger(__name__, rank_zero_only=True)
 T = TypeVar("T", bound=type)
 
 ANY_PARAMETERS = "..."
-RELIED_ON = {  # the methods of Trainer that are overridden or called -> their parameters; optional ones may follow
+ATTRIBUTE = "(an attribute)"
+# The members of Trainer that are overridden, or private and used -> a method's first parameters. Optional ones may
+# follow. After "...", any may follow and are passed on, and those that are named there must be among them.
+RELIED_ON = {
+    "train": "resume_from_checkpoint ...",
+    "get_batch_samples": "epoch_iterator num_batches device ...",
+    "prediction_step": "model inputs prediction_loss_only ignore_keys",
+    "floating_point_ops": "inputs",
     "compute_loss": "model inputs return_outputs num_items_in_batch",
     "training_step": "model inputs num_items_in_batch",
     "get_total_train_batch_size": "args",
@@ -40,9 +47,9 @@ RELIED_ON = {  # the methods of Trainer that are overridden or called -> their p
     "_move_model_to_device": "model device",
     "evaluation_loop": "dataloader description prediction_loss_only ignore_keys metric_key_prefix",
     "_evaluate": ANY_PARAMETERS,
-    "_inner_training_loop": ANY_PARAMETERS,
+    "_inner_training_loop": "batch_size ...",
     "_prepare_for_training": ANY_PARAMETERS,
-    "_run_epoch": ANY_PARAMETERS,
+    "_run_epoch": "... epoch train_dataloader",
     "_maybe_log_save_evaluate": ANY_PARAMETERS,
     "save_model": "output_dir _internal_call",
     "_save": "output_dir state_dict",
@@ -54,7 +61,16 @@ RELIED_ON = {  # the methods of Trainer that are overridden or called -> their p
     "_load_from_checkpoint": "resume_from_checkpoint model",
     "_issue_warnings_after_load": "load_result",
     "_load_optimizer_and_scheduler": "checkpoint",
+    "_get_collator_with_removed_columns": "data_collator description",
+    "_prepare_input": ANY_PARAMETERS,
+    "_get_grad_norm": ANY_PARAMETERS,
+    "_clip_grad_norm": ANY_PARAMETERS,
+    "_wrap_model": ANY_PARAMETERS,
+    "_tr_loss": ATTRIBUTE,
+    "_globalstep_last_logged": ATTRIBUTE,
+    "_train_batch_size": ATTRIBUTE,
 }
+REPLACED = ("hyperparameter_search", "end")  # only programs call these overrides, which need nothing of the originals
 IN_EVERY_TRAINING = (  # an override of these must call `super()`, or it would bypass the pipeline
     *("train", "_inner_training_loop", "_run_epoch", "training_step", "_maybe_log_save_evaluate"),
     *("_get_grad_norm", "_wrap_model"),
@@ -94,29 +110,42 @@ _FROM_ARGUMENTS = {  # option of heturun -> the argument that takes its place
 
 
 def check_transformers() -> None:
-    """Raise `UserError` unless the installed Trainer has the methods that are relied on, and still calls them."""
+    """Raise `UserError` unless the installed Trainer has the members that are relied on, and still uses them."""
     methods = [inspect.unwrap(member) for member in vars(transformers.Trainer).values() if inspect.isfunction(member)]
-    called = {name for method in methods for name in method.__code__.co_names}
+    used = {name for method in methods for name in method.__code__.co_names}
     for name, parameters in RELIED_ON.items():
-        method = getattr(transformers.Trainer, name, None)
-        if method is None or name not in called or not _takes(method, parameters):
+        change = _change_of(name, parameters) if name in used else "Trainer does not use it"
+        if change is not None:
             raise UserError(
-                f"Trainer.{name} has changed in transformers {transformers.__version__}, and heturun.Trainer relies on "
-                f"it; install a tested version ({tested_range('transformers')}), or use heturun.fit"
+                f"Trainer.{name} has changed in transformers {transformers.__version__} ({change}), and "
+                f"heturun.Trainer relies on it; install a tested version ({tested_range('transformers')}), or use "
+                "heturun.fit"
             )
 
 
-def _takes(method: Any, expected: str) -> bool:
-    """Whether a method's parameters begin with those of `RELIED_ON`, and all further ones are optional."""
-    if expected == ANY_PARAMETERS:
-        return True
-    leading = expected.split()
+def _change_of(name: str, expected: str) -> str | None:
+    """Return how a member differs from its entry in `RELIED_ON`, if it does."""
+    if expected == ATTRIBUTE:
+        return None
+    method = getattr(transformers.Trainer, name, None)
+    if method is None:
+        return "it is no method"
+    leading_names, passes_on, further_names = expected.partition(ANY_PARAMETERS)
+    leading = leading_names.split()
     parameters = list(inspect.signature(method).parameters.values())[1:]
+    names = [parameter.name for parameter in parameters]
+    for needed in (*leading, *further_names.split()):
+        if needed not in names:
+            return f"it has no parameter {needed}"
+    if names[: len(leading)] != leading:
+        return f"its parameters do not begin with {', '.join(leading)}"
+    if passes_on:
+        return None
     for parameter in parameters[len(leading) :]:
         is_variadic = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
         if parameter.default is parameter.empty and not is_variadic:
-            return False
-    return [parameter.name for parameter in parameters[: len(leading)]] == leading
+            return f"it needs the further argument {parameter.name}"
+    return None
 
 
 def accepting_new_parameters(adapter: T) -> T:
@@ -126,7 +155,7 @@ def accepting_new_parameters(adapter: T) -> T:
     """
     for name, expected in RELIED_ON.items():
         stock = getattr(transformers.Trainer, name, None)
-        if stock is None or getattr(adapter, name) is stock or expected == ANY_PARAMETERS:
+        if stock is None or getattr(adapter, name) is stock or ANY_PARAMETERS in expected:
             continue
         signature = inspect.signature(stock)
         num_known = 1 + len(expected.split())  # with `self`

@@ -7,6 +7,7 @@
     other samples, as after an unseeded split                 the same, with a warning
     a sampler that may leave samples out                      the same, with a warning
     no sample is known to be on all ranks                     each pipeline uses its own, with a warning
+    all pipelines begin with the same sample, at any index    all use one rank's batches
 
 Samples that no other rank has do not prove a division by rank: an unseeded subset of a large corpus looks alike.
 """
@@ -17,20 +18,22 @@ import copy
 import math
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
+from functools import partial
 from itertools import pairwise
-from typing import Any, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
-import numpy as np
-import torch
-from torch.utils.data import DistributedSampler, IterableDataset, Subset
+from torch.utils.data import DistributedSampler, IterableDataset, Subset, get_worker_info
 from transformers.trainer_utils import has_length
 
+from pipeline.core.agreement import Fold
+from pipeline.core.hidden_rank import as_one_process
 from pipeline.core.log import get_logger
 from pipeline.hf_trainer.exchange import digest
-from pipeline.hf_trainer.row_reading import spread_over
+from pipeline.hf_trainer.loader_processes import options_of_loader, read_aside
+from pipeline.hf_trainer.row_reading import has_stream, spread_over
+from pipeline.loading.copies import sample_digest
 from pipeline.models.global_rng import seeded
-from pipeline.torch_internals import tree_map
 from pipeline.unchanged.trainer_program import divided_by_rank
 
 logger = get_logger(__name__)
@@ -39,6 +42,38 @@ READ_SAMPLES = 10_000
 READ_S = 10.0
 STRIDED_INDICES = 16  # that are looked at to recognise every n-th row
 SEED_REMEDY = "call transformers.set_seed before the data are made, split or shuffled, and do not divide them by RANK"
+STREAM_REMEDY = (
+    "seed what shuffles the stream, with its own seed= or WebDataset's detshuffle, or else with transformers.set_seed, "
+    "and do not divide it by RANK"
+)
+# These complete "since".
+DATA_DIFFER = "the ranks' batches differ"
+COPIES = "different indices have given them the same sample, as when the data set draws from a generator of its own"
+
+
+class FirstSamples(NamedTuple):
+    """What the pipelines agree on to find a data set that ignores its index, and would give them all the same samples.
+
+    Attributes:
+        digests: of a pipeline's first sample, uncollated, under the key 0; None there if they differ.
+        readers: the pipelines that have given one.
+        may_vary: false if the data set is seen to repeat one row.
+    """
+
+    digests: Annotated[dict[int, int | None], Fold.SAME] = {}  # noqa: RUF012
+    readers: Annotated[int, Fold.SUM] = 0
+    may_vary: Annotated[bool, Fold.ANY] = False
+
+    @staticmethod
+    def of(first_sample: int | None, compared: Sequence[int | None]) -> FirstSamples:
+        """Return one rank's record. `compared` has the digests of a few samples from all over the data set."""
+        if first_sample is None:
+            return FirstSamples()
+        return FirstSamples({0: first_sample}, 1, may_vary=None in compared or len(set(compared)) != 1)
+
+    @property
+    def are_copies(self) -> bool:
+        return self.readers > 1 and self.digests[0] is not None and self.may_vary
 
 
 class Verdict(NamedTuple):
@@ -72,6 +107,7 @@ class TrainingData:
             "max_steps": trainer.state.max_steps,
             "share": share,
             "reads_all": _reads_all(loader),
+            "is_stream": has_stream(loader),
         }
 
     def describe_samples(self) -> dict[str, Any]:
@@ -79,24 +115,29 @@ class TrainingData:
 
         `by_index` is a checksum of those, and of a few from all over the data set, in their order.
         """
-        dataset: Any = getattr(self._trainer.callback_handler.train_dataloader, "dataset", None)
-        digests: list[int] = []
-        spread: list[int] = []
-        is_complete = False
-        deadline = time.monotonic() + READ_S
-        try:
-            with seeded(0):
-                for sample in _samples_of(dataset):
-                    if len(digests) == READ_SAMPLES or time.monotonic() > deadline:
-                        break
-                    digests.append(digest(tree_map(_as_tensor, sample)))
-                else:
-                    is_complete = True
-                if not is_complete and not isinstance(dataset, IterableDataset):
-                    spread = [digest(tree_map(_as_tensor, dataset[row])) for row in spread_over(range(len(dataset)))]
-        except Exception as error:  # the data then count as unknown, which gets a warning
-            logger.debug("the training samples cannot be compared: %r", error)
-        return {"digests": sorted(digests), "is_complete": is_complete, "by_index": digest([digests, spread])}
+        options = options_of_loader(self._trainer.args, self._trainer.callback_handler.train_dataloader)
+        return read_aside(options, partial(_describe_samples, options.dataset))
+
+
+def _describe_samples(dataset: Any) -> dict[str, Any]:
+    digests: list[int] = []
+    spread: list[int] = []
+    is_complete = False
+    is_stream = isinstance(dataset, IterableDataset)
+    deadline = time.monotonic() + READ_S
+    try:
+        with seeded(0), as_one_process() if is_stream else nullcontext():
+            for sample in _samples_of(dataset):
+                if len(digests) == READ_SAMPLES or time.monotonic() > deadline:
+                    break
+                digests.append(_digest_of(sample))
+            else:
+                is_complete = True
+            if not is_complete and not is_stream:
+                spread = [_digest_of(dataset[row]) for row in spread_over(range(len(dataset)))]
+    except Exception as error:  # the data then count as unknown, which gets a warning
+        logger.debug("the training samples cannot be compared: %r", error)
+    return {"digests": sorted(digests), "is_complete": is_complete, "by_index": digest([digests, spread])}
 
 
 def judge(
@@ -136,7 +177,8 @@ def judge(
         effect = f"only those of rank {source} are trained on"
     else:
         effect = "each pipeline takes its rows of its first stage's batches, and an epoch may miss or repeat samples"
-    return Verdict(is_shared, warning=f"the ranks {finding}, so {effect}; {SEED_REMEDY}")
+    remedy = STREAM_REMEDY if ranks[0]["is_stream"] else SEED_REMEDY
+    return Verdict(is_shared, warning=f"the ranks {finding}, so {effect}; {remedy}")
 
 
 def _division_by_rank(ranks: Sequence[Mapping[str, Any]], *, are_disjoint: bool) -> str | None:
@@ -169,19 +211,18 @@ def _reads_all(loader: Any) -> bool:
 
 
 def _samples_of(dataset: Any) -> Iterator[Any]:
-    if isinstance(dataset, IterableDataset):
+    if not isinstance(dataset, IterableDataset):
+        return (dataset[index] for index in range(len(dataset)))
+    if get_worker_info() is None:
         return iter(copy.deepcopy(dataset))  # the loop is reading the stream itself
-    return (dataset[index] for index in range(len(dataset)))
+    return iter(dataset)
 
 
-def _as_tensor(value: Any) -> Any:
-    """Return the bytes of an array or an image, and any other value as it is."""
-    if not hasattr(type(value), "__array_interface__"):
-        return value
-    array = np.asarray(value)
-    if array.dtype.kind in "biuf":
-        return torch.from_numpy(np.frombuffer(array.tobytes(), dtype=np.uint8).copy())
-    return value
+def _digest_of(sample: Any) -> int:
+    checksum = sample_digest(sample)
+    if checksum is None:
+        raise TypeError(f"a {type(sample).__name__} has no content that can be read")
+    return checksum
 
 
 def _share(by: str, index: int, *, is_certain: bool = True) -> dict[str, Any]:

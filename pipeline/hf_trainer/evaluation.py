@@ -18,7 +18,8 @@ from pipeline.hf_trainer.dpo_precompute import Precomputing
 from pipeline.hf_trainer.evaluation_batches import EvaluationBatches
 from pipeline.hf_trainer.evaluation_steps import EvaluationSteps
 from pipeline.hf_trainer.jobs import Jobs
-from pipeline.hf_trainer.row_reading import why_whole
+from pipeline.hf_trainer.loader_processes import hide_rank_in_loader
+from pipeline.hf_trainer.row_reading import has_stream, why_whole
 from pipeline.hf_trainer.shared_evaluation import SharedEvaluation, inform_of_unshared
 from pipeline.hf_trainer.trl_metrics import trl_class
 from pipeline.hf_trainer.whole.handover import Handover
@@ -109,6 +110,7 @@ class Evaluations:
 
     def evaluation_loop(self, dataloader: Any, *more: Any) -> Any:
         """Run the loop through the stages, or on a whole model that they can no longer run."""
+        hide_rank_in_loader(dataloader)
         if not self._handover.needs_no_stages():
             with self._handover.taking_model():
                 return self._loop_in_stages(dataloader, *more)
@@ -182,6 +184,8 @@ class Evaluations:
         job = self._jobs.running
         if job.num_pipelines > 1:
             reason = why_whole(loader, is_elastic=job.settings.elastic)
+            if reason is None and has_stream(loader):
+                reason = "the data are a stream; a data set with indices is divided"
             if reason is None:
                 return SharedEvaluation(
                     self._trainer,

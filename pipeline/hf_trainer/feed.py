@@ -1,6 +1,6 @@
 """The batches of one call of a Trainer's `train`, from its loader to the `Step` of each update.
 
-With several pipelines, each reads its own rows (`row_reading.py`), and the ranks add up what they have counted
+With several pipelines, each reads its own rows (`own_rows.py`), and the ranks add up what they have counted
 (`step_totals.py`). Otherwise, and for the reasons in `why_whole`, every rank reads the global batch.
 
 Batches stay on the host, where counting waits for no device, unless a subclass's code would see them there.
@@ -11,7 +11,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from time import perf_counter
 from typing import Any
@@ -19,21 +19,20 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from pipeline.hf_trainer.batches import Batch, Shares, Step, Usage, shares, without_samples
+from pipeline.hf_trainer.batches import Batch, Shares, Step, Usage, without_samples
 from pipeline.hf_trainer.checks import is_overridden
 from pipeline.hf_trainer.exchange import digest
 from pipeline.hf_trainer.jobs import Jobs
+from pipeline.hf_trainer.own_rows import EVERYTHING, IndexedRows, OwnRows, Portion, StreamRows
 from pipeline.hf_trainer.row_reading import (
     Request,
-    Requests,
-    RowReader,
     checksum_of_order,
     collate_of,
     drawing_from,
+    has_stream,
     is_prepared,
     on_device_of,
     prepared_like,
-    request_loader,
     seed_of,
     why_whole,
 )
@@ -90,7 +89,7 @@ class Feed:
         self._stays_on_host = not is_seen and not callable(trainer.loss_is_mean_over)
         self._global_loader: Any = None
         self._loader: Any = None
-        self._reader: RowReader | None = None
+        self._rows: OwnRows | None = None
         self._why_whole: str | None = None
         self._has_made_step = False
         self._is_packed = False
@@ -108,40 +107,51 @@ class Feed:
         """Return what Trainer's loop is to iterate in place of the loader of the global batches."""
         self._epoch = epoch
         if loader is not self._global_loader or collate_of(loader) is not self._collate:
+            self.close()
             self._collate = collate_of(loader)
             self._global_loader = loader
-            self._loader = self._replacement(loader)
-        return self._loader
+            self._rows = self._own_rows_of(loader)
+            self._loader = loader
+            if self._stays_on_host and is_prepared(loader):
+                self._loader = prepared_like(loader, loader.base_dataloader)
+        if self._rows is None:
+            return self._loader
 
-    def _replacement(self, loader: Any) -> Any:
-        self._reader = None
-        if self._jobs.world.num_pipelines > 1:
-            self._why_whole = why_whole(loader, is_elastic=self._jobs.running.settings.elastic)
-            if self._has_own_sampling:
-                self._why_whole = f"{type(self._trainer).__name__} overrides get_batch_samples"
-            if self._why_whole is None:
-                self._reader = RowReader(loader, self._trainer.data_collator)
-                requests = Requests(loader.batch_sampler, lambda: self._requests(iter(loader.batch_sampler)))
-                return prepared_like(loader, request_loader(loader, self._reader, requests, tuple))
-        if self._stays_on_host and is_prepared(loader):
-            return prepared_like(loader, loader.base_dataloader)
-        return loader
+        # With the step, the processes of a resumed epoch do not draw what those of its beginning have.
+        epoch_key = (self._trainer.args.seed, self._run, epoch)
+        worker_seed = seed_of(*epoch_key, self._trainer.state.global_step, self._jobs.world.pipeline)
+        self._rows.begin_epoch(epoch_key, worker_seed)
+        self._rows.take_portion(self._portion())
+        return self._rows.loader
 
-    def _requests(self, batches: Iterator[Sequence[Any]]) -> Iterator[Request]:
-        """A resume skips some of these, so the rest have the seeds of an uninterrupted run."""
-        for number, indices in enumerate(batches):
-            seed = seed_of(self._trainer.args.seed, self._run, self._epoch, number)
-            yield Request(tuple(indices), self._rows_of(len(indices)), seed)
+    def _own_rows_of(self, loader: Any) -> OwnRows | None:
+        trainer = self._trainer
+        if self._jobs.world.num_pipelines == 1:
+            return None
+        self._why_whole = why_whole(loader, is_elastic=self._jobs.running.settings.elastic)
+        if self._has_own_sampling:
+            self._why_whole = f"{type(trainer).__name__} overrides get_batch_samples"
+        if self._why_whole is not None:
+            return None
+        if has_stream(loader):
+            return StreamRows(loader, trainer.data_collator, trainer.args)
+        return IndexedRows(loader, trainer.data_collator, trainer.args)
+
+    def close(self) -> None:
+        """End the processes of this pipeline's loader."""
+        if self._rows is not None:
+            self._rows.close()
 
     @property
     def _uses_one_ranks_batches(self) -> bool:
         return self._has_made_step and self._jobs.running.uses_one_ranks_batches
 
-    def _rows_of(self, size: int) -> range:
+    def _portion(self) -> Portion:
         if self._uses_one_ranks_batches:
-            return range(size)
+            return EVERYTHING
         job = self._jobs.running
-        return shares(range(size), job.batch_sizes)[job.pipeline]
+        sizes = job.batch_sizes
+        return Portion(sum(sizes[: job.pipeline]), sizes[job.pipeline], sum(sizes[job.pipeline + 1 :]))
 
     def load_update(self, load: Callable[..., Any], batches: Iterator[Any], count: int, device: Any) -> tuple[Any, Any]:
         """Return the next `count` batches and their `num_items_in_batch`. `load` is Trainer's `get_batch_samples`."""
@@ -149,8 +159,11 @@ class Feed:
             device = torch.device("cpu")
         self._shares = []
         self._whole_usage = None
-        if self._reader is not None:
-            batches = itertools.starmap(self._take, batches)
+        if self._rows is not None:
+            self._rows.take_portion(self._portion())
+            if self._compared_epoch != self._epoch and not self._uses_one_ranks_batches:
+                self._rows.prepare_comparison()
+            batches = itertools.starmap(self._take, self._rows.batches(batches))
         started = perf_counter()
         loaded, items = load(batches, count, device)
         self._note_loading(perf_counter() - started)
@@ -169,20 +182,13 @@ class Feed:
         self._jobs.running.note_loading(waited_s, reads, processes=processes)
 
     def _take(self, inputs: Any, request: Request) -> Any:
-        rows = self._rows_of(len(request.indices))
-        if rows != request.rows:  # the loader has read ahead of the start, or of a verdict on the ranks' data
-            request = replace(request, rows=rows, read_s=0.0)
-            inputs = self._read(request)
-        elif not self._stays_on_host:
-            inputs = on_device_of(self._global_loader, inputs)
+        inputs = self._placed(inputs)
         if hasattr(inputs, "items") and not self._uses_one_ranks_batches:
             leaves = _leaves_of(inputs)
             self._shares.append(_Share(request, usage_of(self._trainer, inputs), leaves, _versions_of(leaves)))
         return inputs
 
-    def _read(self, request: Request) -> Any:
-        assert self._reader is not None
-        inputs = self._reader.read(request)
+    def _placed(self, inputs: Any) -> Any:
         return inputs if self._stays_on_host else on_device_of(self._global_loader, inputs)
 
     # --- Trainer's `training_step`
@@ -232,8 +238,9 @@ class Feed:
         return self.batches[0]
 
     def _read_first_whole(self) -> Any:
+        assert self._rows is not None
         if self._first_whole is None:
-            self._first_whole = self._read(self._shares[0].request.whole())
+            self._first_whole = self._placed(self._rows.whole(self._shares[0].request))
         return self._first_whole
 
     def step(self, items: Any, *, is_scaled: bool, needs_loss_at_once: bool) -> Step:
@@ -244,7 +251,9 @@ class Feed:
             own_shares = Shares(
                 samples=[len(request.rows) for request in requests],
                 usage=[share.usage for share in self._shares],
-                order=checksum_of_order([request.indices for request in requests]),
+                order=checksum_of_order([request.order for request in requests]),
+                first_order=checksum_of_order([requests[0].order]) if has_stream(self._global_loader) else None,
+                first_sample=requests[0].first_sample,
                 digests=self._digests(),
                 read_whole=partial(self._whole_step, step) if self._are_as_loaded else None,
             )
@@ -253,12 +262,11 @@ class Feed:
 
     def _digests(self) -> list[int | None]:
         """Return what the ranks compare: a few samples when an epoch begins, and at the start a global batch too."""
-        assert self._reader is not None
+        assert self._rows is not None
         if self._compared_epoch == self._epoch:
             return []
         self._compared_epoch = self._epoch
-        size = len(self._reader) if hasattr(self._global_loader.dataset, "__len__") else 0
-        digests = self._reader.digests(range(size))
+        digests = self._rows.digests(self._shares[0].request)
         if self._has_made_step:
             return digests
         whole = self._read_first_whole()
@@ -267,7 +275,9 @@ class Feed:
         return [digest(without_samples(whole)), *digests]
 
     def _whole_step(self, step: Step) -> Step:
-        loaded = [self._read(share.request.whole()) for share in self._shares]
+        assert self._rows is not None
+        self._rows.take_portion(EVERYTHING)
+        loaded = [self._placed(inputs) for inputs in self._rows.again([share.request for share in self._shares])]
         self._whole_usage = _sum([usage_of(self._trainer, inputs) for inputs in loaded])
         items = self._trainer._get_num_items_in_batch(loaded, self._jobs.world.device)
         return step._replace(batches=[self._batch_of(inputs, None) for inputs in loaded], items=_as_number(items))
@@ -277,6 +287,8 @@ class Feed:
         trainer = self._trainer
         self._has_made_step = True
         self._first_whole = None
+        if self._rows is not None:
+            self._rows.end_update()
         if self._shares:
             counts_padding = trainer.args.include_num_input_tokens_seen != "non_padding"
             whole = self._whole_usage or totals.usage(is_packed=self._is_packed, counts_padding=counts_padding)
@@ -287,7 +299,7 @@ class Feed:
         pipelines = self._jobs.world.num_pipelines
         reason = self._why_whole
         if reason is None and self._uses_one_ranks_batches:
-            reason = "the ranks' batches differ"
+            reason = self._jobs.running.why_one_ranks_batches
         if reason is not None and pipelines > 1:
             self._jobs.running.peers.inform_once(
                 f"each of the {pipelines} pipelines reads the whole global batch, and not only its rows, since {reason}"

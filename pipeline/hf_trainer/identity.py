@@ -3,21 +3,55 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Sized
-from functools import cache
+from collections.abc import Callable, Sized
+from contextlib import suppress
+from dataclasses import replace
+from functools import cache, partial
 from itertools import islice
-from typing import Any
+from typing import Any, TypeVar
 
 from torch import Tensor, nn
 from torch.utils.data import IterableDataset
 
 from pipeline.hf_trainer.batches import microbatch
+from pipeline.hf_trainer.checks import is_overridden
+from pipeline.hf_trainer.loader_processes import options_of_arguments, options_of_loader, read_aside
 from pipeline.hf_trainer.loss import TrainerLoss
+from pipeline.loading.loader_options import LoaderOptions
 from pipeline.loading.seeding import TRAIN, seeded_for_sample
+from pipeline.models.global_rng import kept_generators
 from pipeline.models.replay.batch import BatchFormat
 from pipeline.models.replay.trial import Conditions
 from pipeline.replan.computation import Computation, ModuleForward, describe_computation
 from pipeline.train.attempts.job_identity import COMPARED_SAMPLES
+
+T = TypeVar("T")
+
+
+class TrainerLoaders:
+    """Reads an identity's samples in a process like those of the trainer's loaders; a `job_identity.Loaders`."""
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+
+    @property
+    def are_known_in_constructor(self) -> bool:
+        """False if a subclass makes them, which it may be able to do only once its own constructor has ended."""
+        return not any(is_overridden(self._trainer, name) for name in ("get_train_dataloader", "get_eval_dataloader"))
+
+    def read(self, data: Any, read: Callable[[], T], *, is_training: bool) -> T:
+        """Return the result of a function that reads samples of `data`."""
+        return read_aside(self._options_for(data, is_training=is_training), read)
+
+    def _options_for(self, data: Any, *, is_training: bool) -> LoaderOptions:
+        trainer = self._trainer
+        method = "get_train_dataloader" if is_training else "get_eval_dataloader"
+        if is_overridden(trainer, method):
+            # If it fails, the trainer's own call will report that.
+            with suppress(Exception), kept_generators(trainer.args.device):
+                loader = trainer.get_train_dataloader() if is_training else trainer.get_eval_dataloader(data)
+                return replace(options_of_loader(trainer.args, loader), dataset=data)
+        return options_of_arguments(trainer.args, data)
 
 
 def describe_trainer(trainer: Any, loss: TrainerLoss, conditions: Conditions) -> Computation:
@@ -38,13 +72,19 @@ def describe_trainer(trainer: Any, loss: TrainerLoss, conditions: Conditions) ->
 
     def forward_of() -> ModuleForward:
         count = min(COMPARED_SAMPLES, trainer.args.per_device_train_batch_size)
+        data = trainer.train_dataset
+        inputs = TrainerLoaders(trainer).read(data, partial(_first_batch, data, count, collator()), is_training=True)
         with seeded_for_sample(0, TRAIN, 0):
-            inputs = collator()(_first_samples(trainer.train_dataset, count))
             batches = BatchFormat(dict(trainer._prepare_inputs(inputs)))
         return ModuleForward(trainer.model, loss_of, batches, batches.example)
 
     with loss.undoing_records(), loss.at_last_step():  # where no term of the loss is still warming up
         return describe_computation(forward_of, conditions)
+
+
+def _first_batch(data: Any, count: int, collate: Callable[[Any], Any]) -> Any:
+    with seeded_for_sample(0, TRAIN, 0):
+        return collate(_first_samples(data, count))
 
 
 def _first_samples(data: Any, count: int) -> list[Any]:

@@ -342,6 +342,11 @@ class TrainerJob:
         """Whether, for that reason, one rank sends all pipelines their rows."""
         return self._updates.uses_one_ranks_batches
 
+    @property
+    def why_one_ranks_batches(self) -> str:
+        """If so, the reason; it completes "since"."""
+        return self._updates.why_one_ranks_batches
+
     # --- between two updates
 
     def note_loading(self, waited_s: float, reads: Iterable[tuple[float, int]], *, processes: int) -> None:

@@ -18,8 +18,9 @@ from pipeline.frontend.job import join_job
 from pipeline.frontend.options import resolve_options
 from pipeline.hf_trainer import checks
 from pipeline.hf_trainer.batches import Batch, KeepingCollator
-from pipeline.hf_trainer.identity import describe_trainer
+from pipeline.hf_trainer.identity import TrainerLoaders, describe_trainer
 from pipeline.hf_trainer.job import TrainerJob
+from pipeline.hf_trainer.loader_processes import hide_rank_in_loader
 from pipeline.hf_trainer.loss import TrainerLoss
 from pipeline.hf_trainer.loss_weights import add_loss_weights, remove_loss_weights, without_loss_weights
 from pipeline.models.global_rng import kept_generators
@@ -56,6 +57,7 @@ class Jobs:
             trainer,
             self.world,
             lambda conditions: describe_trainer(trainer, TrainerLoss(trainer, inherited), conditions),
+            TrainerLoaders(trainer),
         )
 
     @property
@@ -168,7 +170,9 @@ class Jobs:
                 trainer, _train_batch_size=size, data_collator=KeepingCollator(trainer.data_collator)
             ),
         ):
-            return make_loader()
+            loader = make_loader()
+        hide_rank_in_loader(loader)
+        return loader
 
     def samples_per_update(self, args: Any) -> int:
         """Return the size of an update on all pipelines, also before there is a job."""

@@ -24,7 +24,7 @@ from pipeline.frontend.own_module import replaced
 from pipeline.hf_trainer.dpo import Reference, reference_of
 from pipeline.hf_trainer.loss_weights import loss_weights_of
 from pipeline.hf_trainer.precision import in_stock_precision
-from pipeline.hf_trainer.trl_metrics import TrlMetrics, trl_class
+from pipeline.hf_trainer.trl_metrics import TrlMetrics, has_trl_metrics, trl_class
 from pipeline.models.python_state import PythonState, Reachable
 from pipeline.models.tensor_access import tensors_in
 from pipeline.torch_internals import DisableTorchFunction
@@ -67,7 +67,7 @@ class TrainerLoss:
         self.recorded_in: set[str] = set()
         self.keeps_records = False
         self.has_labels = True
-        self.trl_metrics = None if trl_class(trainer) is None else TrlMetrics(trainer)
+        self.trl_metrics = TrlMetrics(trainer) if has_trl_metrics(trainer) else None
         self._trainer = trainer
         self._inherited = inherited
         self._collected: Collected | None = None

@@ -1,7 +1,8 @@
 """The trained weights of a Trainer's loss, such as the classifier of sentence-transformers' `SoftmaxLoss`.
 
-They become parameters of the model, so the stage that runs the loss trains them, and `heturun/` in a checkpoint holds
-them. As under the stock class, they are not clipped, and are missing from the model's state dict and its files.
+They are parameters of the model during the Trainer's calls, so the stage that runs the loss trains them, and `heturun/`
+in a checkpoint holds them. As under the stock class, they are not clipped, and are missing from the model's state dict
+and its files.
 """
 
 from __future__ import annotations
@@ -24,9 +25,56 @@ def loss_weights_of(model: nn.Module) -> dict[str, nn.Parameter]:
 
 
 def remove_loss_weights(model: nn.Module) -> None:
-    """Leave the model without those of an earlier Trainer."""
+    """Leave the model as the script has made it."""
     for name in loss_weights_of(model):
         delattr(model, name)
+    for hooks in (model._state_dict_hooks, model._load_state_dict_pre_hooks):
+        for key, hook in list(hooks.items()):
+            if getattr(hook, "hook", hook) in (_leave_out, _keep_values):  # torch wraps the second
+                del hooks[key]
+
+
+def put_loss_weights(model: nn.Module, weights: Mapping[str, nn.Parameter]) -> None:
+    """Give the model these in place of any that it has."""
+    remove_loss_weights(model)
+    for name, weight in weights.items():
+        model.register_parameter(name, weight)
+    if weights:
+        model.register_state_dict_post_hook(_leave_out)  # type: ignore[no-untyped-call]
+        model.register_load_state_dict_pre_hook(_keep_values)  # type: ignore[no-untyped-call]
+
+
+class LossWeights:
+    """Those that a model has when its job is made. Between the Trainer's calls, the script gets it without them."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self._model = model
+        self._weights = loss_weights_of(model)
+        self._are_attached = True
+
+    def attach(self) -> None:
+        if self._weights and not self._are_attached:
+            put_loss_weights(self._model, self._weights)
+        self._are_attached = True
+
+    def detach(self) -> None:
+        if self._weights and self._are_attached:
+            remove_loss_weights(self._model)
+        self._are_attached = False
+
+    @contextmanager
+    def attached(self) -> Iterator[None]:
+        """Give the model these weights in the body, and afterwards those that it had, as from a later Trainer."""
+        if self._are_attached or not self._weights:
+            yield
+            return
+        earlier = loss_weights_of(self._model)
+        self.attach()
+        try:
+            yield
+        finally:
+            self._are_attached = False
+            put_loss_weights(self._model, earlier)
 
 
 def add_loss_weights(model: nn.Module, optimizer: Optimizer, code: Mapping[str, Any]) -> None:
@@ -36,12 +84,11 @@ def add_loss_weights(model: nn.Module, optimizer: Optimizer, code: Mapping[str, 
     if not further:
         return
     reached = Reachable(None, code, skip=[model]).tensors
+    weights = {}
     for number, weight in enumerate(further):
         if id(weight) in reached and isinstance(weight, nn.Parameter):
-            model.register_parameter(f"{LOSS_WEIGHT}{number}", weight)
-    if loss_weights_of(model) and _leave_out not in model._state_dict_hooks.values():
-        model.register_state_dict_post_hook(_leave_out)  # type: ignore[no-untyped-call]
-        model.register_load_state_dict_pre_hook(_keep_values)  # type: ignore[no-untyped-call]
+            weights[f"{LOSS_WEIGHT}{number}"] = weight
+    put_loss_weights(model, weights)
 
 
 @contextmanager

@@ -69,11 +69,11 @@ class ModelMethods:
 
     @contextmanager
     def originals(self) -> Iterator[None]:
-        """Give the model its own methods in the body, and afterwards those that run through the stages."""
+        """Make the model the job's in the body; afterwards it has the methods that run through the stages."""
         self._methods.close()
         self._depth += 1
         try:
-            with self._state.split_in_callback():
+            with self._state.split_in_callback(), self._state.loss_weights.attached():
                 yield
         finally:
             self._depth -= 1

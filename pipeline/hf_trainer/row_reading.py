@@ -11,7 +11,7 @@ from __future__ import annotations
 import hashlib
 import zlib
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from time import perf_counter
 from typing import Any
@@ -21,16 +21,20 @@ import transformers
 from accelerate.data_loader import DataLoaderShard
 from accelerate.utils import send_to_device
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset
+from typing_extensions import Self
 
 from pipeline.core import patches
 from pipeline.core.log import get_logger
 from pipeline.hf_trainer.batches import StandIn, without_samples
 from pipeline.hf_trainer.exchange import digest
+from pipeline.loading.copies import sample_digest
 from pipeline.models.global_rng import kept_torch_generators, seeded
+from pipeline.models.python_state import GENERATORS, PythonState, Reachable
 
 logger = get_logger(__name__)
 
 COMPARED_SAMPLES = 8  # that all ranks read, to notice different data
+SEARCHED_ITEMS = 16  # a longer container in a data set holds samples, and no generator
 _LOADER_OPTIONS = (
     *("num_workers", "pin_memory", "timeout", "worker_init_fn", "multiprocessing_context", "generator"),
     *("prefetch_factor", "persistent_workers", "pin_memory_device", "in_order"),
@@ -41,17 +45,24 @@ def why_whole(loader: Any, *, is_elastic: bool) -> str | None:
     """Return why every pipeline has to read all of a loader's batches; the text completes "since"."""
     if is_elastic:
         return "under --local-sgd any pipeline may be lost"
-    if isinstance(getattr(loader, "dataset", None), IterableDataset):
-        return "the data are a stream; a data set with indices is divided"
     is_plain = type(loader) is DataLoader or is_prepared(loader)
     if not is_plain or loader.batch_sampler is None or isinstance(loader.sampler, BatchSampler):
         return "the loader is no plain DataLoader with a batch_size or a batch_sampler"
+    if has_stream(loader) and loader.batch_size == 1:
+        return "the stream yields whole batches"
     return None
+
+
+def has_stream(loader: Any) -> bool:
+    return isinstance(getattr(loader, "dataset", None), IterableDataset)
 
 
 def is_prepared(loader: Any) -> bool:
     """Whether Accelerate has wrapped a loader, and keeps no state of it."""
-    return type(loader) is DataLoaderShard and not loader.use_stateful_dataloader
+    if type(loader) is not DataLoaderShard:
+        return False
+    patches.OWN_ROWS.check(loader, "base_dataloader", "device")
+    return not loader.use_stateful_dataloader
 
 
 def collate_of(loader: Any) -> Any:
@@ -79,12 +90,17 @@ class Request:
         indices: of all samples of the batch.
         rows: the positions among them to read. If there are none, the first sample stands in.
         batch_seed: the same on all ranks.
+        number: of the batch in its epoch.
+        notes_first_sample: whether the loader is to set `first_sample`, the digest of the first one before collating.
         read_s: how long a loader has taken to read them.
     """
 
     indices: tuple[Any, ...]
     rows: range
     batch_seed: int
+    number: int = 0
+    notes_first_sample: bool = False
+    first_sample: int | None = None
     read_s: float = 0.0
 
     @staticmethod
@@ -95,7 +111,16 @@ class Request:
     def seed(self) -> int:
         return seed_of(self.batch_seed, self.rows.start, self.rows.stop)
 
-    def whole(self) -> Request:
+    @property
+    def own_indices(self) -> list[Any]:
+        return [self.indices[row] for row in self.rows] or list(self.indices[:1])
+
+    @property
+    def order(self) -> Sequence[Any]:
+        """What tells the ranks that they are at the same batch."""
+        return self.indices
+
+    def whole(self) -> Self:
         return replace(self, rows=range(len(self.indices)))
 
 
@@ -118,20 +143,58 @@ def own_seed_of(collator: Any) -> int | None:
     return getattr(collator, "seed", None) if is_masking else None
 
 
-class RowReader(StandIn):
-    """Stands for a loader's data set, and reads and collates what a `Request` asks for.
+def digests_alone(read: Callable[[Request], Any], indices: Sequence[Any]) -> list[int | None]:
+    """Return the digests of these samples, each collated alone."""
+    digests: list[int | None] = []
+    for index in indices:
+        try:
+            digests.append(digest(without_samples(read(Request.for_all([index], batch_seed=0)))))
+        except Exception as error:  # a collator may need several samples, and a loader reports a damaged one
+            logger.debug("sample %s cannot be compared: %r", index, error)
+            digests.append(None)
+    return digests
+
+
+def saved_generators(loader: Any) -> Callable[[], None]:
+    """Return a function that puts the generators that a data set keeps back to their present state.
+
+    A loader's processes read copies of the data set, and so need none of that.
+    """
+    if loader.num_workers:
+        return lambda: None
+    reached = Reachable(None, {"dataset": loader.dataset}, libraries=True, max_items=SEARCHED_ITEMS)
+    generators = {name: holder for name, holder in reached.holders.items() if isinstance(holder, GENERATORS)}
+    return PythonState(generators).restore
+
+
+class RowCollator:
+    """A loader's `collate`, with the random numbers of a `Request`.
 
     Args:
         collator: the trainer's. If it is transformers' with a `seed`, it draws from the global generators instead,
             since its own would give every pipeline the same masks.
     """
 
-    _collate: Callable[[Any], Any]
-    _collator: Any
+    def __init__(self, loader: Any, collator: Any) -> None:
+        self.collate: Callable[[Any], Any] = collate_of(loader)
+        self._collator = collator
+
+    @contextmanager
+    def drawing(self, request: Request) -> Iterator[None]:
+        with seeded(request.seed), ExitStack() as stack:
+            if own_seed_of(self._collator) is not None:
+                stack.enter_context(patches.COLLATOR_SEED.applied(self._collator, seed=None, generator=None))
+            yield
+
+
+class RowReader(StandIn):
+    """Stands for a loader's data set, and reads and collates what a `Request` asks for."""
+
+    _rows: RowCollator
 
     def __init__(self, loader: Any, collator: Any) -> None:
         super().__init__(loader.dataset)
-        vars(self).update(_collate=collate_of(loader), _collator=collator)
+        vars(self)["_rows"] = RowCollator(loader, collator)
 
     def __len__(self) -> int:
         return len(self._original)
@@ -141,35 +204,26 @@ class RowReader(StandIn):
 
     def __getitems__(self, request: Request) -> tuple[Any, Request]:
         started = perf_counter()
-        batch = self.read(request)
-        return batch, replace(request, read_s=perf_counter() - started)
+        first_sample = None
+        with self._rows.drawing(request):
+            samples = self._samples(request.own_indices)
+            if request.notes_first_sample and request.rows:
+                first_sample = sample_digest(samples[0] if isinstance(samples, list) else samples)
+            batch = self._rows.collate(samples)
+        return batch, replace(request, first_sample=first_sample, read_s=perf_counter() - started)
+
+    def _samples(self, indices: list[Any]) -> Any:
+        dataset = self._original
+        if getattr(dataset, "__getitems__", None):
+            return dataset.__getitems__(indices)
+        return [dataset[index] for index in indices]
 
     def read(self, request: Request) -> Any:
-        dataset = self._original
-        indices = [request.indices[row] for row in request.rows] or list(request.indices[:1])
-        with seeded(request.seed), self._without_own_seed():
-            if getattr(dataset, "__getitems__", None):
-                return self._collate(dataset.__getitems__(indices))
-            return self._collate([dataset[index] for index in indices])
-
-    @contextmanager
-    def _without_own_seed(self) -> Iterator[None]:
-        if own_seed_of(self._collator) is not None:
-            with patches.COLLATOR_SEED.applied(self._collator, seed=None, generator=None):
-                yield
-        else:
-            yield
+        batch, _ = self.__getitems__(request)
+        return batch
 
     def digests(self, indices: Sequence[Any]) -> list[int | None]:
-        """Return the digests of a few of these samples, each collated alone."""
-        digests: list[int | None] = []
-        for index in spread_over(indices):
-            try:
-                digests.append(digest(without_samples(self.read(Request.for_all([index], batch_seed=0)))))
-            except Exception as error:  # a collator may need several samples, and a loader reports a damaged one
-                logger.debug("sample %s cannot be compared: %r", index, error)
-                digests.append(None)
-        return digests
+        return digests_alone(self.read, indices)
 
 
 class Requests(StandIn):
@@ -191,14 +245,10 @@ class Requests(StandIn):
         return self._make()
 
 
-def request_loader(
-    loader: Any, reader: RowReader, requests: Requests, collate: Callable[[Any], Any], **options: Any
-) -> DataLoader[Any]:
-    """Return a loader with the options of `loader`. `collate` gets each batch together with its `Request`."""
+def loader_like(loader: Any, dataset: Any, **options: Any) -> DataLoader[Any]:
+    """Return a loader of `dataset` that has the processes of `loader`."""
     inherited = {name: getattr(loader, name) for name in _LOADER_OPTIONS if hasattr(loader, name)}
-    batch_sampler: Any = requests
-    dataset: Any = reader
-    return DataLoader(dataset, batch_sampler=batch_sampler, collate_fn=collate, **inherited | options)
+    return DataLoader(dataset, **inherited | options)
 
 
 def prepared_like(loader: Any, base: Any) -> Any:

@@ -4,7 +4,7 @@
 
 Apart from random numbers, each batch is the one that a single process would have, and so are the results. That does not
 hold for code that also keeps something of a batch (`side_effects.py`) or waits for other ranks. Its round is undone,
-and from there on every pipeline evaluates every batch. So it does if the ranks' data differ.
+and from there on every pipeline evaluates every batch. So it does if the ranks' data differ, or ignore their indices.
 """
 
 from __future__ import annotations
@@ -13,10 +13,12 @@ import heapq
 import zlib
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from functools import cached_property, partial
+from itertools import chain, islice
 from operator import itemgetter
 from typing import Annotated, Any, NamedTuple
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, finalize
 
 import torch
 from accelerate.data_loader import DataLoaderStateMixin
@@ -27,10 +29,12 @@ from torch.utils.data import DataLoader
 from pipeline.core import patches
 from pipeline.core.agreement import Fold
 from pipeline.errors import UserError
+from pipeline.hf_trainer.differing_data import COPIES, DATA_DIFFER, FirstSamples
 from pipeline.hf_trainer.evaluation_batches import EvaluationBatches
 from pipeline.hf_trainer.evaluation_steps import owners_of_attributes
 from pipeline.hf_trainer.exchange import digest
 from pipeline.hf_trainer.job import TrainerJob
+from pipeline.hf_trainer.loader_processes import WorkerInit, options_of_loader
 from pipeline.hf_trainer.row_reading import (
     Request,
     Requests,
@@ -38,19 +42,21 @@ from pipeline.hf_trainer.row_reading import (
     checksum_of_order,
     drawing_from,
     is_prepared,
+    loader_like,
     on_device_of,
     own_seed_of,
     prepared_like,
-    request_loader,
+    saved_generators,
     seed_of,
+    spread_over,
 )
 from pipeline.hf_trainer.side_effects import SideEffects
 from pipeline.hf_trainer.trl_metrics import add_evaluation_records, taking_evaluation_records
+from pipeline.loading.startup_process import StartupProcess
 from pipeline.models.replay.trial import checking_collectives
 from pipeline.train.evaluation.last_stages import as_bytes, from_bytes
 
 BATCHES_PER_ROUND = 4  # of a pipeline with an average share
-_DATA_DIFFER = "the ranks' batches differ"
 _WAITS = "its code waits for other ranks"
 _PURPOSE = "shared evaluation"  # in `ForwardPasses.storing_objects`
 
@@ -68,6 +74,15 @@ class _Round(NamedTuple):
     problem: Annotated[str | None, Fold.FIRST] = None
     stores_objects: Annotated[bool, Fold.ANY] = False
     lengths: Annotated[dict[int, int], Fold.MAX] = {}  # noqa: RUF012
+
+
+class _Readers(NamedTuple):
+    """What reads one pipeline's batches of an evaluation, and the samples that the ranks compare."""
+
+    loader: DataLoader[Any]
+    requests: Requests
+    side: StartupProcess
+    reader: RowReader
 
 
 class _NeedsAllRanks(BaseException):
@@ -95,7 +110,7 @@ class SharedEvaluation(DataLoaderStateMixin):  # type: ignore[misc]
     """Stands for a loader. While Trainer's loop has one of its batches, `prediction_step` returns that batch's result.
 
     Args:
-        persistent: the loaders whose processes outlive an evaluation, by the loaders that they stand for.
+        persistent: the readers whose processes outlive an evaluation, by the loaders that they stand for.
         own_step: the trainer's `prediction_step`, if the program has its own.
 
     Attributes:
@@ -107,7 +122,7 @@ class SharedEvaluation(DataLoaderStateMixin):  # type: ignore[misc]
         trainer: Any,
         job: TrainerJob,
         loader: Any,
-        persistent: WeakKeyDictionary[Any, DataLoader[Any]],
+        persistent: WeakKeyDictionary[Any, _Readers],
         *,
         own_step: Any,
         loss_only: bool,
@@ -143,6 +158,9 @@ class SharedEvaluation(DataLoaderStateMixin):  # type: ignore[misc]
     def close(self) -> None:
         """Give the trainer its methods back, also if its loop has failed."""
         self._iteration.close()
+        readers = self._persistent.get(self._loader)
+        if readers is not None:  # they would keep this object alive, and so their own key
+            readers.requests.use(lambda: iter(()))
 
     @property
     def checksum(self) -> int:
@@ -151,13 +169,11 @@ class SharedEvaluation(DataLoaderStateMixin):  # type: ignore[misc]
 
     def _iterate(self) -> Generator[Any, None, None]:
         job = self._job
-        own_batches = iter(self._own_loader())  # its processes read while the ranks compare their data
-        samples = [index for indices in self._indices for index in indices]
-        data = [checksum_of_order(self._indices), *self._reader.digests(samples)]
-        problem = None
-        if job.vote_in_evaluation(_Round(data))[1].data is None:
-            problem = _DATA_DIFFER
-        elif _PURPOSE in job.passes.storing_objects:
+        restore_generators = saved_generators(self._loader)
+        own_batches, problem = self._begin_reading()
+        if problem == COPIES:
+            restore_generators()
+        if problem is None and _PURPOSE in job.passes.storing_objects:
             problem = "its code stores objects"
 
         # `batch_eval_metrics` is for logits that are too large to be kept.
@@ -188,35 +204,67 @@ class SharedEvaluation(DataLoaderStateMixin):  # type: ignore[misc]
     def _request(self, number: int) -> Request:
         return Request.for_all(self._indices[number], seed_of(self._loading_seed, number))
 
-    def _own_loader(self) -> DataLoader[Any]:
-        """Its start takes from the global generator what that of the trainer's loader would."""
+    def _begin_reading(self) -> tuple[Iterator[Any], str | None]:
+        """Return this pipeline's batches, and why the pipelines cannot divide them, if their data are the reason."""
+        job = self._job
+        readers = self._readers()
+        try:
+            readers.side.start()
+            loaded = iter(readers.loader)  # its processes read while the compared samples are read
+            samples = [index for indices in self._indices for index in indices]
+            digests = readers.side.call(RowReader.digests, readers.reader, spread_over(samples))
+        finally:
+            if not self._loader.persistent_workers:
+                readers.side.close()
+        first = list(islice(loaded, 1))
+        own_batches = map(itemgetter(0), chain(first, loaded))
+        if job.vote_in_evaluation(_Round([checksum_of_order(self._indices), *digests]))[1].data is None:
+            return own_batches, DATA_DIFFER
+
+        first_sample = None
+        if first and job.world.stage == 0:
+            _, request = first[0]
+            first_sample = request.first_sample
+        _, agreed = job.vote_in_evaluation(FirstSamples.of(first_sample, digests))
+        return own_batches, COPIES if agreed.are_copies else None
+
+    def _new_loader(self, requests: Requests, worker_seed: int, **options: Any) -> DataLoader[Any]:
+        loader = self._loader
+        init = WorkerInit(loader.dataset, loader.worker_init_fn, worker_seed)
+        return loader_like(loader, self._reader, batch_sampler=requests, worker_init_fn=init, **options)
+
+    def _readers(self) -> _Readers:
+        """The start of their loader takes from the global generator what that of the trainer's loader would."""
         loader = self._loader
         if is_prepared(loader):
             loader.set_epoch(loader.iteration)
 
         def own_requests() -> Iterator[Request]:
-            for number, pipeline in enumerate(self._pipelines):
-                if pipeline == self._job.pipeline:
-                    yield self._request(number)
+            numbers = [number for number, pipeline in enumerate(self._pipelines) if pipeline == self._job.pipeline]
+            for number in numbers:
+                yield replace(self._request(number), notes_first_sample=number == numbers[0])
 
         def begin_sampling() -> Iterator[Request]:
             self._sampled = iter(loader.batch_sampler)
             return own_requests()
 
-        own_loader: Any = self._persistent.get(loader)
-        if own_loader is None:
+        readers = self._persistent.get(loader)
+        if readers is None:
             requests = Requests(loader.batch_sampler, begin_sampling)
-            own_loader = request_loader(loader, self._reader, requests, itemgetter(0))
-        own_loader.batch_sampler.use(begin_sampling)
-        if loader.persistent_workers:
-            self._persistent[loader] = own_loader
-        return own_loader  # type: ignore[no-any-return]
+            own_loader = self._new_loader(requests, seed_of(self._seed, self._job.pipeline), collate_fn=tuple)
+            side = StartupProcess(options_of_loader(self._trainer.args, loader), [self._reader])
+            readers = _Readers(own_loader, requests, side, self._reader)
+            if loader.persistent_workers:
+                self._persistent[loader] = readers
+                finalize(loader, side.close)
+        readers.requests.use(begin_sampling)
+        return readers
 
     def _without_sharing(self, numbers: range) -> Iterator[Any]:
         loader = self._loader
         requests = Requests(loader.batch_sampler, lambda: map(self._request, numbers))
-        options = {"generator": torch.Generator(), "persistent_workers": False}
-        rest = prepared_like(loader, request_loader(loader, self._reader, requests, itemgetter(0), **options))
+        options = {"collate_fn": itemgetter(0), "generator": torch.Generator(), "persistent_workers": False}
+        rest = prepared_like(loader, self._new_loader(requests, self._seed, **options))
         self._unshared = EvaluationBatches(rest, self._job.peers.batch_group)
         for inputs in self._unshared:
             with self._replaying(self._evaluate(on_device_of(loader, inputs))) as kept_inputs:
@@ -247,7 +295,7 @@ class SharedEvaluation(DataLoaderStateMixin):  # type: ignore[misc]
                         continue
                     inputs = on_device_of(self._loader, next(own_batches))
                     if job.world.num_stages > 1 and not job.passes.are_alike(digest(inputs)):
-                        problems.append(_DATA_DIFFER)
+                        problems.append(DATA_DIFFER)
                         break
                     with self._at_batch(number), self._keeping_to_this_pipeline(problems.append):
                         own_results.append(self._evaluate(inputs))

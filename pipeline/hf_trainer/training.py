@@ -9,7 +9,7 @@ from __future__ import annotations
 import inspect
 import math
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from functools import cache
 from typing import Any, NoReturn
 
@@ -37,7 +37,7 @@ from pipeline.hf_trainer.evaluation import Evaluations
 from pipeline.hf_trainer.feed import Feed
 from pipeline.hf_trainer.jobs import Jobs
 from pipeline.hf_trainer.out_of_memory import explaining_lack_of_memory
-from pipeline.hf_trainer.trl_metrics import trl_class
+from pipeline.hf_trainer.trl_metrics import has_trl_metrics
 from pipeline.hf_trainer.whole.handover import Handover
 from pipeline.models.modes import all_modules, are_in_training_mode
 from pipeline.models.python_state import is_ours, names_in
@@ -180,6 +180,7 @@ class Training:
             patches.TRAINING_LOG.applied(trainer, _maybe_log_save_evaluate=log_save_evaluate),
             self._guarding_gradients(),
             self._lending_weights(),
+            closing(feed),
         ):
             result = self._stock.train(self._checkpoints.checkpoint_to_resume(resume_from_checkpoint), *more, **named)
             if self._jobs.is_started:
@@ -357,7 +358,7 @@ class Training:
         if self._jobs.world.size == 1 or not trainer.accelerator.sync_gradients:
             return True
         callback_classes: list[type] = [type(callback) for callback in trainer.callback_handler.callbacks]
-        return trl_class(trainer) is not None and any(map(_may_log, callback_classes))
+        return has_trl_metrics(trainer) and any(map(_may_log, callback_classes))
 
     def _log_update(self) -> None:
         job = self._jobs.running

@@ -8,10 +8,12 @@ each has its rule. One that a further subclass adds is taken for a mean over the
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
+
+import torch
 
 from pipeline.core import patches
 from pipeline.loading.counting import Count
@@ -40,7 +42,20 @@ RULES = {  # class -> metric -> "min", "max", or what it is a mean over
         "accuracy": "samples",
         "margin": "samples",
     },
+    "KTOTrainer": {
+        "kl": "samples",
+        "entropy": "completion tokens",
+        "logits/chosen": "chosen tokens",
+        "logits/rejected": "rejected tokens",
+        "rewards/chosen": "chosen samples",
+        "logps/chosen": "chosen samples",
+        "rewards/rejected": "rejected samples",
+        "logps/rejected": "rejected samples",
+        "aux_loss": "samples",
+    },
 }
+_KNOWN_LOSSES = ("SFTTrainer", "DPOTrainer", "RewardTrainer")  # that of any other class counts as a custom one
+_MARGINS = "rewards/margins"
 
 Numbers = Mapping[str, float]
 ByBatch = dict[int, dict[str, float]]  # the index of a batch -> the name of a metric -> a value
@@ -57,9 +72,17 @@ class MetricTerms:
 
 
 def trl_class(trainer: Any) -> Any:
-    """Return the class of TRL that a trainer derives from, or None."""
+    """Return the class of TRL that a trainer derives from, if heturun knows its loss and its evaluation; else None."""
+    return _base_among(trainer, _KNOWN_LOSSES)
+
+
+def has_trl_metrics(trainer: Any) -> bool:
+    return _base_among(trainer, RULES) is not None
+
+
+def _base_among(trainer: Any, names: Collection[str]) -> Any:
     bases = type(trainer).__mro__
-    return next((base for base in bases if base.__name__ in RULES and base.__module__.startswith("trl.")), None)
+    return next((base for base in bases if base.__name__ in names and base.__module__.startswith("trl.")), None)
 
 
 class TrlMetrics:
@@ -71,7 +94,9 @@ class TrlMetrics:
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
-        self._rules = RULES[trl_class(trainer).__name__]
+        name = _base_among(trainer, RULES).__name__
+        self._rules = RULES[name]
+        self._is_unpaired = name == "KTOTrainer"
         self.names: dict[str, None] = {}
 
     @contextmanager
@@ -112,6 +137,10 @@ class TrlMetrics:
         metrics[TOKENS] = round(terms.sums[batch][TOKENS])
         for name, weight in terms.weights[batch].items():
             metrics[name] = terms.sums[batch][name] / (weight or 1)
+        if self._is_unpaired:  # a batch, and so also a part of it, may lack one kind of sample and its metrics
+            if "rewards/chosen" in metrics and "rewards/rejected" in metrics:
+                metrics[_MARGINS] = metrics["rewards/chosen"] - metrics["rewards/rejected"]
+            return metrics
         of_subclass = {name: value for name, value in metrics.items() if name != TOKENS and name not in self._rules}
         # TRL, too, logs 0 for a mean over nothing.
         return {name: metrics.get(name, 0.0) for name in self.names} | of_subclass
@@ -164,8 +193,12 @@ def sizes_of(inputs: Mapping[str, Any], samples: int, labels: Count | None) -> d
         sizes["tokens"] = inputs["position_ids"].numel()
     if "completion_mask" in inputs:
         predicted = inputs["completion_mask"][..., 1:]
-        pairs = len(predicted) // 2
-        sizes["chosen tokens"] = int(predicted[:pairs].sum())
-        sizes["rejected tokens"] = int(predicted[pairs:].sum())
+        is_chosen = torch.arange(len(predicted), device=predicted.device) < len(predicted) // 2
+        if "label" in inputs and len(inputs["label"]) == len(predicted):  # KTO's rows are no pairs
+            is_chosen = torch.as_tensor(inputs["label"], dtype=torch.bool, device=predicted.device)
+        sizes["chosen samples"] = int(is_chosen.sum())
+        sizes["rejected samples"] = len(predicted) - sizes["chosen samples"]
+        sizes["chosen tokens"] = int(predicted[is_chosen].sum())
+        sizes["rejected tokens"] = int(predicted[~is_chosen].sum())
         sizes["completion tokens"] = sizes["chosen tokens"] + sizes["rejected tokens"]
     return sizes

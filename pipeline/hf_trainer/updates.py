@@ -17,8 +17,8 @@ from pipeline.cluster.world import World
 from pipeline.core.agreement import decode_inner_record, encode_record
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
-from pipeline.hf_trainer.batches import Division, Part, Step, Total, shares
-from pipeline.hf_trainer.differing_data import TrainingData, Verdict, judge
+from pipeline.hf_trainer.batches import Division, Part, Shares, Step, Total, shares
+from pipeline.hf_trainer.differing_data import COPIES, DATA_DIFFER, FirstSamples, TrainingData, Verdict, judge
 from pipeline.hf_trainer.exchange import COPIED_ELEMENTS, digest
 from pipeline.hf_trainer.forward_passes import ForwardPasses
 from pipeline.hf_trainer.gradients import UpdateGradients
@@ -57,6 +57,7 @@ class Updates:
     Attributes:
         live: the pipelines that have made the last update.
         was_skipped: whether it was left out after an overflow.
+        why_one_ranks_batches: the reason, if `uses_one_ranks_batches`.
         due_report: this rank's on it, until the ranks have agreed on that. The next two are known from then on.
         loss: of its global batches.
         log_calls: what its `compute_loss` would have passed to `self.log` for the whole batches.
@@ -74,6 +75,7 @@ class Updates:
     ) -> None:
         self.live = list(range(loop.world.num_pipelines))
         self.was_skipped = False
+        self.why_one_ranks_batches = DATA_DIFFER
         self.due_report: StepReport | None = None
         self.loss = 0.0
         self.log_calls: list[dict[str, Any]] = []
@@ -313,15 +315,34 @@ class Updates:
 
     def _compare_data(self, data: TrainingData, step: Step, totals: StepTotals) -> None:
         self._verdict = None
+        self.why_one_ranks_batches = DATA_DIFFER
         self._has_one_order = step.shares is not None and totals.order is not None
         if self._world.size > 1:
             first_batch = digest(step.batches[0].inputs) if step.shares is None else None
             are_alike = self._peers.are_alike([first_batch, data.describe_loop()])
-            if not are_alike or totals.order is None or totals.digests is None:
+            if are_alike and step.shares is not None and self._find_copies(step.shares):
+                self._verdict = Verdict(is_shared=True)
+                self.why_one_ranks_batches = COPIES
+            elif not are_alike or totals.digests is None or self._have_other_orders(step, totals):
                 problem = self._judge(data).refusal
                 if problem:
                     raise UserError(problem)
         self._compared_data = data
+
+    def _find_copies(self, own: Shares) -> bool:
+        """Whether the data set gives all pipelines the same samples. Unequal shares make its other digests differ."""
+        first_sample = own.first_sample if self._world.stage == 0 else None
+        return self._peers.agree(FirstSamples.of(first_sample, own.digests[1:])).are_copies
+
+    def _have_other_orders(self, step: Step, totals: StepTotals) -> bool:
+        """Whether the ranks are at different samples in their first update, although its first batch is the same.
+
+        If the raw samples of that very batch differ, they have a value that the collator drops, such as a path.
+        """
+        if totals.order is not None:
+            return False
+        first_order = None if step.shares is None else step.shares.first_order
+        return self._peers.are_alike(first_order)
 
     def _judge_in_training(self, data: TrainingData) -> None:
         problem = self._judge(data).refusal

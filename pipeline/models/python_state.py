@@ -28,7 +28,7 @@ MAX_ITEMS = 10_000  # a longer container is data, such as a vocabulary
 MAX_DEPTH = 6  # references that are followed from a module or a function
 IDLE_COMPARISONS = 4  # after these many have found no change, a `_FlatState` is worth making
 _SCALARS = frozenset({bool, int, float, str, bytes, type(None)})
-_GENERATORS = (torch.Generator, random.Random, np.random.RandomState, np.random.Generator)
+GENERATORS = (torch.Generator, random.Random, np.random.RandomState, np.random.Generator)
 _MEMBERS = ("_modules", "_parameters", "_buffers")
 _TABLES = frozenset({dict, OrderedDict, set, list, tuple})
 _MUTABLE_TABLES = _TABLES - {tuple}
@@ -47,7 +47,7 @@ class Variable(NamedTuple):
         return id(self.owner), self.name
 
 
-_HOLDERS = (dict, list, set, deque, Variable, CellType, *_GENERATORS)
+_HOLDERS = (dict, list, set, deque, Variable, CellType, *GENERATORS)
 
 
 class HolderKey(NamedTuple):
@@ -78,6 +78,7 @@ class Reachable:
         functions: whether to follow hooks, closures and globals.
         skip: modules that are not looked into.
         libraries: also look into the objects of libraries that containers hold.
+        max_items: longer containers are not looked into.
 
     Attributes:
         holders: name -> a container, a variable, a closure cell or a random generator. A module's attributes have the
@@ -94,6 +95,7 @@ class Reachable:
         functions: bool = True,
         skip: Iterable[nn.Module] = (),
         libraries: bool = False,
+        max_items: int = MAX_ITEMS,
     ) -> None:
         self.holders: dict[str, Any] = {}
         self.tensors: dict[int, tuple[str, Tensor]] = {}
@@ -102,6 +104,7 @@ class Reachable:
         self.modules: dict[int, tuple[str, nn.Module]] = {}
         self._functions = functions
         self._libraries = libraries
+        self._max_items = max_items
         self._data: set[int] = set()  # the ids of objects of libraries that are looked into
         self._seen: set[object] = {id(part) for module in skip for part in module.modules()}
         modules = () if model is None else model.named_modules()
@@ -123,13 +126,13 @@ class Reachable:
 
     def _visit(self, name: str, value: Any) -> Iterator[tuple[str, Any]]:
         """Record an object, and yield those that it refers to."""
-        if type(value) is Variable or isinstance(value, (CellType, *_GENERATORS)):
+        if type(value) is Variable or isinstance(value, (CellType, *GENERATORS)):
             self._hold(name, value)
-            if not isinstance(value, _GENERATORS):
+            if not isinstance(value, GENERATORS):
                 yield from ((name, element) for element in contents_of(value))
         elif isinstance(value, dict | list | tuple | set | deque):
             base = _builtin_of(value)
-            if base.__len__(value) <= MAX_ITEMS:
+            if base.__len__(value) <= self._max_items:
                 self._hold(name, value)
                 items = base.items(value) if isinstance(value, dict) else enumerate(base.__iter__(value))
                 yield from (
@@ -395,7 +398,7 @@ def contents_of(holder: Any) -> Any:
         return [namespace[name]] if name in namespace else []
     if isinstance(holder, CellType):
         return [] if holder == CellType() else [holder.cell_contents]
-    if isinstance(holder, _GENERATORS):
+    if isinstance(holder, GENERATORS):
         return [_GeneratorState(holder)]
     return list(_builtin_of(holder).__iter__(holder))
 
@@ -414,7 +417,7 @@ def fill(holder: Any, contents: Any) -> None:
             base.extend(holder, contents)
     elif contents and isinstance(holder, CellType):
         holder.cell_contents = contents[0]
-    elif contents and isinstance(holder, _GENERATORS):
+    elif contents and isinstance(holder, GENERATORS):
         contents[0].restore()
     elif contents and isinstance(holder.owner, dict):
         holder.owner[holder.name] = contents[0]

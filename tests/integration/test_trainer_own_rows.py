@@ -1,10 +1,8 @@
 """Several pipelines under a Trainer: what each reads and draws, against plain loops. The global batch is 8."""
 
-import json
-import os
 import random
 from collections import Counter
-from pathlib import Path
+from functools import partial
 from unittest import mock
 
 import numpy as np
@@ -25,124 +23,31 @@ from tests.conftest import thorough
 from tests.helpers.log_capture import logged_lines
 from tests.helpers.plugins.scenarios import scenario
 from tests.helpers.scripts.trainer_scripts import llama, tokenizer
+from tests.helpers.trainer_rows import (
+    PIPELINE_OF_RANK,
+    SAMPLES,
+    SHARES,
+    Net,
+    Rows,
+    build,
+    collate,
+    collate_and_draw,
+    collate_with_noise,
+    in_layout,
+    logged,
+    note,
+    noted,
+    plain_loop,
+    rank,
+    row,
+)
 
 pytest.importorskip("accelerate")
 pytest.importorskip("transformers", minversion="5.15")
 
-SAMPLES = 41  # the last batch has one, and so leaves pipelines idle
-SHARES = {"2x2": (4, 4), "1x4": (3, 1, 2, 2), "1+3": (2, 6)}
-PIPELINE_OF_RANK = {"2x2": (0, 0, 1, 1), "1x4": (0, 1, 2, 3), "1+3": (0, 1, 1, 1)}
-
-
-def rank():
-    return int(os.environ["RANK"])
-
-
-def row(index):
-    tokens = [3 + (index * 7 + place * place) % 29 for place in range(2 + index * 5 % 7)]
-    return {"input_ids": tokens, "labels": tokens[::-1], "index": index}
-
-
-def note(name, value):
-    """Append to a file of this rank, also from a loader's process."""
-    with open(f"{name}-{rank()}", "a") as file:
-        print(json.dumps(value), file=file)
-
-
-def noted(name, of_rank=None):
-    path = Path(f"{name}-{rank() if of_rank is None else of_rank}")
-    return [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
-
-
-class Rows(torch.utils.data.Dataset):
-    def __init__(self, name="reads", size=SAMPLES):
-        self.name = name
-        self.size = size
-
-    def __len__(self):
-        return self.size
-
-    def __getitem__(self, index):
-        if index >= self.size:
-            raise IndexError(index)
-        note(self.name, index)
-        return row(index)
-
-
-def collate(rows):
-    def padded(key, fill):
-        return nn.utils.rnn.pad_sequence([torch.tensor(each[key]) for each in rows], True, fill)
-
-    return {"input_ids": padded("input_ids", 0), "labels": padded("labels", -100)}
-
-
-def collate_and_draw(rows):
-    note(
-        "draws", [[each["index"] for each in rows], torch.rand(len(rows))[0].item(), np.random.rand(), random.random()]
-    )
-    return collate(rows)
-
-
-def collate_with_noise(rows):
-    batch = collate(rows)
-    return batch | {"input_ids": torch.where(torch.rand(batch["input_ids"].shape) < 0.3, 2, batch["input_ids"])}
-
-
-class Net(nn.Module):
-    def __init__(self):
-        super().__init__()
-        torch.manual_seed(0)
-        self.table = nn.Embedding(32, 6)
-        self.layers = nn.Sequential(*(nn.Sequential(nn.Linear(6, 6), nn.Tanh()) for _ in range(4)))
-        self.head = nn.Linear(6, 32)
-
-    def forward(self, input_ids, labels):
-        logits = self.head(self.layers(self.table(input_ids)))
-        return {"loss": F.cross_entropy(logits.transpose(1, 2), labels), "logits": logits}
-
-    def num_parameters(self, exclude_embeddings):
-        return 10
-
-
-def in_layout(layout):
-    sizes = ",".join(map(str, SHARES[layout]))
-    return mock.patch.dict(os.environ, HETURUN_ARGS=f"--placement {layout} --batch-size {sizes}")
-
-
-def build(data, *, kind=None, model=None, collator=collate, callbacks=(), **arguments):
-    values = {"optim": "sgd", "learning_rate": 0.5, "lr_scheduler_type": "constant", "max_grad_norm": 0}
-    values |= {"num_train_epochs": 1, "train_sampling_strategy": "sequential", "per_device_eval_batch_size": 2}
-    values |= {"save_strategy": "no", "use_cpu": True, "disable_tqdm": True, "remove_unused_columns": False}
-    args = transformers.TrainingArguments("out", **values | arguments)
-    return (kind or heturun.Trainer)(model or Net(), args, collator, train_dataset=data, callbacks=list(callbacks))
-
-
-def plain_loop(*, epochs=1, sampler=None, before_epoch=lambda epoch: None, change=lambda batch: batch):
-    """Return the weights, and the loss and the padded tokens of each update."""
-    model = Net()
-    optimizer = torch.optim.SGD(model.parameters(), 0.5)
-    loader = DataLoader([row(index) for index in range(SAMPLES)], 8, sampler=sampler, collate_fn=collate)
-    transformers.set_seed(42)
-    losses = []
-    tokens = []
-    for epoch in range(epochs):
-        before_epoch(epoch)
-        for batch in loader:
-            loss = model(**change(batch))["loss"]
-            optimizer.zero_grad()
-            loss.backward()
-            optimizer.step()
-            losses.append(loss.item())
-            tokens.append(batch["input_ids"].numel())
-    return model.state_dict(), losses, tokens
-
 
 def by_length():
     return LengthGroupedSampler(8, lengths=[len(row(index)["input_ids"]) for index in range(SAMPLES)])
-
-
-def logged(trainer, name):
-    return [entry[name] for entry in trainer.state.log_history if name in entry and "train_loss" not in entry]
 
 
 @scenario("2x2")
@@ -360,19 +265,64 @@ def test_what_a_loss_first_logs_in_a_later_update_has_that_updates_step():
 
 
 @scenario("2x2")
-@thorough
-def test_a_stream_is_read_whole_and_the_start_says_so():
-    class Stream(torch.utils.data.IterableDataset):
-        def __iter__(self):
-            return map(row, range(SAMPLES))
+def test_the_row_that_keeps_an_idle_pipeline_in_step_does_not_count_among_the_labels():
+    class Summing(Net):
+        def forward(self, input_ids, labels, num_items_in_batch=None, **_):
+            logits = super().forward(input_ids, labels)["logits"]
+            return {"loss": F.cross_entropy(logits.transpose(1, 2), labels, reduction="sum") / num_items_in_batch}
 
-    with in_layout("2x2"), logged_lines() as lines:
-        trainer = build(Stream(), max_steps=6, accelerator_config={"dispatch_batches": False})
+    with in_layout("1x4"):
+        trainer = build(Rows(), model=Summing(), logging_steps=1)
         trainer.train()
         trainer.end()
-    assert_close(trainer.model.state_dict(), plain_loop()[0])
-    text = "each of the 2 pipelines reads the whole global batch, and not only its rows, since the data are a stream"
-    assert sum(text in line for line in lines) == (rank() == 0)
+    weights, losses, _ = plain_loop()
+    assert logged(trainer, "loss") == pytest.approx(losses, abs=1e-5)
+    assert_close(trainer.model.state_dict(), weights)
+
+
+class ScaledLoss(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.scale = nn.Parameter(torch.ones(32))
+
+    def forward(self, outputs, labels, num_items_in_batch=None):
+        return F.cross_entropy((outputs["logits"] * self.scale).transpose(1, 2), labels)
+
+
+class WithoutLoss(Net):
+    def forward(self, input_ids, labels=None):
+        return {"logits": self.head(self.layers(self.table(input_ids)))}
+
+
+@scenario("2x2")
+@thorough(except_cases=["2x2"])
+@pytest.mark.parametrize("layout", ["2x2", "1x4"])
+def test_the_weights_of_a_loss_are_trained_unclipped_and_leave_the_model_between_calls(layout):
+    def own_parts(model):
+        return [name for name, _ in model.named_parameters()], len(model._state_dict_hooks)
+
+    model, loss = WithoutLoss(), ScaledLoss()
+    optimizer = torch.optim.SGD([*model.parameters(), loss.scale], 0.5)
+    for batch in 2 * list(DataLoader([row(index) for index in range(SAMPLES)], 8, collate_fn=collate)):
+        optimizer.zero_grad()
+        loss(model(batch["input_ids"]), batch["labels"]).backward()
+        nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+        optimizer.step()
+
+    ours, our_loss = WithoutLoss(), ScaledLoss()
+    optimizers = (torch.optim.SGD([*ours.parameters(), our_loss.scale], 0.5), None)
+    kind = partial(heturun.Trainer, compute_loss_func=our_loss, optimizers=optimizers)
+    inputs = torch.tensor([[3, 4, 5]])
+    with in_layout(layout):
+        trainer = build(Rows(), kind=kind, model=ours, max_grad_norm=0.1)
+        for call in (trainer.train, partial(trainer.evaluate, Rows(size=8)), trainer.train):
+            call()
+            assert own_parts(ours) == own_parts(model)
+        with torch.no_grad():
+            assert_close(ours.eval()(inputs), model(inputs))
+        trainer.end()
+    assert own_parts(ours) == own_parts(model)
+    assert_close([ours.state_dict(), our_loss.scale], [model.state_dict(), loss.scale])
 
 
 def own_loss(model, inputs):
@@ -423,7 +373,7 @@ def test_pipelines_divide_an_evaluation_with_an_own_loss_by_their_shares(layout,
 
 
 @scenario("2x2")
-@thorough
+@thorough(except_cases=["*records late*"])
 @pytest.mark.parametrize(
     ("layout", "habit", "reason"),
     [("2x2", "records late", "changes self.records"), ("2x2", "logs", "calls self.log"), ("1x4", "reduces", "waits")],

@@ -45,8 +45,13 @@ class Handover:
             else:
                 job.close()  # the next job cuts the model anew
         _saving_patches.close()
+        self._attach_loss_weights()
         with replaced(self, _has_model=True):
             yield
+
+    def _attach_loss_weights(self) -> None:
+        if self._jobs.is_started and not self._jobs.running.is_closed:
+            self._jobs.running.state.loss_weights.attach()
 
     def end_training(self, *, is_saved: bool) -> None:
         """Give the trained model back, and see to it that a refusal will not lose its weights."""
@@ -85,6 +90,7 @@ class Handover:
             yield
             return
         was_whole = self._is_whole
+        self._attach_loss_weights()
         if was_whole:
             self._jobs.running.state.split()
         _saving_patches.close()
@@ -94,12 +100,14 @@ class Handover:
         except BaseException:
             if was_whole:
                 self._jobs.running.state.undo_split()
+                self._jobs.running.state.loss_weights.detach()
                 self._take_over_saving()
             raise
         self._give_model_back()
 
     def _give_model_back(self) -> None:
         self._jobs.running.make_whole()
+        self._jobs.running.state.loss_weights.detach()
         self._jobs.follow_main()
         self._take_over_saving()
 

@@ -19,6 +19,7 @@ from pipeline.core.agreement import Fold
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError, first_line
 from pipeline.frontend.generation import adapter_switches
+from pipeline.hf_trainer.loss_weights import LossWeights
 from pipeline.hf_trainer.whole.callback_weights import WeightsOnDemand
 from pipeline.hf_trainer.whole.checksums import Checksums
 from pipeline.hf_trainer.whole.foreign_weights import ForeignWeights
@@ -65,6 +66,7 @@ class ModelState:
         self._loop = loop
         self._model = loop.model
         self._world = loop.world
+        self.loss_weights = LossWeights(loop.model)
         self._checksums = Checksums()
         self._foreign = ForeignWeights(loop, self._checksums)
         self.stays_split = loop.settings.stay_split

@@ -18,7 +18,7 @@ import os
 from collections.abc import Callable, Mapping, Sequence, Sized
 from functools import cache, partial
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any, NoReturn, Protocol
 
 import torch
 from torch import Tensor, nn
@@ -183,8 +183,21 @@ def identify_loop(settings: Settings, model: CutModel, optimizer: torch.optim.Op
     compare_with_first_start(identity, Program.of([recipe.template, recipe.loss]), describe, world, is_users_loop=True)
 
 
+class Loaders(Protocol):
+    """A Trainer's loaders, in whose kind of process its samples are read."""
+
+    @property
+    def are_known_in_constructor(self) -> bool: ...
+
+    def read(self, data: Any, read: Callable[[], list[Any]], *, is_training: bool) -> list[Any]: ...
+
+
 def identify_trainer(
-    settings_of: Callable[[], Settings], trainer: Any, world: World, describe: Callable[[Conditions], Computation]
+    settings_of: Callable[[], Settings],
+    trainer: Any,
+    world: World,
+    describe: Callable[[Conditions], Computation],
+    loaders: Loaders,
 ) -> Callable[[], None]:
     """Begin to publish or compare the identity of a transformers Trainer, in its constructor.
 
@@ -195,23 +208,37 @@ def identify_trainer(
     def measure(**host: int) -> list[list[float]]:
         return measure_newcomer(settings_of(), [trainer.model], **host)
 
+    def add_samples() -> None:
+        for name, data_set in data_sets.items():
+            if name not in data:
+                describe_samples = partial(_data_set, data_set)
+                if _has_indices(data_set):
+                    data[name] = loaders.read(data_set, describe_samples, is_training=name == "training")
+                else:
+                    data[name] = describe_samples()
+
     identity = None
+    data_sets: dict[str, Any] = {}
+    data: dict[str, list[Any]] = {}
     if _identifies(world):
         options = _training_arguments(trainer.args) | _optimizer_options(trainer.optimizer, trainer.lr_scheduler)
         named = trainer.eval_dataset if type(trainer.eval_dataset) is dict else {"validation": trainer.eval_dataset}
         data_sets = {"training": trainer.train_dataset, **named}
         parts = {name: (data_set,) for name, data_set in data_sets.items() if data_set is not None}
+        answers_now = PROBE in os.environ and "computation" not in _job_identity()
         with whole_fingerprints(parts) as values:
-            data = {name: _data_set(data_set) for name, data_set in data_sets.items()}
+            if answers_now or loaders.are_known_in_constructor:
+                add_samples()
         model = describe_model([("", trainer.model)])
         identity = _identity(settings_of(), world, **model, data=data, values=values, options=options)
-        if PROBE in os.environ and "computation" not in _job_identity():
+        if answers_now:
             _answer_probe(identity, None, measure)
 
     @cache
     def finish() -> None:
         _note_frozen_weights(trainer.model)
         if identity is not None and _identifies(world):
+            add_samples()
             code = [trainer.model, type(trainer), trainer.compute_loss_func, trainer.data_collator]
             if COMPARES in os.environ:
                 conditions = _conditions(settings_of(), world)
@@ -496,13 +523,17 @@ def _init(settings: Settings, task: Task) -> list[str]:
     return [f"initial weights with the checksum {checksum({name: read(name) for name in names}):08x}"]
 
 
+def _has_indices(data: Any) -> bool:
+    return isinstance(data, Sized) and not isinstance(data, torch.utils.data.IterableDataset)
+
+
 def _data_set(data: Any) -> list[Any]:
     """Return the size and a fingerprint of one of Trainer's data sets; a stream has neither."""
-    if not isinstance(data, Sized) or isinstance(data, torch.utils.data.IterableDataset):
+    if not _has_indices(data):
         return [0, []]
 
     def read(index: int) -> SampleColumns:
         with seeded_for_sample(0, TRAIN, index):
-            return SampleColumns(data[index])  # type: ignore[index]
+            return SampleColumns(data[index])
 
     return [len(data), summarise_samples(len(data), read)]

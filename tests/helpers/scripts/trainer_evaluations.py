@@ -238,7 +238,7 @@ def sft(run):
 
 
 def kto_and_orpo(run):
-    """Trainers of TRL whose metrics heturun has no rules for, and which ORPO keeps in another attribute."""
+    """Trainers of TRL whose losses count as custom ones; ORPO keeps its metrics in another attribute."""
     from trl.experimental.orpo import ORPOConfig, ORPOTrainer
 
     import datasets
@@ -256,6 +256,13 @@ def kto_and_orpo(run):
         arguments={"per_device_eval_batch_size": 4, "per_device_train_batch_size": 4},
     )
     seen = {"kto": kto.evaluate()}
+
+    # Without KL, the loss is a mean over the samples. Some of its batches and micro-batches have only one label.
+    rows = [row | {"label": n % 3 == 0 and n < EVAL_SAMPLES + 4} for n, row in enumerate(rows)]
+    arguments = {"loss_type": "apo_zero_unpaired", "per_device_train_batch_size": 2 * (run._stock or 1)}
+    unpaired = _of_trl(run, "KTO", llama(), rows, peft_config=_lora(init_lora_weights=False), arguments=arguments)
+    unpaired.train()
+    seen["kto log"] = unpaired.state.log_history
     data = datasets.Dataset.from_list(pairs)
     orpo = run.adapt(ORPOTrainer)(
         llama(), run.arguments(ORPOConfig), train_dataset=data, eval_dataset=data, processing_class=tokenizer()

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import copy
+import inspect
 import io
 import json
 import re
 import runpy
 import sys
 from functools import partial
+from pathlib import Path
 
 import pytest
 import torch
@@ -609,6 +611,29 @@ def test_a_changed_method_of_transformers_is_named(monkeypatch):
     monkeypatch.setattr(transformers.Trainer, "_save_rng_state", lambda self, output_dir, more: None)
     with pytest.raises(UserError, match=r"Trainer\._save_rng_state has changed in transformers 5"):
         make(heturun.Trainer)
+
+
+def test_a_renamed_parameter_or_attribute_of_transformers_is_named(monkeypatch):
+    def run_epoch(self, model, epoch, loader, *more):
+        raise NotImplementedError
+
+    with monkeypatch.context() as patched:
+        patched.setattr(transformers.Trainer, "_run_steps", transformers.Trainer._run_epoch, raising=False)
+        patched.setattr(transformers.Trainer, "_run_epoch", run_epoch)
+        with pytest.raises(UserError, match=r"Trainer\._run_epoch has changed .* no parameter train_dataloader"):
+            make(heturun.Trainer)
+    monkeypatch.setitem(checks.RELIED_ON, "_former_loss", checks.ATTRIBUTE)
+    with pytest.raises(UserError, match=r"Trainer\._former_loss has changed .*Trainer does not use it"):
+        make(heturun.Trainer)
+
+
+def test_all_overrides_and_private_members_of_trainer_are_listed():
+    overrides = {name for name in vars(heturun.Trainer) if inspect.isfunction(vars(transformers.Trainer).get(name))}
+    source = "".join(path.read_text() for path in Path(checks.__file__).parent.rglob("*.py"))
+    private = set(re.findall(r"(?:trainer|_stock|Trainer)\.(_[a-z]\w*)", source))
+    of_trl = {"_metrics", "_total_train_tokens"}  # their patch checks them
+    used = overrides | private | set(checks.IN_EVERY_TRAINING)
+    assert used - {"__init__", *checks.REPLACED, *of_trl} <= checks.RELIED_ON.keys()
 
 
 def test_a_further_parameter_is_refused_only_if_it_would_break_a_call(monkeypatch):

@@ -2,6 +2,7 @@
 
 import json
 from functools import partial
+from pathlib import Path
 
 import peft
 import pytest
@@ -70,9 +71,9 @@ def fit(model, loss=None, rows=ROWS, **options):
     heturun.fit(model, rows, loss=loss and own_loss, device="cpu", **options)
 
 
-def trainer(model, loss=None, rows=ROWS, kind=None, **options):
+def trainer(model, loss=None, rows=ROWS, kind=None, workers=0, **options):
     pytest.importorskip("transformers", minversion="5.27")
-    arguments = transformers.TrainingArguments("out", max_steps=3, use_cpu=True)
+    arguments = transformers.TrainingArguments("out", max_steps=3, use_cpu=True, dataloader_num_workers=workers)
     (kind or heturun.Trainer)(model, arguments, train_dataset=rows, compute_loss_func=loss, **options).train()
 
 
@@ -219,6 +220,34 @@ def test_a_trainer_s_collator_is_compared_and_its_stream_is_not_consumed(identit
     job = identity(trainer, llama(), rows=stream)
     assert len(stream.left) == len(ROWS)
     assert "q_proj" in problem(job, identity(trainer, llama({"lora_alpha": 16}), rows=stream))
+
+
+@thorough(except_cases=["arguments"])
+@pytest.mark.parametrize("asked_by", ["arguments", "own loader"])
+def test_a_trainer_with_loader_processes_reads_the_same_identity_in_one_of_them(identity, asked_by):
+    class Masked(torch.utils.data.Dataset):
+        def __len__(self):
+            return len(ROWS)
+
+        def __getitem__(self, index):
+            if torch.utils.data.get_worker_info() is None:
+                Path("read by the training process").touch()
+            return {"input_ids": TOKENS[index] * (torch.rand(12) < 0.8), "labels": TOKENS[index]}
+
+    class OwnLoader(heturun.Trainer):
+        def __init__(self, *args, **options):
+            super().__init__(*args, **options)
+            self.workers = 1
+
+        def get_train_dataloader(self):
+            return torch.utils.data.DataLoader(self.train_dataset, 2, num_workers=self.workers)
+
+    options = {"workers": 1} if asked_by == "arguments" else {"kind": OwnLoader}
+    newcomer = identity(trainer, llama(), rows=Masked(), **options)
+    assert not Path("read by the training process").exists()
+    job = identity(trainer, llama(), rows=Masked())
+    assert newcomer["data"] == job["data"] and None not in job["data"]["training"][1]
+    assert problem(job, newcomer) is None
 
 
 @pytest.mark.parametrize("name", ["SFT", "DPO"])

@@ -1,0 +1,80 @@
+"""The processes in which a Trainer's data are read: torch's own, and heturun's for trials and comparisons.
+
+Where a loader has processes, the training process reads no sample; see `loading/startup_process.py`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import closing
+from dataclasses import dataclass, replace
+from typing import Any, TypeVar
+
+from torch.utils.data import DataLoader, IterableDataset, get_worker_info
+
+from pipeline.core.hidden_rank import RankHidingInit, hide_rank_from
+from pipeline.loading.loader_options import LoaderOptions
+from pipeline.loading.processes import become_worker
+from pipeline.loading.startup_process import StartupProcess
+
+T = TypeVar("T")
+
+
+@dataclass
+class WorkerInit:
+    """A `worker_init_fn` that gives a process the program's data set and a seed, and then calls the program's function.
+
+    torch would show it heturun's stand-in for the data set, and give it the same seed in every pipeline.
+    """
+
+    dataset: Any
+    own_function: Callable[[int], object] | None
+    seed: int = 0
+
+    def __call__(self, number: int) -> None:
+        process = get_worker_info()
+        assert process is not None
+        become_worker(number, process.num_workers, self.seed + number, self.dataset)
+        if self.own_function is not None:
+            self.own_function(number)
+
+
+def hide_rank_in_loader(loader: Any) -> None:
+    """Let a loader's stream find itself alone, also in processes that are no forks."""
+    hide_rank_from(loader)
+    base = getattr(loader, "base_dataloader", loader)
+    if isinstance(base, DataLoader) and base.num_workers:
+        base.worker_init_fn = _hiding_rank(base.dataset, base.worker_init_fn)
+
+
+def _hiding_rank(dataset: Any, worker_init_fn: Any) -> Any:
+    if isinstance(dataset, IterableDataset) and not isinstance(worker_init_fn, RankHidingInit):
+        return RankHidingInit(worker_init_fn)
+    return worker_init_fn
+
+
+def options_of_arguments(args: Any, dataset: Any) -> LoaderOptions:
+    """Return the options of one process like those of Trainer's own loader of a data set, or of none."""
+    return LoaderOptions(
+        workers=min(1, args.dataloader_num_workers),  # as one of several, it would get only a share of a stream
+        seed=args.seed,
+        dataset=dataset,
+        worker_init_fn=_hiding_rank(dataset, None),
+        context=args.dataloader_multiprocessing_context,
+    )
+
+
+def options_of_loader(args: Any, loader: Any) -> LoaderOptions:
+    """Likewise for any loader. One that is no DataLoader is taken to follow the arguments."""
+    options = options_of_arguments(args, getattr(loader, "dataset", None))
+    if not isinstance(loader, DataLoader):
+        return options
+    init = _hiding_rank(loader.dataset, loader.worker_init_fn)
+    workers = min(1, loader.num_workers)
+    return replace(options, workers=workers, worker_init_fn=init, context=loader.multiprocessing_context)
+
+
+def read_aside(options: LoaderOptions, read: Callable[[], T]) -> T:
+    """Return the result of a function that reads samples; it gets a process of its own, if the loader has any."""
+    with closing(StartupProcess(options, [read])) as process:
+        return process.call(read, is_long=True)

@@ -1,0 +1,378 @@
+"""The loaders that give a pipeline its rows of the training batches: of a data set with indices, or of a stream.
+
+A loader reads ahead. Meanwhile the pipeline's portion may change, at the start of the job or when the ranks turn to one
+rank's batches. A data set's loader then starts again at the batch at hand. A stream cannot, so each of its batches
+brings all its raw samples along, to be collated again.
+"""
+
+from __future__ import annotations
+
+import pickle
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Callable, Generator, Iterator, Sequence
+from dataclasses import dataclass, replace
+from itertools import chain, islice
+from time import perf_counter
+from typing import Any, NamedTuple, TypeVar
+
+import torch
+from torch import Tensor
+from torch.utils.data import get_worker_info
+from typing_extensions import override
+
+from pipeline.hf_trainer.batches import Batch, copies_of, shares
+from pipeline.hf_trainer.loader_processes import WorkerInit, options_of_loader
+from pipeline.hf_trainer.row_reading import (
+    Request,
+    Requests,
+    RowCollator,
+    RowReader,
+    digests_alone,
+    loader_like,
+    prepared_like,
+    saved_generators,
+    seed_of,
+    spread_over,
+)
+from pipeline.loading.copies import sample_digest
+from pipeline.loading.startup_process import StartupProcess, pickled
+
+T = TypeVar("T")
+
+PIPED_BYTES = 1 << 16  # more raw samples go through shared memory, which the training process need not read
+
+
+class Portion(NamedTuple):
+    """The batch sizes of the earlier pipelines together, of this one, and of the later ones."""
+
+    before: int
+    own: int
+    after: int
+
+    def rows_of(self, size: int) -> range:
+        return shares(range(size), self)[1]
+
+
+EVERYTHING = Portion(0, 1, 0)
+
+
+class OwnRows(ABC):
+    """One rank's reading of a Trainer's training loader.
+
+    Args:
+        reader: its methods read for trials and comparisons, in a side process if the loader has processes.
+
+    Attributes:
+        loader: for Trainer's loop, in place of the global one. It yields each batch together with its `Request`.
+    """
+
+    loader: Any
+
+    def __init__(self, global_loader: Any, reader: object, args: Any) -> None:
+        self._global_loader = global_loader
+        self._side = StartupProcess(options_of_loader(args, global_loader), [reader])
+        self._has_used_side = False  # in the current update
+        self._portion = EVERYTHING
+        self._epoch_key: tuple[int, ...] = ()
+
+    def begin_epoch(self, epoch_key: tuple[int, ...], worker_seed: int) -> None:
+        """Take what the seeds of the epoch's batches depend on, and the seed of this pipeline's processes."""
+        self._epoch_key = epoch_key
+        if not self._global_loader.persistent_workers:  # the program may have changed its data set
+            self._side.close()
+
+    def take_portion(self, portion: Portion) -> None:
+        self._portion = portion
+
+    def prepare_comparison(self) -> None:
+        """Get ready for `digests`, while the loader reads its first batch."""
+        self._side.start()
+
+    def end_update(self) -> None:
+        if not (self._has_used_side or self._global_loader.persistent_workers):
+            self._side.close()
+        self._has_used_side = False
+
+    def close(self) -> None:
+        self._side.close()
+
+    def _aside(self, function: Callable[..., T], *arguments: Any) -> T:
+        self._has_used_side = True
+        return self._side.call(function, *arguments)
+
+    def _is_outdated(self, request: Request) -> bool:
+        return request.rows != self._portion.rows_of(len(request.indices))
+
+    @abstractmethod
+    def batches(self, of_loop: Iterator[Any]) -> Iterator[tuple[Any, Request]]:
+        """Yield the next batches of the loop's iterator over `loader`, each with the rows of the present portion."""
+
+    @abstractmethod
+    def whole(self, request: Request) -> Any:
+        """Return the global batch, for trials and comparisons."""
+
+    @abstractmethod
+    def digests(self, request: Request) -> list[int | None]:
+        """Return the digests of a few samples, in the epoch that begins with this batch."""
+
+    @abstractmethod
+    def again(self, requests: Sequence[Request]) -> list[Any]:
+        """Return the batches of the current update once more, with the rows of the present portion."""
+
+
+class IndexedRows(OwnRows):
+    """Runs the global batch sampler, and reads only some of each batch's samples."""
+
+    def __init__(self, global_loader: Any, collator: Any, args: Any) -> None:
+        self._reader = RowReader(global_loader, collator)
+        super().__init__(global_loader, self._reader, args)
+        self._init = WorkerInit(global_loader.dataset, global_loader.worker_init_fn)
+        self._requests = Requests(global_loader.batch_sampler, self._begin_sampling)
+        self._sampled: Iterator[tuple[int, Sequence[Any]]] = iter(())
+        read_ahead = global_loader.num_workers * (global_loader.prefetch_factor or 0) + 1  # Accelerate keeps one more
+        self._latest = deque[Request](maxlen=args.gradient_accumulation_steps + read_ahead)
+        self._iterator: Iterator[Any] | None = None
+        self._is_first_update = True
+        self._restore_generators = saved_generators(global_loader)
+        self._make_loader()
+
+    def _make_loader(self) -> Any:
+        base = loader_like(
+            self._global_loader, self._reader, batch_sampler=self._requests, collate_fn=tuple, worker_init_fn=self._init
+        )
+        self.loader = prepared_like(self._global_loader, base)
+        return base
+
+    @override
+    def begin_epoch(self, epoch_key: tuple[int, ...], worker_seed: int) -> None:
+        super().begin_epoch(epoch_key, worker_seed)
+        self._init.seed = worker_seed
+        self._iterator = None
+        self._latest.clear()
+
+    @override
+    def end_update(self) -> None:
+        super().end_update()
+        self._is_first_update = False
+
+    @override
+    def close(self) -> None:
+        super().close()
+        self._iterator = None
+        self.loader = None
+
+    def _begin_sampling(self) -> Iterator[Request]:
+        self._sampled = enumerate(self._global_loader.batch_sampler)
+        return self._requests_for(self._sampled)
+
+    def _requests_for(self, sampled: Iterator[tuple[int, Sequence[Any]]]) -> Iterator[Request]:
+        """A resume skips some of these, so the rest have the seeds of an uninterrupted run."""
+        for number, indices in sampled:
+            rows = self._portion.rows_of(len(indices))
+            seed = seed_of(*self._epoch_key, number)
+            request = Request(tuple(indices), rows, seed, number=number, notes_first_sample=self._is_first_update)
+            self._latest.append(request)
+            yield request
+
+    @override
+    def batches(self, of_loop: Iterator[Any]) -> Iterator[tuple[Any, Request]]:
+        if self._iterator is None:
+            self._iterator = of_loop
+        return self._further_batches()
+
+    def _further_batches(self) -> Iterator[tuple[Any, Request]]:
+        while self._iterator is not None and (loaded := next(self._iterator, None)) is not None:
+            inputs, request = loaded
+            if self._is_outdated(request):
+                self._start_again(request.number)
+            else:
+                yield inputs, request
+
+    def _start_again(self, number: int) -> None:
+        """Go on with a new loader, from the batch with this number."""
+        if isinstance(self._iterator, Generator):  # Accelerate's; that ends its processes
+            self._iterator.close()
+        outdated = [(request.number, request.indices) for request in self._latest if request.number >= number]
+        self._latest.clear()
+        self._sampled = chain(outdated, self._sampled)
+        base = self._make_loader()
+        self._requests.use(lambda: self._requests_for(self._sampled))
+        base.generator = torch.Generator()  # one process would draw nothing from the global generator now
+        self._iterator = iter(base)
+        base.generator = self._global_loader.generator
+        self._requests.use(self._begin_sampling)
+
+    @override
+    def whole(self, request: Request) -> Any:
+        return self._aside(RowReader.read, self._reader, request.whole())
+
+    @override
+    def digests(self, request: Request) -> list[int | None]:
+        dataset = self._global_loader.dataset
+        size = len(dataset) if hasattr(dataset, "__len__") else 0
+        return self._aside(RowReader.digests, self._reader, spread_over(range(size)))
+
+    @override
+    def again(self, requests: Sequence[Request]) -> list[Any]:
+        if self._is_first_update:
+            self._restore_generators()
+        self._start_again(requests[0].number)
+        return [inputs for inputs, _ in islice(self._further_batches(), len(requests))]
+
+
+class StreamRows(OwnRows):
+    """Reads all raw samples of a stream, so that their order is that of one process, and collates only some."""
+
+    def __init__(self, global_loader: Any, collator: Any, args: Any) -> None:
+        self._collator = _StreamCollator(global_loader, collator)
+        super().__init__(global_loader, self._collator, args)
+        batching = {"batch_size": global_loader.batch_size, "drop_last": global_loader.drop_last}
+        base = loader_like(global_loader, global_loader.dataset, collate_fn=self._collator, **batching)
+        self.loader = prepared_like(global_loader, base)
+
+    @override
+    def begin_epoch(self, epoch_key: tuple[int, ...], worker_seed: int) -> None:
+        """The processes keep torch's seeds, since all pipelines need the same stream."""
+        super().begin_epoch(epoch_key, worker_seed)
+        self._collator.epoch_seed.fill_(seed_of(*epoch_key))
+
+    @override
+    def take_portion(self, portion: Portion) -> None:
+        if portion != self._portion:
+            self._collator.portion.copy_(torch.tensor(portion, device="cpu"))
+        super().take_portion(portion)
+
+    @override
+    def close(self) -> None:
+        super().close()
+        self.loader = None
+
+    @override
+    def batches(self, of_loop: Iterator[Any]) -> Iterator[tuple[Any, Request]]:
+        for inputs, request in of_loop:
+            if self._is_outdated(request):
+                request = self._for_portion(request)
+                inputs = self._collate_again(request)
+            yield inputs, request
+
+    def _for_portion(self, request: Request) -> Request:
+        return replace(request, rows=self._portion.rows_of(len(request.indices)), read_s=0.0)
+
+    def _collate_again(self, request: Request) -> Any:
+        assert isinstance(request, _StreamRequest)
+        if request.whole_batch is not None:
+            return Batch(request.whole_batch, self._collator.own_collator, dict).part(request.rows or range(1))
+        return self._aside(_StreamCollator.again, self._collator, request)
+
+    @override
+    def whole(self, request: Request) -> Any:
+        return self._collate_again(request.whole())
+
+    @override
+    def digests(self, request: Request) -> list[int | None]:
+        assert isinstance(request, _StreamRequest)
+        if request.whole_batch is not None:
+            return []
+        return self._aside(_StreamCollator.digests, self._collator, request)
+
+    @override
+    def again(self, requests: Sequence[Request]) -> list[Any]:
+        return [self._collate_again(self._for_portion(request)) for request in requests]
+
+
+@dataclass(frozen=True)
+class _StreamRequest(Request):
+    """Some rows of a stream's batch, whose indices are their positions.
+
+    Attributes:
+        raw_digests: of a few of all its samples.
+        samples: all of them; from a loader's process, as `_packed` returns them.
+        whole_batch: in their place if they cannot be pickled. A pipeline's rows are then taken from it.
+    """
+
+    raw_digests: tuple[int | None, ...] = ()
+    samples: Any = None
+    whole_batch: Any = None
+
+    @property
+    @override
+    def order(self) -> Sequence[Any]:
+        return [len(self.indices), *self.raw_digests]
+
+
+class _StreamCollator:
+    """The `collate_fn` of a pipeline's loader.
+
+    Attributes:
+        epoch_seed, portion: shared with the loader's processes, which may outlive an epoch.
+    """
+
+    def __init__(self, loader: Any, collator: Any) -> None:
+        self.own_collator = collator
+        self.epoch_seed = torch.zeros((), dtype=torch.int64, device="cpu")
+        self.portion = torch.tensor(EVERYTHING, device="cpu")
+        if loader.num_workers:
+            self.epoch_seed.share_memory_()  # type: ignore[no-untyped-call]
+            self.portion.share_memory_()  # type: ignore[no-untyped-call]
+        self._rows = RowCollator(loader, collator)
+        self._counted_epoch = 0
+        self._count = 0  # of this process's batches in that epoch
+
+    def __call__(self, samples: list[Any]) -> tuple[Any, Request]:
+        started = perf_counter()
+        request = self._request_for(samples)
+        if request.samples is None:
+            whole_batch = self._collate(samples, request.whole())
+            return whole_batch, replace(request.whole(), whole_batch=whole_batch)
+        batch = self._collate(samples, request)
+        return batch, replace(request, read_s=perf_counter() - started)
+
+    def _request_for(self, samples: list[Any]) -> _StreamRequest:
+        epoch_seed = int(self.epoch_seed)
+        if epoch_seed != self._counted_epoch:
+            self._counted_epoch = epoch_seed
+            self._count = 0
+        process = get_worker_info()
+        seed = seed_of(epoch_seed, 0 if process is None else process.id, self._count)
+        self._count += 1
+
+        rows = Portion(*self.portion.tolist()).rows_of(len(samples))
+        if process is None:
+            kept: Any = list(samples)
+            for row in rows or range(1):  # the collator may change these
+                (kept[row],) = copies_of([samples[row]])
+        else:
+            kept = _packed(samples)
+        digests = tuple(map(sample_digest, spread_over(samples)))
+        return _StreamRequest(tuple(range(len(samples))), rows, seed, raw_digests=digests, samples=kept)
+
+    def _collate(self, samples: Sequence[Any], request: Request) -> Any:
+        with self._rows.drawing(request):
+            return self._rows.collate([samples[index] for index in request.own_indices])
+
+    def again(self, request: _StreamRequest) -> Any:
+        return self._collate(_unpacked(request.samples), request)
+
+    def digests(self, request: _StreamRequest) -> list[int | None]:
+        samples = _unpacked(request.samples)
+        return digests_alone(lambda alone: self._collate(samples, alone), spread_over(request.indices))
+
+
+def _packed(samples: list[Any]) -> bytes | Tensor | None:
+    """Return samples in a form that costs the training process nothing to receive; None if they cannot be pickled."""
+    try:
+        data = pickled(samples)
+    except Exception:  # a sample's own class may raise anything
+        return None
+    if len(data) <= PIPED_BYTES:
+        return data
+    return torch.frombuffer(bytearray(data), dtype=torch.uint8)
+
+
+def _unpacked(kept: list[Any] | bytes | Tensor) -> list[Any]:
+    """Return samples that a collator may change."""
+    if isinstance(kept, list):
+        return copies_of(kept)
+    samples: list[Any] = pickle.loads(kept if isinstance(kept, bytes) else kept.numpy().data)
+    return samples
