@@ -222,6 +222,7 @@ def test_a_trainer_s_collator_is_compared_and_its_stream_is_not_consumed(identit
     assert "q_proj" in problem(job, identity(trainer, llama({"lora_alpha": 16}), rows=stream))
 
 
+@pytest.mark.integration
 @thorough(except_cases=["arguments"])
 @pytest.mark.parametrize("asked_by", ["arguments", "own loader"])
 def test_a_trainer_with_loader_processes_reads_the_same_identity_in_one_of_them(identity, asked_by):
