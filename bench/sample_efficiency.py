@@ -42,6 +42,7 @@ PIPEDREAM = Setting("pipedream", stages=4, accumulate=8, replicas=4)
 PRESETS = PIPEDREAM._replace(predict_weights=1)
 HETPIPE = PIPEDREAM._replace(schedule="hetpipe", sync="hetpipe", updates_per_round=2, staleness=1)
 WITH_THREE_SEEDS = (
+    PRESETS,
     PRESETS._replace(sync="preduce", updates_per_round=1),
     PRESETS._replace(sync="preduce", updates_per_round=1, slowdown=3),
     Setting(sync="preduce", replicas=4, updates_per_round=3),
@@ -54,15 +55,14 @@ WITH_THREE_SEEDS = (
 )
 # In the order of measurement, so that an unfinished table has the rows that are needed most.
 FIRST = (
-    PRESETS,
-    *WITH_THREE_SEEDS[:2],
+    *WITH_THREE_SEEDS[:3],
     PRESETS._replace(sync="adpsgd", updates_per_round=1),
     PRESETS._replace(sync="local_sgd", updates_per_round=4),
     HETPIPE,
     PIPEDREAM,
     PIPEDREAM._replace(accumulate=1),
     Setting("2bw", stages=4, replicas=4),
-    *WITH_THREE_SEEDS[2:],
+    *WITH_THREE_SEEDS[3:],
     Setting(sync="preduce", replicas=16, updates_per_round=1),
     Setting(sync="local_sgd", replicas=16, updates_per_round=4),
     Setting(sync="powersgd", replicas=16),
