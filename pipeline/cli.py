@@ -58,7 +58,7 @@ COMMON_OPTIONS = (  # fields of the options that a script's --help shows; --help
 _EXAMPLES = {
     "resnet": """\
   heturun -w 4 python3 train_resnet.py --dataset digits --placement 2x2 \\
-      --model resnet8 --image-size 8 --batch-size 32 --epochs 8 --lr-schedule cosine
+      --model resnet8 --batch-size 32 --epochs 5 --lr-schedule cosine
   heturun -c config/w0_w1.yml python3 train_resnet.py --preset resnet50-imagenet \\
       --data DIR --pipeline pipedream --preduce --checkpoint checkpoints --resume""",
     "bert": """\

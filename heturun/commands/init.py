@@ -13,8 +13,8 @@ from pipeline.errors import UserError
 USAGE = "heturun init [DIR]"
 EPILOG = "Existing files are never overwritten. To get a fresh copy of one, move it away and run heturun init again."
 FIRST_RUN = (
-    "heturun -w 2 python3 train_resnet.py --placement 2x1 --dataset digits --model resnet8 --image-size 8 "
-    "--batch-size 32 --epochs 8 --lr-schedule cosine"
+    "heturun -w 2 python3 train_resnet.py --placement 2x1 --dataset digits --model resnet8 --batch-size 32 "
+    "--epochs 5 --lr-schedule cosine"
 )
 
 
