@@ -99,6 +99,7 @@ from pipeline.cluster.launcher_client import (
 from pipeline.cluster.secure.channel import ControlMessage
 from pipeline.cluster.signals import PREEMPTION_SIGNALS
 from pipeline.core.deadlines import DEADLINES
+from pipeline.core.io.formatting import plural
 from pipeline.core.resume_rule import ADVICE, CHECKPOINT_DIRECTORY, KEPT_FOR_ADVICE, LAST_SAVE, Save
 from pipeline.core.system_calls import current_umask
 
@@ -310,7 +311,7 @@ class Job:
         """Supervise the job until all its processes have ended, and return why they have."""
         self.console.journal.file.start()
         hosts = ", ".join(node.host for node in self.plan.nodes)
-        self.console.journal.add(Topic.START, f"{len(self.plan.processes)} worker(s) on {hosts}")
+        self.console.journal.add(Topic.START, f"{plural(len(self.plan.processes), 'worker')} on {hosts}")
         for running in self.running:
             threading.Thread(target=self._watch, args=(running,), daemon=True).start()
             if isinstance(running, LaunchedProcess) and running.process.stdin and self._runs_program(running.launch):

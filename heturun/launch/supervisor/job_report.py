@@ -21,6 +21,7 @@ from heturun.launch.supervisor.elastic_policy import (
 from heturun.launch.supervisor.faults import error_of
 from heturun.launch.supervisor.hangs import Hang
 from heturun.launch.supervisor.root_cause import RootCause
+from pipeline.core.io.formatting import numbered
 
 SHOWN_LINES = 30  # of the output of a rank that has reported no error
 MAX_SUSPECTS = 4  # named in one line
@@ -108,7 +109,7 @@ class JobReport:
             return "the job hangs, and heturun cannot tell which rank is the cause"
         findings = [f"{self._name(suspect.rank)} {suspect.finding}" for suspect in hang.suspects[:MAX_SUSPECTS]]
         if len(hang.suspects) > MAX_SUSPECTS:
-            findings.append(f"likewise rank(s) {', '.join(map(str, hang.ranks[MAX_SUSPECTS:]))}")
+            findings.append(f"likewise {numbered('rank', hang.ranks[MAX_SUSPECTS:])}")
         return "; ".join(findings)
 
     def _name(self, rank: int) -> str:

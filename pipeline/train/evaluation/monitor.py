@@ -22,6 +22,7 @@ from torch import Tensor
 from pipeline.checkpointing.directory import find_step
 from pipeline.core.agreement import Fold
 from pipeline.core.extra_arguments import TRIAL_GOES_ON, TRIAL_TARGET, is_switched_on
+from pipeline.core.io.formatting import plural
 from pipeline.core.progress import running_users_code
 from pipeline.core.target import FRACTIONS, Target
 from pipeline.errors import UserError
@@ -188,7 +189,7 @@ class Monitor(ValuesOnly):
         if self._is_at_target:
             why = f"the target {self._target} is reached"
         elif self._is_out_of_patience:
-            why = f"{self._key} has not improved in {self.best.waited} validation(s)"
+            why = f"{self._key} has not improved in {plural(self.best.waited, 'validation')}"
         else:
             why = "a callback has asked for it"
         return f"stopping after {self._schedule.updates_after(batches)} steps: {why}"

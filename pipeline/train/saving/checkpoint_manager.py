@@ -51,6 +51,7 @@ from pipeline.checkpointing.store import CheckpointStore
 from pipeline.cluster.json_collectives import broadcast_value
 from pipeline.cluster.snapshots.store import local_snapshot
 from pipeline.core.extra_arguments import TRIAL, is_switched_on
+from pipeline.core.io.formatting import plural
 from pipeline.core.log import get_logger
 from pipeline.core.progress import running_users_code
 from pipeline.core.startup import startup_phase
@@ -316,8 +317,8 @@ class CheckpointManager:
         stored_threads = values.get("threads", threads)
         if self._world.device.type == "cpu" and stored_threads != threads:
             self._log.warning(
-                f"the checkpoint was written with {stored_threads} thread(s) a process, this run has {threads}: they "
-                f"agree up to rounding, not bit for bit; set OMP_NUM_THREADS={stored_threads} for that"
+                f"the checkpoint was written with {plural(stored_threads, 'thread')} a process, this run has "
+                f"{threads}: they agree up to rounding, not bit for bit; set OMP_NUM_THREADS={stored_threads} for that"
             )
 
     def load_weights(self, folder: str) -> None:

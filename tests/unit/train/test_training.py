@@ -108,11 +108,10 @@ def test_resume_with_a_different_thread_count_warns_about_rounding(
         run_here(tmp_path / "resumed", max_steps=3, resume="", **options)
     finally:
         torch.set_num_threads(before)
-    line = f"written with {before} thread(s) a process, this run has {before + 1}"
-    assert line in capsys.readouterr().out
+    assert re.search(f"written with {before} threads? a process, this run has {before + 1}", capsys.readouterr().out)
     run_here(tmp_path / "again", max_steps=2, **options | {"checkpoint": str(tmp_path / "other")})
     run_here(tmp_path / "same", max_steps=3, resume="", **options | {"checkpoint": str(tmp_path / "other")})
-    assert "thread(s)" not in capsys.readouterr().out
+    assert "a process, this run has" not in capsys.readouterr().out
 
 
 def test_log_lines_match_the_sdpipe_and_mxnet_formats(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
