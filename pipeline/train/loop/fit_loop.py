@@ -519,13 +519,9 @@ class FitLoop(Worker):
             self._end_after(0)
         self.checkpoints.trains_on = self.segments.has(0)
 
-    @property
-    def _resumes_snapshot(self) -> bool:
-        return self.plan.resume is not None and bool(local_snapshot(self.plan.resume.folder))
-
     def _save_validated(self, asked: TrainerControl) -> TrainerControl:
         """Make the save that would have followed that validation, and return what the callbacks ask for then."""
-        is_due = self.step_schedule.checkpoints(self.batches) or self.was_already_complete or not self._resumes_snapshot
+        is_due = self.step_schedule.checkpoints(self.batches) or self.was_already_complete
         is_wanted = asked.should_save or asked.should_training_stop
         if self.settings.checkpoint is not None and self._has_validated and (is_due or is_wanted):
             with suppress(Fenced):  # this pipeline meets that again
@@ -554,6 +550,10 @@ class FitLoop(Worker):
         if not self._imitates_other_system:
             log_export_command(self.log, self.plan, best=None if best is None else best[0])
         self.monitor.end(self.batches)
+
+    @property
+    def _resumes_snapshot(self) -> bool:
+        return self.plan.resume is not None and bool(local_snapshot(self.plan.resume.folder))
 
     def _load_best(self) -> None:
         self.collectives.barrier()  # the last checkpoint is complete
