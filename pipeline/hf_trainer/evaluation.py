@@ -12,6 +12,7 @@ import transformers
 from torch import nn
 
 from pipeline.core import patches
+from pipeline.core.progress import running_users_code
 from pipeline.frontend.own_module import replaced
 from pipeline.hf_trainer.checks import is_overridden
 from pipeline.hf_trainer.dpo_precompute import Precomputing
@@ -141,6 +142,9 @@ class Evaluations:
             if isinstance(batches, SharedEvaluation):
                 stack.enter_context(replaced(self, _shared=batches))
                 stack.callback(batches.close)
+            if trainer.compute_metrics is not None:  # every rank runs it, but one may take longer
+                stack.callback(setattr, trainer, "compute_metrics", trainer.compute_metrics)
+                trainer.compute_metrics = running_users_code(self._jobs.world.timeout_s)(trainer.compute_metrics)
             output: Any = self._stock.evaluation_loop(batches, description, loss_only, ignore_keys, metric_key_prefix)
         self._evaluation_loops += 1
         job.compare_evaluation_data(batches.checksum, metric_key_prefix)

@@ -26,6 +26,7 @@ from pipeline.checkpointing.last_save import report_first_step
 from pipeline.cluster.signals import current_watch, saving_on_signals
 from pipeline.core import patches
 from pipeline.core.log import get_logger, logging_rank
+from pipeline.core.progress import running_users_code
 from pipeline.errors import UserError
 from pipeline.frontend.options import resolve_options
 from pipeline.frontend.own_module import replaced
@@ -201,7 +202,7 @@ class Training:
         def call_event(event: str, *more: Any, **named: Any) -> Any:
             if not self._has_own_callback(event) or not self._jobs.is_started:
                 return call_stock(event, *more, **named)
-            with self._jobs.running.state.weights_on_demand():
+            with self._jobs.running.state.weights_on_demand(), running_users_code(self._jobs.world.timeout_s):
                 return call_stock(event, *more, **named)
 
         return patches.CALLBACK_WEIGHTS.applied(handler, call_event=call_event)

@@ -7,7 +7,7 @@ import pytest
 
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import heturun
-from tests.helpers.scripts import slow_script
+from tests.helpers.scripts import slow_script, slow_trainer
 
 pytestmark = pytest.mark.forkable
 SCRIPT = [sys.executable, slow_script.__file__]
@@ -40,6 +40,14 @@ def test_first_passes_do_not_add_up_for_the_stages_or_for_a_faster_pipeline(tmp_
 def test_the_others_wait_for_metrics_and_callbacks(tmp_path, options, places):
     command = [*SCRIPT, "--placement", "2x2", "--pipeline", "1f1b", "--export", "model.safetensors", *options]
     assert_undisturbed(heturun("-w", "4", *command, cwd=tmp_path, SLOW_IN=places, HETURUN_TIMEOUT="8"))
+
+
+@thorough
+@pytest.mark.forkable(transformers=True)
+def test_the_others_wait_for_a_trainers_metrics_and_callbacks(tmp_path):
+    command = [sys.executable, slow_trainer.__file__]
+    slow = {"HETURUN_ARGS": "--placement 1x2", "HETURUN_TIMEOUT": "8"}
+    assert_undisturbed(heturun("-w", "2", *command, cwd=tmp_path, **slow))
 
 
 @thorough
