@@ -7,7 +7,7 @@ import pytest
 from pipeline.analysis.simulate import predict, settings_of
 from pipeline.models.profile_file import read_profile_file, save_profile
 from pipeline.placement import Placement, rcpu
-from pipeline.planning.sample_efficiency import Spread, estimate_efficiency
+from pipeline.planning.sample_efficiency import Spread, estimate_efficiency, measurements
 from pipeline.train.choices.layout_costs import layout_costs, strategy_of
 from tests.conftest import thorough
 from tests.unit.planning.test_unequal_plans import planned  # noqa: F401
@@ -69,6 +69,9 @@ def test_partial_reduce_keeps_its_sample_efficiency_as_measured_and_the_others_a
     assert rounded[:3] == exact[:3] and rounded.worth < exact.worth
     assert not efficiency("--adpsgd --compressor int8").is_measured
     assert not efficiency("--local-sgd --compressor int8").is_measured
+    for rows in measurements().values():  # the estimate goes by the rows without int8
+        (row,) = (row for row in rows if row.synchroniser == "preduce-int8")
+        assert rows[row] >= 0.97 * rows[row._replace(synchroniser="preduce")]
 
 
 def test_rounded_local_sgd_is_planned_without_shares():
