@@ -176,7 +176,7 @@ def test_finished_jobs_are_compared_without_training(jobs, monkeypatch, capsys):
 
 
 def test_a_job_whose_compressor_did_nothing_is_marked_though_it_left_no_log(jobs, tmp_path, capsys, no_charts):
-    idle = train(tmp_path, out=str(tmp_path / "idle"), epochs=1, compressor="int8", log_level="warning")
+    idle = train(tmp_path, out=str(tmp_path / "idle"), epochs=1, compressor="int8")
     assert compare.main([str(jobs / "exact"), str(idle), "--out", str(tmp_path / "report")]) == 0
     assert [row["run"] for row in table(capsys.readouterr().out)] == [
         str(jobs / "exact"),
