@@ -120,7 +120,7 @@ def _split(plugin: str, data: Any, *, seed: int, split: int, loaders: LoaderOpti
     loaders = IN_PROCESS if stream else loaders.for_data(data, seed=seed, split=split)
     data = StreamReader(data, seed) if stream else data
     reader = PairReader(data, seed, split, loaders)
-    draws = digest_of_draws(reader.samples, loaders) if split == TRAIN else None
+    draws = digest_of_draws(reader.samples, loaders) if split == TRAIN and not stream else None
     reader.startup.call(_check_first_sample, plugin, data, seed, split)
     if not stream:
         _check_labels_repeat(plugin, reader)

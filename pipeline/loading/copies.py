@@ -85,16 +85,18 @@ def digest_of_draws(samples: SampleReader, options: LoaderOptions) -> int | None
     no checksum, since a data set may well repeat its rows. Call this before any other read: ranks make unequal numbers
     of those.
     """
-    size = len(samples)
-    if not 1 < options.pipelines <= size or is_only_stored(samples.data):
+    if options.pipelines == 1 or is_only_stored(samples.data):
         return None
-    key = (0, size * options.pipeline // options.pipelines)
     try:
+        size = len(samples)
+        if size < options.pipelines:
+            return None
+        key = (0, size * options.pipeline // options.pipelines)
         # A process of its own has this pipeline's seed, as those of the training will.
         with closing(StartupProcess(options, [samples], seed=options.worker_seed(key))) as process:
             digests = process.call(_digests, samples, key)
     except Exception as error:  # the reads that follow report it
-        logger.debug("sample %d cannot be compared between the pipelines: %r", key[1], error)
+        logger.debug("the pipelines' first samples cannot be compared: %r", error)
         return None
     return sample_digest(digests) if len(set(digests)) > 1 else None
 
