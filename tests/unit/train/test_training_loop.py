@@ -59,6 +59,7 @@ def test_trainer_and_simulator_make_the_same_calls_wherever_a_pipeline_is_fenced
             replicas=replicas,
             train_segment=replicas.train_segment,
             on_sync_point=replicas.on_sync_point,
+            _splits_with_kept_feeds=tuple,
             segments=Segments(
                 step_schedule=StepSchedule(batches_per_epoch=5, epochs=2), pipelines=1, global_batches_per_epoch=5
             ),
