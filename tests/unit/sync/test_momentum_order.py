@@ -93,7 +93,7 @@ def test_each_replica_resumes_with_its_own_momentum(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("values", "needs"),
-    [({"sync": "dgc"}, "--sync ef_sgd"), ({"sync": "ef_sgd", "optimizer": "adamw"}, "--optimizer sgd")],
+    [({"sync": "dgc"}, "--sync ef_sgd, not --sync dgc"), ({"sync": "ef_sgd", "optimizer": "adamw"}, "--optimizer sgd")],
 )
 def test_momentum_order_is_rejected_where_it_has_no_effect(values: dict[str, Any], needs: str) -> None:
     with pytest.raises(UserError, match=f"^--momentum-order needs {needs}$"):

@@ -128,7 +128,7 @@ def test_pipelines_on_different_cards_get_their_own_cuts_in_training_and_in_simu
     assert [costs.counts for costs in simulated.unequal] == [first, second]
 
 
-@pytest.mark.parametrize("flags", ["--adpsgd", "--pipeline pipedream", f"{README} --partition 9,9"])
+@pytest.mark.parametrize("flags", ["--sync d_psgd", "--pipeline pipedream", f"{README} --partition 9,9"])
 def test_they_share_a_cut_if_it_is_typed_or_the_options_need_equal_pipelines(task, flags):
     first, second = partitions_on_mixed_cards(task, flags)
     assert first == second
