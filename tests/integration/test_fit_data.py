@@ -75,7 +75,7 @@ def test_updates_equal_those_of_the_joint_batch(tmp_path):
 @thorough
 def test_partial_reduce_takes_a_stream_without_a_length(tmp_path):
     output = run(tmp_path, "--batch-size", "4", "--preduce")
-    assert "EVAL" in output and "nan" not in output
+    assert "eval_loss" in output and "nan" not in output
 
 
 class Noted:
