@@ -27,7 +27,6 @@ from torch.nn.parallel import DistributedDataParallel
 from pipeline.api.ddp_buckets import is_capturing
 from pipeline.api.ddp_sampler import divide_batch
 from pipeline.api.ddp_wrappers import may_join
-from pipeline.core.io.formatting import plural
 from pipeline.core.log import get_logger
 from pipeline.torch_internals import count_collectives, default_store, tree_leaves
 
@@ -83,7 +82,7 @@ class Slowdowns:
 
         rank = max(lasting, key=lambda each: summaries[each].median_s)
         factor = summaries[rank].median_s / fastest.median_s
-        others = f", and {plural(len(lasting) - 1, 'more rank')} are slow" if len(lasting) > 1 else ""
+        others = f", the slowest of {len(lasting)} slow ranks" if len(lasting) > 1 else ""
         return (
             f"warning: rank {rank} ({summaries[rank].place}) computes {factor:.1f} times as long as rank "
             f"{summaries.index(fastest)}{others}; {_suitable_shares(summaries)} would suit, with "

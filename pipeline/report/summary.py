@@ -194,7 +194,7 @@ def idle_text(reports: Sequence[RankReport], cores: int | None) -> str:
     host = min(reports, key=lambda report: report.rank).host
     on_cpus = sum(report.host == host and report.device == "cpu" for report in reports)
     if cores is not None and on_cpus > cores:
-        text += f"; they take longer here, since {on_cpus} workers share {plural(cores, 'core')}"
+        text += f"; these waits are longer here, since {on_cpus} workers share {plural(cores, 'core')}"
     return text
 
 
