@@ -10,12 +10,14 @@ from contextlib import closing
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
+import torch
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from pipeline.core.hidden_rank import RankHidingInit, hide_rank_from
 from pipeline.loading.loader_options import LoaderOptions
 from pipeline.loading.processes import become_worker
 from pipeline.loading.startup_process import StartupProcess
+from pipeline.models.global_rng import kept_generators
 
 T = TypeVar("T")
 
@@ -45,6 +47,16 @@ def hide_rank_in_loader(loader: Any) -> None:
     base = getattr(loader, "base_dataloader", loader)
     if isinstance(base, DataLoader) and base.num_workers:
         base.worker_init_fn = _hiding_rank(base.dataset, base.worker_init_fn)
+
+
+def begin_earlier_passes(loader: Any, epochs: int, device: torch.device) -> None:
+    """Let a stream count the epochs that a resume leaves out; see `loading/stream_passes.py`."""
+    dataset = getattr(loader, "dataset", None)
+    if not epochs or not isinstance(dataset, IterableDataset) or hasattr(dataset, "set_epoch"):
+        return
+    with kept_generators(device):
+        for _ in range(epochs):
+            next(iter(getattr(loader, "base_dataloader", loader)), None)
 
 
 def _hiding_rank(dataset: Any, worker_init_fn: Any) -> Any:

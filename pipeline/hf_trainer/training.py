@@ -37,6 +37,7 @@ from pipeline.hf_trainer.differing_data import TrainingData
 from pipeline.hf_trainer.evaluation import Evaluations
 from pipeline.hf_trainer.feed import Feed
 from pipeline.hf_trainer.jobs import Jobs
+from pipeline.hf_trainer.loader_processes import begin_earlier_passes
 from pipeline.hf_trainer.out_of_memory import explaining_lack_of_memory
 from pipeline.hf_trainer.trl_metrics import has_trl_metrics
 from pipeline.hf_trainer.whole.handover import Handover
@@ -271,6 +272,8 @@ class Training:
             return
         call = inspect.signature(transformers.Trainer._run_epoch).bind(self._trainer, *more, **named).arguments
         del call["self"]
+        if call["epoch"] == call.get("epochs_trained"):  # the first of this run
+            begin_earlier_passes(call["train_dataloader"], call["epoch"], self._jobs.world.device)
         call["train_dataloader"] = self._feed.loader_of_epoch(call["train_dataloader"], call["epoch"])
         self._stock._run_epoch(**call)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from unittest.mock import patch
 
 import pytest
@@ -47,6 +48,37 @@ def test_a_resumed_checkpoint_of_the_stock_class_ends_like_the_uninterrupted_run
 
     uninterrupted = final_weights(transformers.Trainer, "stock")
     assert_close(final_weights(heturun.Trainer, "resumed", "stock/checkpoint-1"), uninterrupted)
+
+
+class CountingStream(torch.utils.data.IterableDataset):
+    """Seeds each shuffle with the number of its passes."""
+
+    def __init__(self, rows):
+        self.rows = rows
+        self.passes = 0
+
+    def __len__(self):
+        return len(self.rows)
+
+    def __iter__(self):
+        self.passes += 1
+        yield from random.Random(self.passes).sample(self.rows, len(self.rows))
+
+
+def test_a_stream_that_counts_its_passes_is_resumed_in_the_order_of_the_uninterrupted_run(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+    def final_weights(trainer_class, output_dir, checkpoint=None):
+        transformers.set_seed(0)
+        model, rows = vit()
+        args = transformers.TrainingArguments(
+            output_dir, save_steps=5, optim="sgd", learning_rate=0.1, use_cpu=True, disable_tqdm=True
+        )
+        trainer_class(model, args, train_dataset=CountingStream(rows)).train(checkpoint)
+        return model.state_dict()
+
+    uninterrupted = final_weights(transformers.Trainer, "stock")
+    assert_close(final_weights(heturun.Trainer, "resumed", "stock/checkpoint-5"), uninterrupted)
 
 
 @pytest.mark.parametrize("method", ["PromptTuningConfig", "PromptEncoderConfig"])
