@@ -190,7 +190,7 @@ class CheckpointLink:
 
     def _refuse_if_newer(self, difference: str, remedy: str) -> None:
         newest = newest_checkpoint(self.directory)
-        if newest is None or head_of(newest).step != self._step:
+        if newest is None or not self._step or head_of(newest).step < self._step:
             raise UserError(
                 f"{self._snapshots()} are the newest state of --checkpoint {self.directory}, but {difference}; "
                 f"{remedy}, {AFRESH}"

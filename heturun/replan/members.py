@@ -248,6 +248,15 @@ class Members:
             self.adopted = job.description
             self._update()
 
+    @property
+    def has_changed(self) -> bool:
+        """Whether a continued job has published another model, other data or other options than it had."""
+        if self._earlier is None or self._earlier.reference is None or self.identity is None:
+            return False
+        before = json.loads(self._earlier.reference["identity"])
+        now = json.loads(self.identity)
+        return any(before.get(part) != now.get(part) for part in ("model", "data", "values", "options"))
+
     def restore(self) -> None:
         """Give a continued job its earlier record back, since this command has been refused."""
         earlier = self._earlier

@@ -498,6 +498,10 @@ class Relauncher:
             if fault.cause is Cause.HOST_DIFFERS:
                 difference, _, _ = (verdict.message or "").partition("; ")
                 raise EarlierJobDiffers(difference)
+        if failure is not None and is_starting and self._members.has_changed:
+            verdict, fault = failure
+            if fault.cause is Cause.USAGE_ERROR:  # no obstacle that could pass, such as a disk that is not mounted
+                return self._refuse(job, verdict)
         launch = self._replanner.launch
         attempt_s = max(0.0, now - self._state.training_since)
         trained_s = min(self._attempt.trained_s + attempt_s, MAX_TIMEOUT_S)

@@ -231,14 +231,18 @@ def killed_after_a_snapshot(hosts: LocalHosts, launcher: Command) -> int:
 
 @thorough
 @pytest.mark.usefixtures("short_job")
-def test_a_refused_command_changes_nothing_and_changed_options_continue_the_snapshot(hosts: LocalHosts) -> None:
+def test_a_refused_command_changes_nothing_and_changed_options_continue_the_snapshot(
+    hosts: LocalHosts, monkeypatch: pytest.MonkeyPatch
+) -> None:
     step = killed_after_a_snapshot(hosts, same_command(hosts, "--placement", "1x1"))
     (state,) = hosts.states("home")
     record = json.loads((state / "job.json").read_text())
 
-    same_command(hosts, "--placement", "1x1", "--seed", "7").ends_with(2, "--start-afresh")
-    refusal = (hosts.folder / "1-home.log").read_text()
-    assert "--seed" in refusal and re.search(r"snapshots of step \d+ are kept", refusal)
+    with monkeypatch.context() as patch:  # as after an edit of the script, so the command is the same
+        patch.setenv(replan_script.OTHER_WIDTH, "16")
+        refused = same_command(hosts, "--placement", "1x1")
+        refused.ends_with(2, "--start-afresh")
+    refused.wait_for(r"(?s)16.*snapshots of step \d+ are kept")
     after = json.loads((state / "job.json").read_text())
     assert (after["reference"], after["description"]) == (record["reference"], record["description"])
 
