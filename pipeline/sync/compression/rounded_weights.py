@@ -110,8 +110,8 @@ class WeightRounding:
             (levels, units), _ = self._compressor.encode(values, ())
             if units.max() < LARGEST_UNIT:
                 return levels, units
-        # An infinity would spoil its whole block, so it is sent as 0.
-        return self._compressor.encode(values.nan_to_num(0.0, 0.0, 0.0), ())[0]
+        # An infinity would spoil its whole block, so it is sent as 0. A NaN reaches the others, as in an exact round.
+        return self._compressor.encode(values.nan_to_num(nan=torch.nan, posinf=0.0, neginf=0.0), ())[0]
 
     def add(self, target: Tensor, sent: Payload, weight: float = 1.0) -> None:
         """Add `weight` times the values that were sent to `target`, (n,)."""

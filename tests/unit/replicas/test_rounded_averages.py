@@ -228,6 +228,16 @@ def test_an_infinite_mask_stays_and_its_neighbours_are_averaged(hosts, codec):
         torch.testing.assert_close(result, exact_mean(xs), atol=0.04, rtol=0)
 
 
+@pytest.mark.parametrize("codec", STEPS)
+@pytest.mark.parametrize("hosts", ["ab", "abc"])
+def test_a_nan_that_is_not_screened_reaches_all_hosts(hosts, codec):
+    xs = weights(len(hosts))
+    xs[1][LARGE][5] = torch.nan
+    with members_on(hosts) as members:
+        results = one_round(contexts_of(members, rounding_of(codec)), xs)
+    assert all(result[LARGE][5].isnan() for result in results.values())
+
+
 @pytest.mark.parametrize("hosts", ["aab", "abc"])
 def test_a_lost_member_breaks_the_round_and_the_others_go_on(hosts):
     xs = weights(3)
