@@ -69,13 +69,13 @@ def make_task(
     val_sets = named_sets(val, data, options)
     held_out = {_called(name): dataset for name, dataset in val_sets.items()}
     held_out["test"] = test
-    has_blocks = isinstance(model, LayeredModel) and not isinstance(model, CutModel)
+    collates = isinstance(model, nn.Module | CutModel)
     for name, given in {"data": loader, **held_out}.items():
         ignored = ignored_options(
-            given, of_job, has_collate=collate is not None, trains=name == "data", collates=not has_blocks
+            given, of_job, has_collate=collate is not None, trains=name == "data", collates=collates
         )
         warn_of_ignored_options(ignored, name)
-    if has_blocks:
+    if isinstance(model, LayeredModel) and not isinstance(model, CutModel):
         if count is not None or collate is not None or example is not None:
             raise UserError(
                 "count=, collate= and example= need an nn.Module; hand-written blocks take (input, label) samples"

@@ -55,6 +55,8 @@ class Collator:
         text_columns, unused_columns: those that have been left out so far.
     """
 
+    _padding: Padding | None
+
     def __init__(
         self,
         collate: Collate | None,
@@ -86,7 +88,7 @@ class Collator:
         if self._is_of_transformers and tokenizer_of(collate) is collate:
             raise UserError(f"collate is a tokenizer, which takes texts and not samples; {_LET_HETURUN_PAD}")
         self._collate = _with_global_generator(collate) if self._is_of_transformers else collate
-        self._padding: Padding | None = None
+        self._padding = None
         self.text_columns: list[str] = []
         self.unused_columns: list[str] = []
 

@@ -6,9 +6,13 @@ masks and unequal shares, so the ranks compare samples that have not been collat
 
 from __future__ import annotations
 
+import os
 import zlib
 from collections.abc import Mapping, Sequence
 from contextlib import closing
+from dataclasses import fields, is_dataclass
+from enum import Enum
+from numbers import Number
 from typing import Any
 
 import numpy as np
@@ -32,20 +36,24 @@ _MAX_OBJECTS = 64  # in a sample, whose attributes are looked into
 
 
 def sample_digest(sample: Any) -> int | None:
-    """Return a checksum of a sample in any format, the same in every process; None if no content of it can be read.
+    """Return a checksum of a sample in any format, the same in every process; None unless all of it can be read.
 
     >>> sample_digest({"a": [1, 2], "b": "text"}) == sample_digest({"b": "text", "a": [1, 2]})
     True
-    >>> sample_digest([1, 2]) == sample_digest([2, 1]), sample_digest(object())
+    >>> sample_digest([1, 2]) == sample_digest([2, 1]), sample_digest([1, object()])
     (False, None)
+    >>> from pathlib import Path
+    >>> sample_digest((Path("a.jpg"), 0)) == sample_digest((Path("b.jpg"), 0))
+    False
     """
     walker = _Digest()
     walker.add(sample)
-    return walker.crc
+    return walker.crc if walker.is_whole else None
 
 
 class _Digest(SampleWalker):
     crc: int | None = None
+    is_whole = True
     _objects = 0
 
     def _add_bytes(self, data: bytes) -> None:
@@ -62,6 +70,8 @@ class _Digest(SampleWalker):
     def add_tensor(self, tensor: Tensor, column: str) -> None:
         if tensor.layout is torch.strided and not tensor.is_nested and not tensor.is_meta:
             self._add_bytes(b"%d" % fast_checksum(tensor))
+        else:
+            self.is_whole = False
 
     @override
     def add_other(self, value: Any, column: str) -> None:
@@ -69,13 +79,26 @@ class _Digest(SampleWalker):
             self.add(value.tolist())
         elif isinstance(value, Image | np.ndarray | np.generic):
             self._add_bytes(value.tobytes())
-        elif isinstance(value, bytes):
-            self._add_bytes(value)
-        elif isinstance(value, str | int | float):
+        elif isinstance(value, bytes | bytearray | memoryview):
+            self._add_bytes(bytes(value))
+        elif isinstance(value, os.PathLike):
+            self.add(os.fspath(value))
+        elif value is None or isinstance(value, str | Number | Enum | torch.dtype):
             self._add_bytes(repr(value).encode(errors="replace"))
-        elif isinstance(getattr(value, "__dict__", None), Mapping) and self._objects < _MAX_OBJECTS:
-            self._objects += 1
-            self.add(vars(value))
+        elif hasattr(value, "iloc"):  # a row or a frame of pandas
+            self.add_other(np.asarray(value), column)
+        else:
+            self._add_object(value)
+
+    def _add_object(self, value: Any) -> None:
+        self._objects += 1
+        attributes = getattr(value, "__dict__", None)
+        if is_dataclass(value):  # which may have slots
+            attributes = {field.name: getattr(value, field.name, None) for field in fields(value)}
+        if isinstance(attributes, Mapping) and attributes and self._objects <= _MAX_OBJECTS:
+            self.add(attributes)
+        else:
+            self.is_whole = False
 
 
 def digest_of_draws(samples: SampleReader, options: LoaderOptions) -> int | None:

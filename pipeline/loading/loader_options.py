@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from pipeline.core.stateless_rng import draw
 
-_SEED_BITS = 62  # leaves room to add the number of a process
+_SEEDS = 1 << 62  # leaves room to add the number of a process
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -75,12 +75,12 @@ class LoaderOptions:
         The index keeps a run that resumes within an epoch from drawing that epoch's first numbers again.
         """
         epoch, index = first_key
-        return draw(self.seed, self.pipeline, int(epoch), int(index)) % 2**_SEED_BITS
+        return draw(self.seed, self.pipeline, int(epoch), int(index)) % _SEEDS
 
     @property
     def startup_seed(self) -> int:
         """The seed of the start-up's process. All ranks have the same, since they compare what they read."""
-        return draw(self.seed) % 2**_SEED_BITS
+        return draw(self.seed) % _SEEDS
 
 
 IN_PROCESS = LoaderOptions()

@@ -217,7 +217,8 @@ class _Process:
         # Classes from a plugin file cannot be pickled for forkserver, the default from Python 3.14, or spawn.
         context = role.options.context or multiprocessing.get_context("fork")
         method = context.get_start_method()
-        self._pipe, childs_pipe = context.Pipe()
+        own_pipe, childs_pipe = context.Pipe()
+        self._pipe: Connection = own_pipe
         inherited_pipe = self._pipe if method == "fork" else None
         parent = None if method == "forkserver" else os.getpid()
         name = f"loader {role.number}"

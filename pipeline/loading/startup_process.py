@@ -240,7 +240,8 @@ class _ResultPickler(pickle.Pickler):
         if type(value) is Tensor and value.layout is torch.strided and not value.is_nested:
             if value.dtype in _NUMPY_DTYPES and value.is_contiguous() and not value.requires_grad:
                 return torch.from_numpy, (value.numpy(force=True),)
-            return value.detach().clone().requires_grad_(value.requires_grad).__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+            copied: Any = value.detach().clone().requires_grad_(value.requires_grad)
+            return copied.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
         if isinstance(value, type) and value.__module__ != "builtins" and not _is_importable(value):
             return _class_of_parent, (id(value), value.__qualname__, _by_value(value))
         if isinstance(value, FunctionType) and not _is_importable(value):

@@ -65,7 +65,7 @@ class StreamProcesses(LoaderProcesses):
             super().withdraw(request)
 
     @override
-    def result(self, read: Read) -> Any:
+    def result(self, read: Read, *, is_long: bool = False) -> Any:
         if read in self._unread:
             self._send(read)
         outcome = self._outcomes.pop(read)
@@ -76,7 +76,7 @@ class StreamProcesses(LoaderProcesses):
         if outcome is None:
             return self._received(self._local_reader.read_for_sending(read.keys))
         self._read_ahead()
-        loaded = super().result(outcome)
+        loaded = super().result(outcome, is_long=is_long)
         read.seconds = outcome.seconds
         return loaded
 

@@ -19,6 +19,7 @@ import cloudpickle
 import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
+from typing_extensions import override
 
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
@@ -275,6 +276,7 @@ class _MicrobatchReader:
         self._data = data
         self.has_count = data.count is not None
 
+    @override
     def __getstate__(self) -> dict[str, Any]:
         """Return what a loader process needs that is no fork. torch would pickle neither other data nor `count`."""
         batches = self._data.batches.without_samples()
