@@ -198,7 +198,9 @@ def _check_wrapper(wrapper: DistributedDataParallel) -> None:
 def _check_wrappers_of(parameter: Tensor) -> None:
     """Check the wrappers with a hook that train a parameter, for a program whose forward pass has not been seen."""
     for wrapper in existing_wrappers():
-        if hook_name(wrapper) and any(parameter is each for each in wrapper.parameters()):
+        # `hook_name` would wait for the reducer's lock, which this thread holds while a hook runs.
+        has_hook = any(isinstance(state, HookState) for _, state in getattr(wrapper, "_comm_hooks", ()))
+        if has_hook and any(parameter is each for each in wrapper.parameters()):
             _check_wrapper(wrapper)
 
 
