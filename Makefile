@@ -3,7 +3,7 @@
 # make train        train a small ResNet on handwritten digits: 2 stages x 2 pipelines on this machine, with
 #                   PipeDream and partial reduce
 # make compare      train with six synchronisers on equal devices, with a straggler and over a slow link, and write a page
-#                   of figures (under ten minutes; resumes if interrupted)
+#                   of figures (18 short jobs; resumes if interrupted)
 # make test         run the fast unit tests and a real job of each main feature; needs no root
 # make test-ci      also run the other unit tests, and a real job for every feature of the README
 # make test-core    run the long tests of schedules, synchronisers, planning, the launcher and faults, such as 20 s
