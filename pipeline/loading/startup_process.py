@@ -9,6 +9,7 @@ the open file and share its position. So where loader processes are asked for, t
 
 from __future__ import annotations
 
+import gc
 import io
 import mmap
 import pickle
@@ -245,7 +246,7 @@ class _ResultPickler(pickle.Pickler):
         if isinstance(value, type) and value.__module__ != "builtins" and not _is_importable(value):
             return _class_of_parent, (id(value), value.__qualname__, _by_value(value))
         if isinstance(value, FunctionType) and not _is_importable(value):
-            return cloudpickle.loads, (cloudpickle.dumps(value),)
+            return _function_of_parent, (id(value), value.__qualname__, _by_value(value))
         return NotImplemented
 
 
@@ -257,10 +258,10 @@ def _is_importable(value: type | FunctionType) -> bool:
 
 
 @cache
-def _by_value(kind: type) -> bytes:
+def _by_value(kind: type | FunctionType) -> bytes:
     try:
         return bytes(cloudpickle.dumps(kind))
-    except Exception:  # its methods may use anything, and the parent probably has the class
+    except Exception:  # its methods may use anything, and the parent probably has it
         return b""
 
 
@@ -273,4 +274,13 @@ def _class_of_parent(address: int, name: str, by_value: bytes) -> Any:
         if id(kind) == address and kind.__qualname__ == name:
             return kind
         unseen += type.__subclasses__(kind)
+    return cloudpickle.loads(by_value)
+
+
+@cache
+def _function_of_parent(address: int, name: str, by_value: bytes) -> Any:
+    """Likewise for a function, which later batches are compared with by its identity."""
+    for candidate in gc.get_objects():
+        if id(candidate) == address and type(candidate) is FunctionType and candidate.__qualname__ == name:
+            return candidate
     return cloudpickle.loads(by_value)

@@ -580,3 +580,13 @@ def test_a_full_shared_memory_is_bypassed(monkeypatch):
     monkeypatch.setattr(torch.UntypedStorage, "_share_fd_cpu_", refuse)
     batches = [batch for _, (batch,) in MicrobatchFeed(Unequal(), InOrder(), workers=1)]
     assert [(batch.is_shared(), float(batch.mean())) for batch in batches] == [(False, 7.0), (False, 7.0)]
+
+
+def test_a_function_in_a_batch_comes_back_as_the_programs_own():
+    halve = lambda values: values / 2  # noqa: E731
+    collator = Collator(lambda rows: (*default_collate(rows), halve))
+    source = BatchSource([(torch.ones(2), 0)] * 2, collator, options=LoaderOptions(workers=1))
+    try:
+        assert source.batch([(0, 0), (0, 1)])[2] is halve
+    finally:
+        end_startup_processes()
