@@ -22,7 +22,13 @@ EXEMPT_FILES = {
     "pipeline/checkpointing/torch_files.py",
 }  # these read files, through their own restricted unpickler
 EXEMPT_FILES.add("pipeline/split/pickling.py")  # it reads only from a line under the launcher's key; see test_lines.py
-EXEMPT_FILES.add("pipeline/loading/stream_processes.py")  # it reads only what a process has sent to its own fork
+EXEMPT_FILES |= {
+    "pipeline/hf_trainer/own_rows.py",
+    "pipeline/loading/processes.py",
+    "pipeline/loading/startup_process.py",
+    "pipeline/loading/stream_processes.py",
+    "pipeline/loading/user_batches.py",
+}  # these read only what passes between a worker and its own loader processes, as torch's DataLoader does
 # Its socket and its files lie in a directory of mode 0700, and whoever can reach them may have it run any program.
 MAY_USE_MARSHAL = "pipeline/cluster/standby/"
 
