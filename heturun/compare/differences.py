@@ -9,6 +9,7 @@ from typing import Any
 from heturun.compare.metrics import without_numbers
 from heturun.compare.results import Comparison
 from heturun.compare.scenarios import hetero_label
+from pipeline.core.io.formatting import with_current_plurals
 from pipeline.core.options.flags import option
 from pipeline.settings import FLAGS
 from pipeline.sync.registry import SERVED, canonical_sync_name
@@ -162,6 +163,8 @@ def _values_by_label(comparison: Comparison) -> dict[str, dict[str, tuple[str, .
         settings = dict(result.figures.settings)
         if result.trial.hetero:
             settings.pop("hetero", None)
+        if "layout" in settings:  # or an earlier release's wording would seem to be another layout
+            settings["layout"] = with_current_plurals(str(settings["layout"]))
         if varies_seed:
             settings.pop("seed", None)
         for name, value in settings.items():

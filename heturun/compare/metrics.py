@@ -20,7 +20,6 @@ import numpy as np
 
 from heturun.compare.records import Gap, History, Record, read_history
 from pipeline.core.io.file_format import replica_seconds
-from pipeline.core.io.formatting import with_current_plurals
 from pipeline.core.warnings_file import NOT_COMPRESSED
 from pipeline.sync.registry import GOSSIPING, SYNC_FIELDS, chosen
 
@@ -113,13 +112,6 @@ class RunMetrics:
     warnings: Sequence[str] = ()
     is_unfinished: bool = False
     gaps: Sequence[Gap] = ()
-
-    def __post_init__(self) -> None:
-        """Word what an earlier release has stored as this one does, or equal runs would seem to differ."""
-        if self.weight_lag is not None:
-            object.__setattr__(self, "weight_lag", with_current_plurals(self.weight_lag))
-        if isinstance(layout := self.settings.get("layout"), str):
-            object.__setattr__(self, "settings", {**self.settings, "layout": with_current_plurals(layout)})
 
     def has_gap_before(self, position: int) -> bool:
         """Return whether records are missing between the validation at `position`, or the end, and the one before."""

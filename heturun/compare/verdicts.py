@@ -15,6 +15,7 @@ from heturun.compare.results import UNKNOWN, Comparison, Outcome, Result
 from heturun.compare.scenarios import hetero_title
 from heturun.compare.table import Aggregate
 from heturun.compare.units import Units
+from pipeline.core.io.formatting import with_current_plurals
 from pipeline.core.target import Target
 from pipeline.sync.registry import MIXING
 
@@ -108,7 +109,7 @@ def _staleness(ages_differ: bool, figures: RunMetrics) -> str:
     if ages_differ:
         causes.append("1 update" if figures.gradient_age == 1 else f"{figures.gradient_age} updates")
     if figures.weight_lag:
-        causes.append(figures.weight_lag)
+        causes.append(with_current_plurals(figures.weight_lag))
     elif figures.settings.get("synchroniser") in MIXING:
         causes.append("replicas that drift apart between averages")
     return " and ".join(causes)
