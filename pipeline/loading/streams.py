@@ -406,11 +406,12 @@ def _yields_batches(source: Any) -> bool:
     """Whether a DataLoader or a pipeline of WebDataset's batches its samples, and does not undo that."""
     if isinstance(source, DataLoader):
         return source.batch_sampler is not None or _yields_batches(source.dataset)
-    if not isinstance(source, getattr(sys.modules.get("webdataset"), "DataPipeline", ())):
+    is_webdataset = isinstance(source, getattr(sys.modules.get("webdataset"), "DataPipeline", ()))
+    if not is_webdataset:
         return False
     first, *later = source.pipeline
     for stage in reversed(later):
-        name = getattr(getattr(stage, "f", None), "__name__", None)
+        name: str = getattr(getattr(stage, "f", None), "__name__", "")
         if name in ("_batched", "_unbatched", "_unlisted"):
             return name == "_batched"
     return _yields_batches(first)

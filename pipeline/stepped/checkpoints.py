@@ -93,7 +93,7 @@ class LoopCheckpoints:
     def note_data(self, worker: SteppedWorker, train: Split) -> None:
         """Take the fingerprint of new training data, and warn if a checkpoint that was just loaded had others."""
         self._data = stored_fingerprint(train) if worker.world.stage == 0 else None
-        self._stream = train.reader
+        self._stream = getattr(train, "reader", None)
         directory, stored = self._loaded
         self._loaded = "", None
         if directory and worker.world.rank == 0:

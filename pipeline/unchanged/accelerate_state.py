@@ -156,7 +156,8 @@ def _adapt_barrier(module: ModuleType) -> None:
 
 
 def _make_single(state: Any) -> None:
-    _adapt_main_first(type(state))
+    kind: type = type(state)
+    _adapt_main_first(kind)
     me = identify_quietly(os.environ)
     patches.SINGLE_PROCESS_STATE.set(
         state,

@@ -50,10 +50,14 @@ NO_PATCHES = {
     # of a module that is being built, or of a fork that takes on the state of a new process
     "cluster/standby/hook/sitecustomize.py": "__file__",
     "cluster/standby/server.py": "* __builtins__ __cached__ __file__ __loader__ executable orig_argv tempdir",
+    "loading/processes.py": "excepthook",
     # of an exception, which is marked with where it arose
     "core/error_report.py": "*",
     # of a copy that is being built
     "hf_trainer/row_reading.py": "*",
+    "loading/collate.py": "*",
+    "loading/startup_process.py": "*",
+    "stage/optim/trial_step.py": "*",
     "split/failures.py": "*",
     "split/link.py": "*",
     "split/pickling.py": "*",

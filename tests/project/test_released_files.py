@@ -186,7 +186,13 @@ def test_a_comparison_with_a_target_is_continued_without_repeating_a_run(
     ]
     save_comparison(tmp_path, read_comparison(tmp_path / "compared"))
     for old, new in zip(stored["results"], read(tmp_path / "results.json")["results"], strict=True):
-        assert {name: new["figures"][name] for name in old["figures"]} == old["figures"]
+        if "layout" in old["figures"].get("settings", {}):  # it is stored as a text, whose plurals are now spelt out
+            assert old["figures"]["settings"]["layout"] == "1 stage(s) x 2 pipeline(s)"
+            old["figures"]["settings"]["layout"] = "1 stage x 2 pipelines"
+        figures = {name: new["figures"][name] for name in old["figures"]}
+        if "weight_lag" in figures:
+            old["figures"]["weight_lag"] = old["figures"]["weight_lag"].replace("0 update(s)", "0 updates")
+        assert figures == old["figures"]
 
 
 @pytest.mark.integration
