@@ -189,10 +189,7 @@ def test_a_comparison_with_a_target_is_continued_without_repeating_a_run(
         if "layout" in old["figures"].get("settings", {}):  # it is stored as a text, whose plurals are now spelt out
             assert old["figures"]["settings"]["layout"] == "1 stage(s) x 2 pipeline(s)"
             old["figures"]["settings"]["layout"] = "1 stage x 2 pipelines"
-        figures = {name: new["figures"][name] for name in old["figures"]}
-        if "weight_lag" in figures:
-            old["figures"]["weight_lag"] = old["figures"]["weight_lag"].replace("0 update(s)", "0 updates")
-        assert figures == old["figures"]
+        assert {name: new["figures"][name] for name in old["figures"]} == old["figures"]
 
 
 @pytest.mark.integration
