@@ -186,9 +186,6 @@ def test_a_comparison_with_a_target_is_continued_without_repeating_a_run(
     ]
     save_comparison(tmp_path, read_comparison(tmp_path / "compared"))
     for old, new in zip(stored["results"], read(tmp_path / "results.json")["results"], strict=True):
-        if "layout" in old["figures"].get("settings", {}):  # it is stored as a text, whose plurals are now spelt out
-            assert old["figures"]["settings"]["layout"] == "1 stage(s) x 2 pipeline(s)"
-            old["figures"]["settings"]["layout"] = "1 stage x 2 pipelines"
         assert {name: new["figures"][name] for name in old["figures"]} == old["figures"]
 
 
