@@ -216,6 +216,7 @@ def test_text_without_spaces_is_compared_but_paths_are_not() -> None:
     assert not same_samples(of_release, samples("今天天气很好", label=2))
 
 
+@pytest.mark.integration  # the second trainer reads its samples in a loader process
 def test_the_fields_of_a_trl_config_are_compared(compare: Compare) -> None:
     pytest.importorskip("transformers", minversion="5.27")
     trl = pytest.importorskip("trl")
