@@ -34,6 +34,7 @@ from pipeline.core.all_reduce_codecs import CODECS
 
 UPDATES = {1: 2000, 4: 500}  # by the number of stages
 TUNING_UPDATES = 200
+TUNING_MARGIN = 0.005  # of the loss; a smaller lead is noise, and no reason to leave the synchronous rate
 SHORTER = (0.75, 0.5, 0.25, 0.125)  # lengths of the synchronous runs, relative to the run that is measured
 LONGER = (1.5, 2.0, 3.0)
 
@@ -148,14 +149,15 @@ class Study:
         return tuned_rate(lambda rate: self.loss(SYNCHRONOUS, updates, rate), self._task.first_rate)
 
     def rate(self, setting: Setting) -> float:
-        """Return the synchronous rate, its half or its double: whichever of these is best in a short run."""
+        """Return the synchronous rate, or its half or its double if that is clearly better in a short run."""
         if setting.sync in CODECS:  # `heturun plan` proposes these without changing the rate
             return self.synchronous_rate(UPDATES[setting.stages])
         if setting.sync == "preduce-int8":
             return self.rate(setting._replace(sync="preduce"))
         short_rate = self.synchronous_rate(TUNING_UPDATES)
-        factor = min((1, 0.5, 2), key=lambda factor: self.loss(setting, TUNING_UPDATES, factor * short_rate))
-        return factor * self.synchronous_rate(UPDATES[setting.stages])
+        losses = {factor: self.loss(setting, TUNING_UPDATES, factor * short_rate) for factor in (1, 0.5, 2)}
+        losses[1] *= 1 - TUNING_MARGIN
+        return min(losses, key=losses.__getitem__) * self.synchronous_rate(UPDATES[setting.stages])
 
     def loss(self, setting: Setting, updates: int, rate: float, seed: int = 0) -> float:
         key = (setting, updates, rate, seed)
