@@ -24,7 +24,7 @@ from pipeline.api.ddp_hook import HookState, comm_hook
 from pipeline.api.ddp_speeds import SpeedReport
 from pipeline.api.ddp_wrappers import hook_name
 from pipeline.core.log import get_logger
-from pipeline.torch_internals import without_dynamo
+from pipeline.torch_internals import private, without_dynamo
 
 logger = get_logger(__name__)
 
@@ -47,7 +47,7 @@ class AutomaticHooks:
         if wrapper.process_group is not dist.group.WORLD:
             self._leave(wrapper, model, "has a process group of its own")
             return
-        if wrapper._use_python_reducer:
+        if private(wrapper, "_use_python_reducer"):
             self._leave(wrapper, model, "uses DDP's Python reducer")
             return
         _states[wrapper] = None

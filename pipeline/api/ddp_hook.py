@@ -8,8 +8,8 @@ DDP itself deals with `no_sync` and unused parameters. `ddp_buckets.py` exchange
 import os
 import socket
 import time
+from collections import Counter
 from functools import cache
-from itertools import count
 from multiprocessing.context import get_spawning_popen
 from pathlib import Path
 from typing import Any
@@ -27,7 +27,7 @@ from pipeline.api.ddp_wrappers import existing_wrappers, hook_name, may_join, wh
 from pipeline.core.all_reduce_codecs import INT8, PRETEND_HOSTS
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
-from pipeline.torch_internals import default_store, without_dynamo
+from pipeline.torch_internals import default_store, private, without_dynamo
 
 logger = get_logger(__name__)
 
@@ -36,7 +36,7 @@ EARLY_WAIT_S = 30.0  # for the other ranks' first forward pass
 POLL_S = 0.01
 _WEIGH = "leave out sampler=, and write loss = sampler.weigh(loss, len(labels))"
 
-_meetings = count()
+_meetings = Counter[int]()
 
 
 class HookState:
@@ -112,7 +112,7 @@ class HookState:
             return
         self._check_shares()
         self._has_tried_early = True
-        if _all_ranks_come():  # otherwise, the first bucket connects them
+        if _all_ranks_come(self._model):  # otherwise, the first bucket connects them
             self._connect(wrapper.device)
 
     def _average(self, bucket: GradBucket) -> torch.futures.Future[Tensor]:
@@ -199,7 +199,7 @@ def _check_wrappers_of(parameter: Tensor) -> None:
     """Check the wrappers with a hook that train a parameter, for a program whose forward pass has not been seen."""
     for wrapper in existing_wrappers():
         # `hook_name` would wait for the reducer's lock, which this thread holds while a hook runs.
-        has_hook = any(isinstance(state, HookState) for _, state in getattr(wrapper, "_comm_hooks", ()))
+        has_hook = bool(private(wrapper, "_comm_hooks"))  # perhaps the program's own, which calls ours
         if has_hook and any(parameter is each for each in wrapper.parameters()):
             _check_wrapper(wrapper)
 
@@ -210,7 +210,7 @@ def _watch_later_wrappers() -> None:
 
 
 def _watch(wrapper: DistributedDataParallel) -> None:
-    if not wrapper._use_python_reducer and _before_forward not in wrapper._forward_pre_hooks.values():
+    if not private(wrapper, "_use_python_reducer") and _before_forward not in wrapper._forward_pre_hooks.values():
         wrapper.register_forward_pre_hook(_before_forward)
 
 
@@ -224,10 +224,12 @@ def _before_forward(wrapper: DistributedDataParallel, _: Any) -> None:
             state.before_forward(wrapper)
 
 
-def _all_ranks_come() -> bool:
+def _all_ranks_come(model: nn.Module) -> bool:
     """Return the same on all ranks: whether they are here at one time. One may run a pass alone, as for a summary."""
     store = default_store()
-    key = f"heturun/first forward/{next(_meetings)}"
+    size = sum(parameter.numel() for parameter in model.parameters())  # it tells a program's models apart
+    _meetings[size] += 1
+    key = f"heturun/first forward/{size}/{_meetings[size]}"
     deadline = time.monotonic() + EARLY_WAIT_S
     try:
         is_last = store.add(f"{key}/ranks", 1) == dist.get_world_size()

@@ -45,7 +45,8 @@ class ShareSampler(DistributedSampler[int]):
     """Divides each global batch between the ranks, which all get the same number of batches.
 
     Load it with `DataLoader(dataset, sampler.batch_size, sampler=sampler)`, and pass each loss through `weigh`. It may
-    be made before the process group. If `set_epoch` is never called, a pass that follows training has a new order.
+    be made before the process group. If `set_epoch` is never called, a pass has a new order if it follows
+    training with `weigh`, with the hook's weights, or under `reduction="sum"`.
 
     Args:
         batch_sizes: that of each rank, the same list on all ranks.
@@ -93,6 +94,8 @@ class ShareSampler(DistributedSampler[int]):
         self._weights_taken = 0  # for gradients
         self._has_hook = False  # that applies the weights
         self._whole_passes = 0  # with gradients enabled
+        self._trained_passes = 0
+        self._ended_pass_began: int | None = None  # at this step; None once that pass has been counted
         self._is_reading = False
         self._has_read_last = False  # the short batch of this pass
         self._is_far_from_last = False  # whether the program cannot be at a short batch
@@ -164,6 +167,10 @@ class ShareSampler(DistributedSampler[int]):
             if self._lacks_weights and self._whole_passes and STEPS.count == self._first_step and not self._has_hook:
                 self._warn_of_weights()  # the program may have no optimiser of torch's
         self.passes += 1
+        began = STEPS.count
+        if self._ended_pass_began is not None and began > self._ended_pass_began:
+            self._trained_passes += 1  # not the steps, since one rank may have a further optimiser
+        self._ended_pass_began = None
         whole_batches, last_batch = self._indices()
         early = MAX_READ_AHEAD * self.batch_size
         self._is_reading = True
@@ -176,7 +183,10 @@ class ShareSampler(DistributedSampler[int]):
             self._has_read_last = bool(last_batch)
             yield from last_batch
             self._whole_passes += may_train
+            self._ended_pass_began = began  # a loader may have read all of it before the first step
         finally:
+            if STEPS.count > began:  # no mere look at the data
+                self._ended_pass_began = began
             self._is_reading = False
             self._is_far_from_last = False
 
@@ -185,7 +195,7 @@ class ShareSampler(DistributedSampler[int]):
         order = torch.arange(self._size, device="cpu")
         if self.shuffle:
             # All ranks have trained as much. Their passes may differ, as when one alone looks at the data.
-            progress = STEPS.count - self._first_step if self.reduction == "sum" else self._weights_taken
+            progress = self._trained_passes if self.reduction == "sum" else self._weights_taken
             offset = self.epoch if self._has_epochs else progress
             generator = torch.Generator().manual_seed(self.seed + offset)
             order = torch.randperm(self._size, generator=generator, device="cpu")

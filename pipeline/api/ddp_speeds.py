@@ -28,7 +28,7 @@ from pipeline.api.ddp_buckets import is_capturing
 from pipeline.api.ddp_sampler import divide_batch
 from pipeline.api.ddp_wrappers import may_join
 from pipeline.core.log import get_logger
-from pipeline.torch_internals import count_collectives, default_store, tree_leaves
+from pipeline.torch_internals import count_collectives, default_store, private, tree_leaves
 
 logger = get_logger(__name__)
 
@@ -134,9 +134,9 @@ class SpeedReport:
         is_timed = self._updates >= self._window.first_update and self._device.type in ("cpu", "cuda")
         if not is_timed or may_join(wrapper) or is_capturing(self._device):
             return
-        if wrapper._check_sync_bufs_pre_fwd():  # type: ignore[no-untyped-call]
+        if private(wrapper, "_check_sync_bufs_pre_fwd")():
             # DDP would do this next, and the time would include a wait for rank 0.
-            wrapper._sync_buffers()  # type: ignore[no-untyped-call]
+            private(wrapper, "_sync_buffers")()
             wrapper.require_forward_param_sync = False
         tensors = (each for each in tree_leaves(inputs) if isinstance(each, torch.Tensor) and not each.is_nested)
         sizes = (tensor.shape[wrapper.dim] for tensor in tensors if tensor.dim() > wrapper.dim)

@@ -10,6 +10,8 @@ from torch.nn.modules.module import register_module_module_registration_hook
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.hooks import RemovableHandle
 
+from pipeline.torch_internals import private
+
 
 def existing_wrappers() -> list[DistributedDataParallel]:
     """Return all of this process. A model has no reference to its wrapper, but a wrapper has one to its class."""
@@ -30,11 +32,14 @@ def when_wrapping(callback: Callable[[DistributedDataParallel, nn.Module], None]
 
 
 def hook_name(wrapper: DistributedDataParallel) -> str | None:
-    """Return the name of its communication hook. Its own list lacks built-in ones, and in a copy has the original's."""
-    name: str | None = wrapper._get_ddp_logging_data().get("comm_hook")  # type: ignore[no-untyped-call]
+    """Return the name of its communication hook. Its own list lacks built-in ones, and in a copy has the original's.
+
+    This takes the reducer's lock, so a communication hook must not call it.
+    """
+    name: str | None = private(wrapper, "_get_ddp_logging_data")().get("comm_hook")
     return name
 
 
 def may_join(wrapper: DistributedDataParallel) -> bool:
     """Return whether a rank that has run out of data may follow the others' backward passes without a forward pass."""
-    return bool(wrapper._join_config.enable)
+    return bool(private(wrapper, "_join_config").enable)

@@ -5,7 +5,7 @@ import gc
 import pickle
 import threading
 from contextlib import contextmanager
-from itertools import chain
+from itertools import chain, islice
 
 import pytest
 import torch
@@ -127,6 +127,24 @@ def test_epochs_reshuffle_without_a_hook_and_alike_on_a_rank_that_looks_at_the_d
         assert not lines
     assert sorted(epochs[0]) == sorted(epochs[1]) == list(range(64))
     assert epochs[0] != epochs[1]
+
+
+@pytest.mark.parametrize("batches", [3, 8])
+def test_a_sum_reshuffles_alike_on_a_rank_with_a_further_optimiser_also_if_epochs_end_early(batches):
+    for rank in range(2):
+        sampler, reference = (ShareSampler(range(64), [6, 2], reduction="sum") for _ in range(2))
+        optimizers = [make_optimizer() for _ in range(rank + 1)]
+        with as_rank(rank):
+            for epoch in range(3):
+                seen = []
+                for batch in islice(DataLoader(sampler.dataset, sampler.batch_size, sampler=sampler), batches):
+                    seen.append(batch.tolist())
+                    for optimizer in optimizers:
+                        optimizer.step()
+                    if rank:
+                        next(iter(sampler))
+                reference.set_epoch(epoch)
+                assert seen == batches_of(reference)[:batches]
 
 
 def test_shares_without_weights_raise_but_get_one_warning_if_they_may_have_served_a_validation():
