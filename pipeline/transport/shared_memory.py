@@ -33,7 +33,6 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
 
-import numpy as np
 import torch
 
 from pipeline.core.cgroups import available_memory
@@ -113,6 +112,8 @@ class Segment:
         view = self.view(offset, numel * dtype.itemsize)
         if numel == 0:
             return torch.empty(0, dtype=dtype)
+        import numpy as np  # here, since the hook for DDP imports this module, and needs only torch
+
         # torch warns about a read-only buffer, so it gets one at the same address that keeps the view alive
         buffer = (ctypes.c_char * len(view)).from_address(np.frombuffer(view, np.uint8).ctypes.data)
         vars(buffer)["view"] = view
