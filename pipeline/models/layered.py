@@ -33,7 +33,7 @@ Tensors = tuple[Tensor, ...]
 
 @dataclass(frozen=True)
 class Block:
-    """One indivisible piece of a model: `build()` gives a module, forward(*tensors) -> Tensor or tuple.
+    """One indivisible piece of a model: `build()` gives a module that maps tensors to a Tensor or a tuple.
 
     sequential: it is a child of an `nn.Sequential`, and is called like one (`boundary.caller`).
     """

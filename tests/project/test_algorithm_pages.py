@@ -11,7 +11,7 @@ SYNCHRONISERS_OF_PAGE = {
     "compression": {"bf16", "int8", "ef_sgd", "powersgd"},
     "local-sgd": {"local_sgd"},
     "parameter-servers": {"hetpipe"},
-    "partial-reduce": {"preduce", "adpsgd"},
+    "partial-reduce": {"preduce", "preduce-int8", "adpsgd"},
     "schedules": {"allreduce"},  # it is exact, so its rows show what the schedule costs
 }
 
