@@ -19,6 +19,8 @@ from pipeline.core.log import get_logger, logging_rank
 from pipeline.core.options.flags import option
 from pipeline.errors import UserError
 from pipeline.loading.damaged import readable_samples
+from pipeline.loading.own_split import read_by_loaders
+from pipeline.loading.seeding import TRAIN, VALIDATION
 from pipeline.models.criterion import Criterion
 from pipeline.precedence import FLAGS_BY_FIELD
 from pipeline.preset_defaults import describe_preset
@@ -79,6 +81,7 @@ def run_recipe(
         stream_options: dict[str, Any] = {}
         if settings.task == "bert":
             stream_options = {"batch_size": settings.batch_size, "pipelines": world.num_pipelines}
+        loaders = loader_options(settings, world)
         load = partial(
             datasets.load,
             settings.dataset,
@@ -88,7 +91,7 @@ def run_recipe(
             training=not settings.evaluate,
             val_labels=settings.val_labels,
             warn=log_on_rank_zero(world),
-            loaders=loader_options(settings, world),
+            loaders=loaders,
             **stream_options,
         )
         with logging_rank(world.rank):
@@ -102,6 +105,11 @@ def run_recipe(
                 settings = decisions.settings
             splits = with_image_options(splits, settings, dataset=settings.dataset)
         if not settings.test_io:
+            splits = replace(  # `make_task` reads an example
+                splits,
+                train=read_by_loaders(splits.train, loaders, seed=settings.seed, split=TRAIN),
+                val=read_by_loaders(splits.val, loaders, seed=settings.seed, split=VALIDATION),
+            )
             task = make_task(settings, splits)
             if task.val is None or not settings.validate_every:
                 decisions = _without_presets_validation(decisions, log_on_rank_zero(world))

@@ -7,6 +7,7 @@ A user's data become a `Split` (split.py) here:
 
 The first stage reads each sample once (loader.py), and sends its targets to the last (sent_targets.py).
 Where it has loader processes (processes.py), one more makes the reads of the start-up (startup_process.py).
+That also holds for a `Split` that a script has made itself (own_split.py).
 
 The built-in data sets, and the loading of `--dataset FILE.py:NAME`, are in `pipeline.datasets`.
 """

@@ -31,6 +31,7 @@ from pipeline.errors import Fenced, PeerLost, Preempted, TooFewReplicas, Trainin
 from pipeline.hetero.slowdowns import Slowdowns
 from pipeline.loading.loader import Samples
 from pipeline.loading.loader_options import LoaderOptions
+from pipeline.loading.own_split import read_by_loaders
 from pipeline.loading.seeding import TRAIN, VALIDATION, SeededSamples, seeded_for_sample
 from pipeline.loading.startup_process import end_startup_processes
 from pipeline.placement import Place
@@ -89,6 +90,7 @@ def train(settings: Settings | Decisions, task: Task, world: World, *, hooks: Ru
         Preempted: a `SystemExit`; the run has saved to --checkpoint after SIGTERM or SIGUSR1.
     """
     decisions = settings if isinstance(settings, Decisions) else attempt_decisions(settings, world)
+    task = _with_own_splits_in_loaders(task, decisions.settings, world)
     identify_task(decisions.settings, partial(with_seeded_samples, task, decisions.settings.seed), world)
     if hooks.writes_export:
         decisions = decisions.add(export=None)
@@ -319,6 +321,13 @@ def loader_options(settings: Settings, world: World, *, is_given: bool = True) -
         pipeline=world.pipeline,
         pipelines=1 if world.identity.threads else world.num_pipelines,  # threads share one data set
     )
+
+
+def _with_own_splits_in_loaders(task: Task, settings: Settings, world: World) -> Task:
+    loaders = loader_options(settings, world)
+    train = read_by_loaders(task.train, loaders, seed=settings.seed, split=TRAIN)
+    val = read_by_loaders(task.val, loaders, seed=settings.seed, split=VALIDATION)
+    return replace(task, train=train, val=val)
 
 
 def use_threads(world: World) -> None:

@@ -9,6 +9,7 @@ import re
 import runpy
 from collections import Counter
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -17,7 +18,8 @@ from safetensors.torch import load_file
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
-from heturun import Pipeline, fit
+from heturun import Pipeline, fit, recipes
+from pipeline.datasets import Split
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import heturun
 from tests.helpers.plugins.scenarios import is_first_rank, scenario
@@ -178,6 +180,54 @@ def test_pipeline_evaluates_each_sample_from_one_read():
     assert pipe.evaluate(rows) == pytest.approx(expected, abs=1e-6)
     assert reads_in("val loader") == Counter(range(30))
     assert not reads_in("val here")
+
+
+class OwnColumn:
+    """The inputs or the labels of a script's own `Split`."""
+
+    samples = "an attribute of the script's"
+
+    def __init__(self, column):
+        self.column = column
+
+    def __len__(self):
+        return 8
+
+    def __getitem__(self, key):
+        if get_worker_info() is None:
+            Path("read here").touch()
+        index = key[1] if isinstance(key, tuple) else key
+        return ((torch.full((6,), index / 8), torch.tensor(index % 3))[self.column],)
+
+
+@scenario("2x2")
+@pytest.mark.parametrize("made_in", ["load_data", "make_task"])
+def test_only_loader_processes_read_a_scripts_own_split(made_in):
+    own = Split(inputs=OwnColumn(0), targets=OwnColumn(1), size=8, num_classes=3)
+
+    def make_task(settings, splits):
+        assert splits.train.inputs.samples == OwnColumn.samples
+        task = recipes.recipe_task(settings, splits, recipes.Classification())
+        return task if made_in == "load_data" else replace(task, train=own, val=own)
+
+    flags = (
+        f"--model {__file__}:classifier --workers 2 --batch-size 4 --epochs 3 --pipeline 1f1b --learning-rate 0.1 "
+        "--momentum 0 --weight-decay 0 --lr-schedule constant --export weights.safetensors --no-plots"
+    )
+    settings = recipes.parse_resnet(flags.split())
+    recipes.run_recipe(settings, lambda *_: recipes.Splits(own, own), make_task, directory=Path())
+    if not is_first_rank():
+        return
+    assert not Path("read here").exists()
+
+    model = classifier()
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    for _ in range(3):
+        optimizer.zero_grad()
+        features = torch.arange(8.0)[:, None].expand(8, 6) / 8
+        nn.functional.cross_entropy(model(features), torch.arange(8) % 3).backward()
+        optimizer.step()
+    torch.testing.assert_close(load_file("weights.safetensors"), dict(model.state_dict()), atol=1e-6, rtol=0)
 
 
 class Windows:
