@@ -51,6 +51,7 @@ class Writer(NamedTuple):
 
     To make room on a full disk, it knows whether what it writes `is_per_replica`, the number of `pipelines`, the name
     of the checkpoint that the job has `resumed`, and whether an earlier save has found that it `is_over_quota`.
+    That checkpoint, or the snapshot in its place, is of `resumed_step`.
     """
 
     job: str
@@ -63,6 +64,7 @@ class Writer(NamedTuple):
     is_per_replica: bool = False
     pipelines: int = 1
     resumed: str = ""
+    resumed_step: int | None = None
     is_over_quota: bool = False
 
     @property
@@ -136,7 +138,9 @@ def publish(folder: Path, directory: Path, step: int, writer: Writer, *, keep: i
 def find_replaced(directory: Path, step: int, writer: Writer) -> tuple[Path, Manifest] | None:
     """Return the unvalidated checkpoint that a save of this step replaces, and its manifest."""
     for newest in checkpoints(directory)[-1:]:
-        if head_of(newest).step == step and run_of(newest) == writer.run:
+        header = head_of(newest)
+        has_same_weights = header.job == writer.job or writer.resumed_step == step  # not so after a roll-back
+        if header.step == step and has_same_weights and run_of(newest) == writer.run:
             with suppress(ValueError):  # a damaged one stays
                 manifest = from_text((newest / VALUES_FILE).read_bytes())
                 if manifest.values.get(UNVALIDATED):

@@ -74,6 +74,11 @@ class CheckpointStore:
         self._buffers: dict[str, StagingBuffers] = {}
         self._saves_alone = False
         self._reported: Path | None = None  # the last checkpoint that the launcher was told of
+        self._saved_step: int | None = (
+            None  # of the newest checkpoint in the directory, if this job saved or resumed it
+        )
+        if resume is not None and Path(resume.folder).parent == self._directory:
+            self._saved_step = resume.updates
         self._has_warned_of_grace = False
         self.save_s = 0.0
         self._quota_saves_left = 0  # a quota shows only when a write fails
@@ -238,7 +243,7 @@ class CheckpointStore:
         try:
             saved = self._write(SHARED, request, background=background)
         except UserError as error:
-            self._failed(SHARED, error)
+            self._failed(SHARED, error, step)
             return None
         if saved is not None:
             self._saved(saved, step)
@@ -257,6 +262,7 @@ class CheckpointStore:
 
     def _saved(self, checkpoint: Path, step: int) -> None:
         self.failure = ""
+        self._saved_step = step
         self._quota_saves_left = max(0, self._quota_saves_left - 1)
         self._has_deleted_in_vain = False
         world = self._collectives.world
@@ -302,7 +308,7 @@ class CheckpointStore:
         try:
             self._write(REPLICA, request, background=background)
         except UserError as error:
-            self._failed(REPLICA, error)
+            self._failed(REPLICA, error, step)
 
     def _is_optional(self, background: bool) -> bool:
         """Return whether a checkpoint is better left out than waited for."""
@@ -382,7 +388,7 @@ class CheckpointStore:
                 break
             del self._writes[0]
             if isinstance(write.error, UserError):
-                self._failed(kind, write.error)
+                self._failed(kind, write.error, write.step)
             elif write.error is not None:
                 raise write.error
             elif kind == SHARED and write.saved is not None:
@@ -391,7 +397,7 @@ class CheckpointStore:
                 self._note_duration(write.duration_s, is_periodic=True)
         return saved
 
-    def _failed(self, kind: str, error: UserError) -> None:
+    def _failed(self, kind: str, error: UserError, step: int) -> None:
         reason = one_line(error)
         if kind == SHARED and OVER_QUOTA in reason:
             self._note_quota_failure()
@@ -399,6 +405,10 @@ class CheckpointStore:
         if kind == REPLICA:
             if is_first_stage:
                 logger.warning("WARNING: the per-replica state was not saved: %s", reason)
+            return
+        if step == self._saved_step:  # the disk may have room for only one checkpoint
+            if is_first_stage:
+                logger.warning("warning: the checkpoint of step %d stays without its validation: %s", step, reason)
             return
         self.failure = reason
         if self._settings.checkpoint_errors == "stop":
@@ -438,6 +448,7 @@ class CheckpointStore:
             generations,
             pipelines=world.num_pipelines,
             resumed="" if self._resume is None else Path(self._resume.folder).name,
+            resumed_step=None if self._resume is None else self._resume.updates,
             is_over_quota=self._quota_saves_left > 0 and not self._has_deleted_in_vain,
         )
 

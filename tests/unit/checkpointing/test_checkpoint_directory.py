@@ -25,6 +25,23 @@ def names(directory: Path) -> list[str]:
 
 
 @pytest.mark.parametrize(
+    ("writer", "expected"),
+    [
+        (MINE, ["step-00000200"]),
+        (Writer("66", run="aa", resumed_step=200), ["step-00000200"]),
+        (Writer("66", run="aa", resumed_step=100), ["step-00000200", "step-00000200-2"]),
+    ],
+    ids=["same job", "resumed there", "rolled back"],
+)
+def test_an_unvalidated_checkpoint_is_replaced_only_by_one_of_the_same_weights(
+    tmp_path: Path, writer: Writer, expected: list[str]
+) -> None:
+    save(tmp_path, 200, MINE, values={"unvalidated": True})
+    save(tmp_path, 200, writer)
+    assert [path.name for path in checkpoints(tmp_path)] == expected
+
+
+@pytest.mark.parametrize(
     ("mark", "gone"),
     [
         ("", True),  # format 1, which had no lock

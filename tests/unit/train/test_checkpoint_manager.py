@@ -137,6 +137,21 @@ def test_disk_too_small_for_keep_gets_every_checkpoint_and_one_warning(small_dis
 
 
 @pytest.mark.integration
+def test_a_checkpoint_that_cannot_be_replaced_after_its_validation_is_no_failure(small_disk, capsys):
+    store = make_store(small_disk)
+    common = {"tensors": {"model.w": torch.ones(40_000)}, "group": None, "check_may_write": always_allow}
+    with store.open():
+        store.save(1, values={"unvalidated": True}, **common)
+        store.save(1, values={}, **common)
+        assert "step 1 stays without its validation" in capsys.readouterr().err
+        store.raise_if_failed()
+        store.save(2, values={}, **common)
+    assert steps_in(small_disk / "ck") == [1]
+    with pytest.raises(UserError, match="not written"):
+        store.raise_if_failed()
+
+
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("reason", "kept"),
     [
