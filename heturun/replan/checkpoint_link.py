@@ -34,7 +34,8 @@ from heturun.launch.script_options import ScriptOptions, uses_api
 from heturun.replan.host.keys import read_key
 from heturun.replan.host.state import KEY_FILE, SavedState, saved_states
 from heturun.replan.host.stored_job import LINK_FILE, StoredJob, job_name, job_to_continue
-from pipeline.checkpointing.directory import find_latest, head_of
+from pipeline.checkpointing.directory import VALUES_FILE, find_latest, head_of
+from pipeline.checkpointing.manifest import from_text
 from pipeline.cluster.version_check import version_info
 from pipeline.core.attempt import OPTIONS_OF_HOST
 from pipeline.core.deadlines import DEADLINES
@@ -118,6 +119,7 @@ class CheckpointLink:
         self.directory = Path(plan.directory, options.checkpoint).resolve()
         self.inputs = planning_inputs(plan, options)
         self._note = note
+        self._working_directory = plan.directory
         origin = self.directory
         if options.resume_from is not None:
             origin = Path(plan.directory, options.resume_from).resolve()
@@ -215,6 +217,18 @@ class CheckpointLink:
         newest = newest_checkpoint(self.directory)
         return "" if newest is None else newest.name
 
+    def _origin_of_newest(self) -> str:
+        """Return the real path that the writer of the newest checkpoint gave to --resume, or ""."""
+        newest = newest_checkpoint(self.directory)
+        if newest is None:
+            return ""
+        try:
+            settings = from_text((newest / VALUES_FILE).read_bytes()).values.get("settings", {})
+        except (OSError, ValueError):  # the workers report a damaged one
+            return ""
+        origin = settings.get("resume")
+        return str(Path(self._working_directory, origin).resolve()) if origin else ""
+
     def _read(self) -> LinkFile | None:
         with suppress(OSError, AttributeError, KeyError, TypeError, ValueError):  # there is none, or it is damaged
             values = parse_json((self.directory / LINK_FILE).read_bytes())
@@ -236,7 +250,8 @@ class CheckpointLink:
     def _why_superseded(self, link: LinkFile, job: StoredJob) -> str:
         """Return why the user has chosen a checkpoint over the snapshots of a job that has stopped, or ""."""
         last_written = (job.description or {}).get("checkpoint")
-        if self.rolls_back and (last_written is None or link.origin != self._origin):
+        origin = self._origin_of_newest() if link.origin is None else link.origin
+        if self.rolls_back and (last_written is None or origin != self._origin):
             return "--resume goes back to an earlier checkpoint"
         last_name = link.checkpoint if last_written is None else Path(str(last_written)).name
         if last_name != self._newest_name():

@@ -72,7 +72,8 @@ class Members:
         link: what a job without that file has found in its --checkpoint directory.
         relay: all connections between hosts pass through that port.
         afresh: begin a new job, even if the key has an unfinished one.
-        may_change: the command may differ from the key's unfinished job, as far as a checkpoint allows.
+        directory: the real path of the command's --checkpoint, or "".
+        may_change: whether the command may differ from this unfinished job, as far as a checkpoint allows.
         resumed: the directory that the command names by --resume.
         has_trained: the command has, under an earlier launcher, so a host that does not answer is no mistake in it.
         identity: the private key for ssh.
@@ -100,7 +101,8 @@ class Members:
         timeout_s: float,
         note: Callable[[str], object],
         afresh: bool = False,
-        may_change: bool = False,
+        directory: str = "",
+        may_change: Callable[[StoredJob], bool] = lambda job: False,
         resumed: Path | None = None,
         has_trained: bool = False,
         relay: bool = False,
@@ -136,6 +138,7 @@ class Members:
         else:
             self.network = DirectNetwork(self._key)
         self._afresh = afresh
+        self._directory = directory
         self._may_change = may_change
         self._resumed = resumed
         self._has_trained = has_trained
@@ -226,9 +229,12 @@ class Members:
 
     def _begin_job(self) -> None:
         with self._changed:
-            self._job = StoredJob(run=secrets.token_hex(8), started_at=time.time())
-            if self.link is not None:
-                self._job = replace(self._job, is_linked=True, directory=str(self.link.directory))
+            self._job = StoredJob(
+                run=secrets.token_hex(8),
+                started_at=time.time(),
+                is_linked=self.link is not None,
+                directory=self._directory,
+            )
             self._update()
 
     def _continue(self, job: StoredJob, link: CheckpointLink) -> None:
@@ -244,7 +250,7 @@ class Members:
         else:
             job = replace(job, reference=None, version="")
         with self._changed:
-            self._job = replace(job, attempt=_outranking(job.attempt), directory=str(link.directory))
+            self._job = replace(job, attempt=_outranking(job.attempt), directory=self._directory)
             self.adopted = job.description
             self._update()
 
@@ -335,12 +341,12 @@ class Members:
             try:
                 probe(config, {**job.reference, "shape": shape}, relay=self.network.is_relayed)
             except UserError as error:
-                if not self._may_change:
+                if not self._may_change(job):
                     raise UserError(self._why_not_continued(job, error)) from None
                 job = replace(job, reference=None, version="")  # the workers judge it as they resume
                 self.starts_over = True
         with self._changed:
-            self._job = replace(job, attempt=_outranking(job.attempt))
+            self._job = replace(job, attempt=_outranking(job.attempt), directory=self._directory)
             self.adopted = job.description
             for member in self.alive():
                 # Its service was started before the job was known. The next one takes another directory.

@@ -45,6 +45,7 @@ from heturun.replan.admission import Member
 from heturun.replan.checkpoint_link import AFRESH, CheckpointLink, newest_checkpoint, options_of
 from heturun.replan.export_delivery import ExportDelivery
 from heturun.replan.findings import Findings
+from heturun.replan.host.stored_job import StoredJob
 from heturun.replan.host_pool import HostPool
 from heturun.replan.host_views import describe_share, send_status
 from heturun.replan.member_links import MemberLinks
@@ -695,10 +696,21 @@ def relaunch_job(plan: ProcessPlan, options: Namespace, *, guessed: bool) -> int
         link = CheckpointLink.of(plan, console.note)
     script_options = options_of(plan)
     resumed = None  # the directory whose checkpoint the command resumes
-    may_change = False
-    if script_options is not None and script_options.resumes:
-        resumed = Path(plan.directory, script_options.resume_from or str(script_options.checkpoint))
-        may_change = script_options.resume_from is None and not journal.file.is_held_by_another()
+    directory = ""
+    resumes_directory = False
+    if script_options is not None:
+        directory = str(Path(plan.directory, str(script_options.checkpoint)).resolve())
+        if script_options.resumes:
+            resumed = Path(plan.directory, script_options.resume_from or directory)
+            resumes_directory = script_options.resume_from is None and not journal.file.is_held_by_another()
+
+    def may_change(job: StoredJob) -> bool:
+        """A command with another --checkpoint directory is another experiment."""
+        if not resumes_directory:
+            return False
+        if not job.directory:  # release 0.8.0 did not store it
+            return journal.file.take_over()
+        return job.directory == directory
 
     def run(signals: Signals) -> int:
         members = Members(
@@ -710,6 +722,7 @@ def relaunch_job(plan: ProcessPlan, options: Namespace, *, guessed: bool) -> int
             timeout_s=faults.start_s,
             note=console.note,
             afresh=options.start_afresh,
+            directory=directory,
             may_change=may_change,
             resumed=resumed,
             has_trained=plan.options.resumes and journal.continues,

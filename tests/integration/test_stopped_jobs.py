@@ -271,6 +271,9 @@ def test_a_job_with_a_key_file_resumes_with_other_options_and_refuses_a_host_wit
     step = stop(first)
 
     hosts.script += ["--recompute"]
+    hosts.script[hosts.script.index("saved")] = "another"
+    hosts.launcher("home").ends_with(2, "is that of an unfinished job")
+    hosts.script[hosts.script.index("another")] = "saved"
     second = hosts.launcher("home")
     assert int(second.wait_for(r"Batch \[(\d+)\]")[1]) == step + 1
     hosts.script.remove("--recompute")

@@ -34,7 +34,7 @@ class StoredJob:
         reference: the model, data and options that a newcomer must have; see `heturun.replan.host.probe`.
         version: that of the launcher under which `reference` was published.
         is_linked: whether it has no key file, and is found through its --checkpoint directory (`checkpoint_link.py`).
-        directory: that directory, on the launcher's host.
+        directory: its --checkpoint directory on the launcher's host, or "".
     """
 
     run: str

@@ -41,6 +41,7 @@ from pipeline.core.log import get_logger
 from pipeline.core.options.value_parsers import is_path
 from pipeline.core.plugins import is_plugin
 from pipeline.errors import PeerLost, UserError
+from pipeline.hetero.load import read_profile
 from pipeline.loading.damaged import WithStandIns
 from pipeline.loading.loader import Batch, BatchReadable, Samples
 from pipeline.loading.seeding import TRAIN, seeded_for_sample
@@ -475,6 +476,8 @@ def _options(settings: Settings, pipelines: int) -> dict[str, Any]:
         options[option(flag.field)] = value
     switches = {"--require-encryption": settings.requires_encryption, "--no-encryption": not settings.encrypts}
     switches[TUNNEL_VARIABLE] = bool(os.environ.get(TUNNEL_VARIABLE))
+    # The workers then form other process groups.
+    switches["--hetero between=replicas"] = bool(settings.hetero and read_profile(settings.hetero).replica_links)
     for name, is_given in switches.items():
         options[name] = "given" if is_given else "not given"
     return options | {"elastic": settings.elastic}

@@ -15,6 +15,7 @@ from heturun.replan import checkpoint_link
 from heturun.replan.checkpoint_link import CheckpointLink
 from heturun.replan.host.state import StateDirectory, saved_states
 from heturun.replan.host.stored_job import LINK_FILE, StoredJob, key_digest
+from pipeline.checkpointing.manifest import Manifest, to_text
 from pipeline.cluster.version_check import version_info
 from pipeline.errors import UserError
 from tests.helpers.local_hosts import write_snapshot
@@ -175,6 +176,18 @@ def test_a_checkpoint_that_another_run_has_written_since_holds():
 def test_a_repeated_roll_back_goes_back_again_until_it_has_written_a_checkpoint(last_written, run):
     flags = f"{FLAGS} ck/step-00000050"
     running_job(flags, description={"checkpoint": last_written}).close(finished=False)
+    assert found(flags)[0] == run
+
+
+@pytest.mark.parametrize(("origin", "run"), [("ck/step-00000050", "aaaa"), ("ck/step-00000020", None), ("", None)])
+def test_for_a_job_of_0_8_0_the_newest_checkpoint_tells_a_repeated_roll_back_from_a_new_one(origin, run):
+    flags = f"{FLAGS} ck/step-00000050"
+    manifest = Manifest(100, {"settings": {"resume": origin}}, {}, "", "", 1)
+    Path("ck/step-00000100/checkpoint.json").write_text(to_text(manifest))
+    running_job(flags, description={"checkpoint": "ck/step-00000100"}).close(finished=False)
+    link = json.loads(Path("ck", LINK_FILE).read_text())
+    del link["origin"]
+    Path("ck", LINK_FILE).write_text(json.dumps(link))
     assert found(flags)[0] == run
 
 

@@ -173,6 +173,12 @@ def test_all_reduce_that_requires_encryption_admits_no_host_without_a_tunnel(com
     assert "--no-encryption is given" in compare(fit(), fit(no_encryption=True))["problem"]
 
 
+def test_hosts_must_agree_on_whether_the_link_between_replicas_is_slowed(compare: Compare) -> None:
+    slowed = fit(hetero="link:between=replicas,bandwidth=1Gbit")
+    assert "--hetero between=replicas is given" in compare(fit(), slowed)["problem"]
+    assert compare(fit(), fit(hetero="slow:factor=2"))["problem"] is None
+
+
 @thorough(except_cases=["meta"])
 @pytest.mark.parametrize("device", ["cpu", "meta"])
 def test_initial_weights_are_compared_by_value(compare: Compare, device: str) -> None:
