@@ -111,7 +111,7 @@ class FlatMean:
             work: Any = dist.all_reduce(message, group=self._group(), async_op=True)
 
         def wait() -> None:
-            with self._timeout.naming_failures(), self._gloo_wait() as timeout:
+            with self._timeout.naming_failures(), self._gloo_wait(of_collectives=False) as timeout:
                 if self._nccl:  # given a timeout, it would block the host; its watchdog has one
                     work.wait()
                 else:
@@ -123,8 +123,9 @@ class FlatMean:
 
         return wait
 
-    def _gloo_wait(self) -> GlooWait:
-        return GlooWait(None if self._nccl else self._group(), self._timeout.timeout_s)
+    def _gloo_wait(self, *, of_collectives: bool = True) -> GlooWait:
+        group = None if self._nccl else self._group()
+        return GlooWait(group, self._timeout.timeout_s, of_collectives=of_collectives)
 
     def close(self) -> None:
         self._casts = {}

@@ -54,13 +54,13 @@ class SharedBuffers:
         self._part = section or stage
         # Hand-written blocks, such as the LSTM's, keep the state of their own pipeline in non-persistent buffers.
         self._is_cut = any(chunk.segment is not None for chunk in stage.chunks)
-        self._has_any = bool(self._homes())
+        self.has_any = bool(self._homes())
         self._common: Description | None = None  # that all replicas had at the last broadcast
         self._looked_at: _State | None = None  # by `has_changed`, for the next broadcast
 
     def has_changed(self) -> bool:
         """Return whether this replica's description is not the one that all had last time; needs no other replica."""
-        if not self._has_any:
+        if not self.has_any:
             return False
         self._looked_at = self._read()
         return self._looked_at.description != self._common
@@ -71,7 +71,7 @@ class SharedBuffers:
         Args:
             are_alike: whether the replicas have just agreed that none `has_changed`, which spares that all-reduce.
         """
-        if not self._has_any:
+        if not self.has_any:
             return
         state = self._looked_at if are_alike and self._looked_at is not None else self._read()
         self._looked_at = None
@@ -92,7 +92,7 @@ class SharedBuffers:
 
     def exchange(self, group: Group, context: CommContext) -> bool:
         """Take the values of the first member of an elastic group; return False if a partner was lost meanwhile."""
-        if not self._has_any or len(group.members) == 1:
+        if not self.has_any or len(group.members) == 1:
             return True
         leader, *followers = group.members
         state = self._read()

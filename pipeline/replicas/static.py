@@ -205,8 +205,9 @@ class StaticReplicas:
 
     def share_buffers(self, *, are_alike: bool = False) -> None:
         for section, buffers in zip(self._sections, self._buffers, strict=True):
-            with self._waiting_for(self._group(section)):
-                buffers.broadcast(self._group(section), are_alike=are_alike)
+            if buffers.has_any:
+                with self._waiting_for(self._group(section)):
+                    buffers.broadcast(self._group(section), are_alike=are_alike)
 
     def _waiting_for(self, group: dist.ProcessGroup) -> GlooWait:
         return GlooWait(group, self._collectives.world.timeout_s)
