@@ -123,7 +123,7 @@ class Weights:
         versions: the number of versions allocated, which is the peak needed at one time.
         frozen: full name -> parameter, for those that are not trained.
         gradients: the gradient accumulated per slot since the last update, or None.
-        coming: set while gradients are still arriving, in the order of the flat buffer (one dtype only); `coming(n)`
+        pending: set while gradients are still arriving, in the order of the flat buffer (one dtype only); `pending(n)`
             blocks until the first n elements are there.
         late: whether a deferred update of the newest version is pending.
         copied: side stream -> the event that ends its copies of the newest version, until a write has waited for it.
@@ -227,14 +227,14 @@ class Weights:
         if self.pending is None:
             change(range(len(self.slots)))
         else:
-            self._deferred = DeferredUpdate(len(self.slots), self._take_coming(), change)
+            self._deferred = DeferredUpdate(len(self.slots), self._take_pending(), change)
 
-    def _take_coming(self) -> ForParameters:
-        """Consume `coming`, and return a function that waits for the data of the given slots."""
-        coming = self.pending or (lambda count: None)
+    def _take_pending(self) -> ForParameters:
+        """Consume `pending`, and return a function that waits for the data of the given slots."""
+        wait_for = self.pending or (lambda count: None)
         self.pending = None
         stops = [slot.offset + slot.size for slot in self.slots]
-        return lambda slots: coming(max((stops[slot] for slot in slots), default=0))
+        return lambda slots: wait_for(max((stops[slot] for slot in slots), default=0))
 
     def reach(self, slots: Collection[int] | None = None) -> float:
         """Complete the deferred update of these slots (default: all), and return the seconds spent waiting."""
@@ -341,7 +341,7 @@ class Weights:
 
     def all_gradients(self) -> list[Tensor | None]:
         """Wait until all gradients have arrived, and return `gradients`."""
-        self._take_coming()(range(len(self.slots)))
+        self._take_pending()(range(len(self.slots)))
         return self.gradients
 
     def forget_gradients(self) -> None:
