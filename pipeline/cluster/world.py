@@ -53,6 +53,7 @@ from pipeline.cluster.slurm_env import unused_tasks
 from pipeline.cluster.stage_threads import StageThreads
 from pipeline.cluster.tunnel import TUNNEL_VARIABLE, bind_to_tunnel
 from pipeline.core.all_reduce_codecs import PRETEND_HOSTS
+from pipeline.core.gc_freeze import freeze_objects_in_forks
 from pipeline.core.limits import MAX_TIMEOUT_S
 from pipeline.core.log import get_logger
 from pipeline.core.progress import ProgressDeadline
@@ -586,6 +587,8 @@ class World:
             own_groups = self._groups[::-1] if self.uses_script_group else [dist.group.WORLD]
             for group in own_groups:
                 dist.destroy_process_group(group)
+        if has_groups:
+            freeze_objects_in_forks()  # garbage may still hold a group, whose destructor would crash a loader process
         self._groups = []
         stop_sharing_progress()
         self.store = self.job_group = self._pipeline_group = self._pipeline_store = self._rendezvous = None

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import atexit
 import gc
+import os
+from functools import cache
 
 
 def freeze_objects() -> None:
@@ -15,3 +17,9 @@ def freeze_objects() -> None:
     gc.freeze()
     atexit.unregister(gc.unfreeze)
     atexit.register(gc.unfreeze)
+
+
+@cache
+def freeze_objects_in_forks() -> None:
+    """Let later forks skip all objects that they inherit. A fork lacks the threads that some destructors wait for."""
+    os.register_at_fork(after_in_child=gc.freeze)
