@@ -51,7 +51,7 @@ class Writer(NamedTuple):
 
     To make room on a full disk, it knows whether what it writes `is_per_replica`, the number of `pipelines`, the name
     of the checkpoint that the job has `resumed`, and whether an earlier save has found that it `is_over_quota`.
-    That checkpoint, or the snapshot in its place, is of `resumed_step`.
+    A job that has resumed a snapshot instead knows its `snapshot_step`.
     """
 
     job: str
@@ -64,7 +64,7 @@ class Writer(NamedTuple):
     is_per_replica: bool = False
     pipelines: int = 1
     resumed: str = ""
-    resumed_step: int | None = None
+    snapshot_step: int | None = None
     is_over_quota: bool = False
 
     @property
@@ -139,7 +139,8 @@ def find_replaced(directory: Path, step: int, writer: Writer) -> tuple[Path, Man
     """Return the unvalidated checkpoint that a save of this step replaces, and its manifest."""
     for newest in checkpoints(directory)[-1:]:
         header = head_of(newest)
-        has_same_weights = header.job == writer.job or writer.resumed_step == step  # not so after a roll-back
+        is_resumed = newest.name == writer.resumed or step == writer.snapshot_step
+        has_same_weights = header.job == writer.job or is_resumed  # not so after a roll-back
         if header.step == step and has_same_weights and run_of(newest) == writer.run:
             with suppress(ValueError):  # a damaged one stays
                 manifest = from_text((newest / VALUES_FILE).read_bytes())

@@ -28,6 +28,7 @@ from pipeline.checkpointing.last_save import report_emergency_save, report_save
 from pipeline.checkpointing.lock import DEAD_S, SILENT_S, DirectoryLock
 from pipeline.checkpointing.resume import ResumeState
 from pipeline.cluster.signals import current_watch
+from pipeline.cluster.snapshots.store import local_snapshot
 from pipeline.core.config.output import CheckpointConfig
 from pipeline.core.io.atomic_write import OVER_QUOTA
 from pipeline.core.log import get_logger
@@ -440,6 +441,9 @@ class CheckpointStore:
         self.run = self._lock.take(self.run or self._collectives.job)
         generation, generations = self._collectives.generations()
         world = self._collectives.world
+        snapshot_step = None
+        if self._resume is not None and local_snapshot(self._resume.folder):
+            snapshot_step = self._resume.updates
         return Writer(
             self._collectives.job,
             self.run,
@@ -448,7 +452,7 @@ class CheckpointStore:
             generations,
             pipelines=world.num_pipelines,
             resumed="" if self._resume is None else Path(self._resume.folder).name,
-            resumed_step=None if self._resume is None else self._resume.updates,
+            snapshot_step=snapshot_step,
             is_over_quota=self._quota_saves_left > 0 and not self._has_deleted_in_vain,
         )
 

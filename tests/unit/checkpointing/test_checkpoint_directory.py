@@ -28,10 +28,11 @@ def names(directory: Path) -> list[str]:
     ("writer", "expected"),
     [
         (MINE, ["step-00000200"]),
-        (Writer("66", run="aa", resumed_step=200), ["step-00000200"]),
-        (Writer("66", run="aa", resumed_step=100), ["step-00000200", "step-00000200-2"]),
+        (Writer("66", run="aa", resumed="step-00000200"), ["step-00000200"]),
+        (Writer("66", run="aa", snapshot_step=200), ["step-00000200"]),
+        (Writer("66", run="aa", resumed="step-00000100"), ["step-00000200", "step-00000200-2"]),
     ],
-    ids=["same job", "resumed there", "rolled back"],
+    ids=["same job", "resumed it", "resumed its snapshot", "rolled back"],
 )
 def test_an_unvalidated_checkpoint_is_replaced_only_by_one_of_the_same_weights(
     tmp_path: Path, writer: Writer, expected: list[str]
