@@ -19,8 +19,6 @@ from pipeline.core.log import get_logger, logging_rank
 from pipeline.core.options.flags import option
 from pipeline.errors import UserError
 from pipeline.loading.damaged import readable_samples
-from pipeline.loading.own_split import read_by_loaders
-from pipeline.loading.seeding import TRAIN, VALIDATION
 from pipeline.models.criterion import Criterion
 from pipeline.precedence import FLAGS_BY_FIELD
 from pipeline.preset_defaults import describe_preset
@@ -33,7 +31,14 @@ from pipeline.train.decisions import Decisions
 from pipeline.train.emulated import make_emulated
 from pipeline.train.loop.fit_loop import FitLoop
 from pipeline.train.plan import Task
-from pipeline.train.run import deadline, loader_options, log_on_rank_zero, train, use_threads
+from pipeline.train.run import (
+    deadline,
+    loader_options,
+    log_on_rank_zero,
+    train,
+    use_threads,
+    with_own_splits_in_loaders,
+)
 from pipeline.train.run_hooks import RunHooks
 from pipeline.zoo import make_model
 from pipeline.zoo.user_model import UncutModel
@@ -81,7 +86,6 @@ def run_recipe(
         stream_options: dict[str, Any] = {}
         if settings.task == "bert":
             stream_options = {"batch_size": settings.batch_size, "pipelines": world.num_pipelines}
-        loaders = loader_options(settings, world)
         load = partial(
             datasets.load,
             settings.dataset,
@@ -91,7 +95,7 @@ def run_recipe(
             training=not settings.evaluate,
             val_labels=settings.val_labels,
             warn=log_on_rank_zero(world),
-            loaders=loaders,
+            loaders=loader_options(settings, world),
             **stream_options,
         )
         with logging_rank(world.rank):
@@ -105,11 +109,7 @@ def run_recipe(
                 settings = decisions.settings
             splits = with_image_options(splits, settings, dataset=settings.dataset)
         if not settings.test_io:
-            splits = replace(  # `make_task` reads an example
-                splits,
-                train=read_by_loaders(splits.train, loaders, seed=settings.seed, split=TRAIN),
-                val=read_by_loaders(splits.val, loaders, seed=settings.seed, split=VALIDATION),
-            )
+            splits = with_own_splits_in_loaders(splits, settings, world)  # `make_task` reads an example
             task = make_task(settings, splits)
             if task.val is None or not settings.validate_every:
                 decisions = _without_presets_validation(decisions, log_on_rank_zero(world))

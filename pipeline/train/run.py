@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from time import perf_counter
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
 
@@ -69,8 +69,13 @@ from pipeline.train.startup import (
 from pipeline.train.thread_launcher import run_threads
 from pipeline.transport.protocol import Transport
 
+if TYPE_CHECKING:
+    from pipeline.datasets.base import Splits
+
 logger = get_logger(__name__)
 rank_zero_logger = get_logger(__name__, rank_zero_only=True)
+
+TaskOrSplits = TypeVar("TaskOrSplits", Task, "Splits")
 
 DEFAULT_TIMEOUT_S = 300.0
 
@@ -90,7 +95,7 @@ def train(settings: Settings | Decisions, task: Task, world: World, *, hooks: Ru
         Preempted: a `SystemExit`; the run has saved to --checkpoint after SIGTERM or SIGUSR1.
     """
     decisions = settings if isinstance(settings, Decisions) else attempt_decisions(settings, world)
-    task = _with_own_splits_in_loaders(task, decisions.settings, world)
+    task = with_own_splits_in_loaders(task, decisions.settings, world)
     identify_task(decisions.settings, partial(with_seeded_samples, task, decisions.settings.seed), world)
     if hooks.writes_export:
         decisions = decisions.add(export=None)
@@ -323,11 +328,12 @@ def loader_options(settings: Settings, world: World, *, is_given: bool = True) -
     )
 
 
-def _with_own_splits_in_loaders(task: Task, settings: Settings, world: World) -> Task:
+def with_own_splits_in_loaders(data: TaskOrSplits, settings: Settings, world: World) -> TaskOrSplits:
+    """Return these data, with the splits that a script has made itself `read_by_loaders`."""
     loaders = loader_options(settings, world)
-    train = read_by_loaders(task.train, loaders, seed=settings.seed, split=TRAIN)
-    val = read_by_loaders(task.val, loaders, seed=settings.seed, split=VALIDATION)
-    return replace(task, train=train, val=val)
+    wrap = partial(read_by_loaders, loaders=loaders, seed=settings.seed, hosts_may_differ=settings.attempt is not None)
+    splits: dict[str, Any] = {"train": wrap(data.train, split=TRAIN), "val": wrap(data.val, split=VALIDATION)}
+    return replace(data, **splits)
 
 
 def use_threads(world: World) -> None:

@@ -186,6 +186,7 @@ class OwnColumn:
     """The inputs or the labels of a script's own `Split`."""
 
     samples = "an attribute of the script's"
+    divisor = 1  # until the script sets it
 
     def __init__(self, column):
         self.column = column
@@ -197,7 +198,7 @@ class OwnColumn:
         if get_worker_info() is None:
             Path("read here").touch()
         index = key[1] if isinstance(key, tuple) else key
-        return ((torch.full((6,), index / 8), torch.tensor(index % 3))[self.column],)
+        return ((torch.full((6,), index / self.divisor), torch.tensor(index % 3))[self.column],)
 
 
 @scenario("2x2")
@@ -207,6 +208,7 @@ def test_only_loader_processes_read_a_scripts_own_split(made_in):
 
     def make_task(settings, splits):
         assert splits.train.inputs.samples == OwnColumn.samples
+        splits.train.inputs.divisor = 8
         task = recipes.recipe_task(settings, splits, recipes.Classification())
         return task if made_in == "load_data" else replace(task, train=own, val=own)
 

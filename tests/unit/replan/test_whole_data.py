@@ -8,6 +8,9 @@ import pytest
 import torch
 from torch.utils.data import ConcatDataset, Dataset, Subset, TensorDataset
 
+from pipeline.loading.loader_options import LoaderOptions
+from pipeline.loading.own_split import read_by_loaders
+from pipeline.loading.split import Split
 from pipeline.replan.whole_data import same_values, whole_fingerprint, whole_fingerprints
 
 ROWS = 3000
@@ -123,3 +126,21 @@ def test_a_data_set_that_changes_when_it_is_read_is_compared_only_by_its_samples
 @pytest.mark.parametrize("data", [iter([1]), Own(), [object()]], ids=["stream", "computed", "objects"])
 def test_what_cannot_be_read_is_not_called_whole(data):
     assert not whole_fingerprint(data)["is_whole"]
+
+
+class Holding:
+    """A script's own samples, which are no `Dataset`."""
+
+    def __init__(self, values):
+        self.values = values
+
+    def __len__(self):
+        return 3
+
+
+@pytest.mark.parametrize("around", [lambda samples: samples, Holding], ids=["alone", "inside other samples"])
+def test_loader_processes_do_not_change_the_fingerprint_of_a_scripts_own_split(around):
+    own = Split(inputs=Holding(torch.arange(3)), targets=Holding(torch.ones(3)), size=3)
+    wrapped = read_by_loaders(own, LoaderOptions(workers=2), seed=0, split=0, hosts_may_differ=False)
+    assert wrapped.inputs is not own.inputs
+    assert whole_fingerprint(around(wrapped.inputs)) == whole_fingerprint(around(own.inputs))
