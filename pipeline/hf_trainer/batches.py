@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import copy
 import math
+from collections import UserDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, pairwise
@@ -23,6 +24,7 @@ import torch
 from typing_extensions import override
 
 from pipeline.errors import UserError
+from pipeline.loading.collate import mapping_like
 from pipeline.loading.counting import Count, LabelCount
 from pipeline.models.replay.rows import Rows
 from pipeline.unchanged.trainer_program import SPLIT_REMEDY
@@ -78,8 +80,11 @@ def copies_of(samples: Sequence[Any]) -> list[Any]:
     return [_copy_of(sample) if isinstance(sample, Mapping) else sample for sample in samples]
 
 
-def _copy_of(sample: Mapping[Any, Any]) -> dict[Any, Any]:
-    return {key: value.copy() if type(value) is list else value for key, value in sample.items()}
+def _copy_of(sample: Mapping[Any, Any]) -> Any:
+    values = {key: value.copy() if type(value) is list else value for key, value in sample.items()}
+    if isinstance(sample, UserDict):  # such as a tokenizer's output, whose methods a collator may use
+        return mapping_like(sample, values)
+    return values
 
 
 class Batch:

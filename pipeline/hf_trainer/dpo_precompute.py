@@ -11,7 +11,8 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from contextlib import closing
 from functools import partial
 from itertools import islice
 from typing import Any
@@ -27,8 +28,11 @@ from pipeline.hf_trainer.differing_data import SEED_REMEDY
 from pipeline.hf_trainer.dpo import COLUMNS
 from pipeline.hf_trainer.job import TrainerJob
 from pipeline.hf_trainer.jobs import Jobs
+from pipeline.hf_trainer.loader_processes import options_of_arguments
 from pipeline.hf_trainer.trl_metrics import trl_class
 from pipeline.hf_trainer.whole.handover import Handover
+from pipeline.loading.startup_process import StartupProcess
+from pipeline.loading.user_data import has_batched_transform
 
 MICROBATCHES_PER_STAGE = 4  # in one pass, at whose end the pipeline drains
 _TOKEN_COLUMNS = ("prompt_ids", "chosen_ids", "rejected_ids")
@@ -88,6 +92,8 @@ class Precomputing:
                 )
             with job.passes.with_fixed_weights():
                 parts = self._reference_of_rows(job, dataset, name)
+        if has_batched_transform(dataset):  # `add_column` would run it on a filtered data set, and store its results
+            dataset = dataset.with_format(None).flatten_indices().with_format(**_format_of(dataset))
         for column in COLUMNS:
             dataset = dataset.add_column(column, torch.cat([part[column] for part in parts]).float().numpy())
         return dataset
@@ -102,28 +108,44 @@ class Precomputing:
         passes = (rows[start : start + rows_per_pass] for start in rows[::rows_per_pass])
 
         parts: list[Mapping[str, Any]] = []
-        is_silent = self._trainer.args.disable_tqdm or not job.is_main
-        with tqdm(total=len(rows), desc=f"Reference log probs of the {name} data", disable=is_silent) as progress:
+        args = self._trainer.args
+        collator = self._trainer.data_collator
+        is_silent = args.disable_tqdm or not job.is_main
+        with (
+            closing(StartupProcess(options_of_arguments(args, dataset), [dataset, collator])) as reader,
+            tqdm(total=len(rows), desc=f"Reference log probs of the {name} data", disable=is_silent) as progress,
+        ):
             while turn := list(islice(passes, pipelines)):
                 local_parts = []
                 if job.pipeline % pipelines < len(turn):
-                    local_parts = self._reference_pass(job, dataset, turn[job.pipeline % pipelines], size)
+                    batches = reader.call(_collated, dataset, collator, turn[job.pipeline % pipelines], size)
+                    local_parts = self._reference_pass(job, batches)
                 for source, source_rows in enumerate(turn):
                     parts += job.peers.from_pipeline(source, local_parts) if pipelines > 1 else local_parts
                     progress.update(len(source_rows))
         return parts
 
-    def _reference_pass(self, job: TrainerJob, dataset: Any, rows: range, size: int) -> list[Any]:
+    def _reference_pass(self, job: TrainerJob, batches: list[Any]) -> list[Any]:
         trainer = self._trainer
         reference = job.loss.reference
         assert reference is not None
-        samples = [dataset[row] for row in rows]
-        batches = [trainer.data_collator(samples[start : start + size]) for start in range(0, len(samples), size)]
         with job.call():
             if trainer.ref_model is None:
                 return reference.in_stages(job.passes, [microbatch(inputs) for inputs in batches])
             on_device = (send_to_device(inputs, job.world.device) for inputs in batches)
             return [send_to_device(reference.columns(trainer.model, inputs), "cpu") for inputs in on_device]
+
+
+def _collated(dataset: Any, collator: Callable[[list[Any]], Any], rows: range, size: int) -> list[Any]:
+    samples = [dataset[row] for row in rows]
+    return [collator(samples[start : start + size]) for start in range(0, len(samples), size)]
+
+
+def _format_of(dataset: Any) -> dict[str, Any]:
+    """Return the keywords of `with_format` that give a data set this one's."""
+    keywords = dict(dataset.format)
+    of_transform = keywords.pop("format_kwargs")
+    return {**keywords, **of_transform}
 
 
 def _checksum(dataset: Any) -> str:

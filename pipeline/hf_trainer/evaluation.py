@@ -22,6 +22,7 @@ from pipeline.hf_trainer.jobs import Jobs
 from pipeline.hf_trainer.loader_processes import hide_rank_in_loader
 from pipeline.hf_trainer.row_reading import has_stream, why_whole
 from pipeline.hf_trainer.shared_evaluation import SharedEvaluation, inform_of_unshared
+from pipeline.hf_trainer.shared_stream_evaluation import SharedStreamEvaluation
 from pipeline.hf_trainer.trl_metrics import trl_class
 from pipeline.hf_trainer.whole.handover import Handover
 
@@ -188,10 +189,9 @@ class Evaluations:
         job = self._jobs.running
         if job.num_pipelines > 1:
             reason = why_whole(loader, is_elastic=job.settings.elastic)
-            if reason is None and has_stream(loader):
-                reason = "the data are a stream; a data set with indices is divided"
             if reason is None:
-                return SharedEvaluation(
+                kind = SharedStreamEvaluation if has_stream(loader) else SharedEvaluation
+                return kind(
                     self._trainer,
                     job,
                     loader,

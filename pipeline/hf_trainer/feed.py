@@ -129,6 +129,8 @@ class Feed:
         if self._jobs.world.num_pipelines == 1:
             return None
         self._why_whole = why_whole(loader, is_elastic=self._jobs.running.settings.elastic)
+        if self._why_whole is None and has_stream(loader) and loader.batch_size == 1:
+            self._why_whole = "the stream yields whole batches"
         if self._has_own_sampling:
             self._why_whole = f"{type(trainer).__name__} overrides get_batch_samples"
         if self._why_whole is not None:

@@ -5,6 +5,7 @@ Where a loader has processes, the training process reads no sample; see `loading
 
 from __future__ import annotations
 
+import multiprocessing
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass, replace
@@ -67,12 +68,13 @@ def _hiding_rank(dataset: Any, worker_init_fn: Any) -> Any:
 
 def options_of_arguments(args: Any, dataset: Any) -> LoaderOptions:
     """Return the options of one process like those of Trainer's own loader of a data set, or of none."""
+    method = args.dataloader_multiprocessing_context
     return LoaderOptions(
         workers=min(1, args.dataloader_num_workers),  # as one of several, it would get only a share of a stream
         seed=args.seed,
         dataset=dataset,
         worker_init_fn=_hiding_rank(dataset, None),
-        context=args.dataloader_multiprocessing_context,
+        context=multiprocessing.get_context(method) if isinstance(method, str) else method,
     )
 
 

@@ -287,7 +287,7 @@ class _StreamRequest(Request):
 
     Attributes:
         raw_digests: of a few of all its samples.
-        samples: all of them; from a loader's process, as `_packed` returns them.
+        samples: all of them; from a loader's process, as `packed_samples` returns them.
         whole_batch: in their place if they cannot be pickled. A pipeline's rows are then taken from it.
     """
 
@@ -343,7 +343,7 @@ class _StreamCollator:
             for row in rows or range(1):  # the collator may change these
                 (kept[row],) = copies_of([samples[row]])
         else:
-            kept = _packed(samples)
+            kept = packed_samples(samples)
         digests = tuple(map(sample_digest, spread_over(samples)))
         return _StreamRequest(tuple(range(len(samples))), rows, seed, raw_digests=digests, samples=kept)
 
@@ -352,14 +352,14 @@ class _StreamCollator:
             return self._rows.collate([samples[index] for index in request.own_indices])
 
     def again(self, request: _StreamRequest) -> Any:
-        return self._collate(_unpacked(request.samples), request)
+        return self._collate(unpacked_samples(request.samples), request)
 
     def digests(self, request: _StreamRequest) -> list[int | None]:
-        samples = _unpacked(request.samples)
+        samples = unpacked_samples(request.samples)
         return digests_alone(lambda alone: self._collate(samples, alone), spread_over(request.indices))
 
 
-def _packed(samples: list[Any]) -> bytes | Tensor | None:
+def packed_samples(samples: list[Any]) -> bytes | Tensor | None:
     """Return samples in a form that costs the training process nothing to receive; None if they cannot be pickled."""
     try:
         data = pickled(samples)
@@ -370,7 +370,7 @@ def _packed(samples: list[Any]) -> bytes | Tensor | None:
     return torch.frombuffer(bytearray(data), dtype=torch.uint8)
 
 
-def _unpacked(kept: list[Any] | bytes | Tensor) -> list[Any]:
+def unpacked_samples(kept: list[Any] | bytes | Tensor) -> list[Any]:
     """Return samples that a collator may change."""
     if isinstance(kept, list):
         return copies_of(kept)

@@ -48,8 +48,6 @@ def why_whole(loader: Any, *, is_elastic: bool) -> str | None:
     is_plain = type(loader) is DataLoader or is_prepared(loader)
     if not is_plain or loader.batch_sampler is None or isinstance(loader.sampler, BatchSampler):
         return "the loader is no plain DataLoader with a batch_size or a batch_sampler"
-    if has_stream(loader) and loader.batch_size == 1:
-        return "the stream yields whole batches"
     return None
 
 

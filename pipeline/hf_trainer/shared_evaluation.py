@@ -61,7 +61,7 @@ _WAITS = "its code waits for other ranks"
 _PURPOSE = "shared evaluation"  # in `ForwardPasses.storing_objects`
 
 
-class _Round(NamedTuple):
+class Round(NamedTuple):
     """What the ranks agree on before the first round, and after each.
 
     Attributes:
@@ -122,7 +122,7 @@ class SharedEvaluation(DataLoaderStateMixin):  # type: ignore[misc]
         trainer: Any,
         job: TrainerJob,
         loader: Any,
-        persistent: WeakKeyDictionary[Any, _Readers],
+        persistent: WeakKeyDictionary[Any, Any],
         *,
         own_step: Any,
         loss_only: bool,
@@ -173,14 +173,11 @@ class SharedEvaluation(DataLoaderStateMixin):  # type: ignore[misc]
         own_batches, problem = self._begin_reading()
         if problem == COPIES:
             restore_generators()
-        if problem is None and _PURPOSE in job.passes.storing_objects:
-            problem = "its code stores objects"
+        problem = problem or self._known_problem()
 
-        # `batch_eval_metrics` is for logits that are too large to be kept.
-        length = job.num_pipelines * (1 if self._trainer.args.batch_eval_metrics else BATCHES_PER_ROUND)
         left = range(len(self._indices))
         while left and problem is None:
-            results, problem = self._run_round(left[:length], own_batches)
+            results, problem = self._run_round(left[: self._round_length], own_batches)
             for number, result in zip(left, results, strict=False):
                 with self._at_batch(number), self._replaying(result) as inputs:
                     yield inputs
@@ -190,6 +187,15 @@ class SharedEvaluation(DataLoaderStateMixin):  # type: ignore[misc]
         if problem is not None:
             inform_of_unshared(job, problem)
             yield from self._without_sharing(left)
+
+    def _known_problem(self) -> str | None:
+        return "its code stores objects" if _PURPOSE in self._job.passes.storing_objects else None
+
+    @property
+    def _round_length(self) -> int:
+        # `batch_eval_metrics` is for logits that are too large to be kept.
+        per_pipeline = 1 if self._trainer.args.batch_eval_metrics else BATCHES_PER_ROUND
+        return per_pipeline * self._job.num_pipelines
 
     # --- reading
 
@@ -218,7 +224,7 @@ class SharedEvaluation(DataLoaderStateMixin):  # type: ignore[misc]
                 readers.side.close()
         first = list(islice(loaded, 1))
         own_batches = map(itemgetter(0), chain(first, loaded))
-        if job.vote_in_evaluation(_Round([checksum_of_order(self._indices), *digests]))[1].data is None:
+        if job.vote_in_evaluation(Round([checksum_of_order(self._indices), *digests]))[1].data is None:
             return own_batches, DATA_DIFFER
 
         first_sample = None
@@ -248,7 +254,7 @@ class SharedEvaluation(DataLoaderStateMixin):  # type: ignore[misc]
             self._sampled = iter(loader.batch_sampler)
             return own_requests()
 
-        readers = self._persistent.get(loader)
+        readers: _Readers | None = self._persistent.get(loader)
         if readers is None:
             requests = Requests(loader.batch_sampler, begin_sampling)
             own_loader = self._new_loader(requests, seed_of(self._seed, self._job.pipeline), collate_fn=tuple)
@@ -274,11 +280,14 @@ class SharedEvaluation(DataLoaderStateMixin):  # type: ignore[misc]
     def _at_batch(self, number: int) -> Iterator[None]:
         """Accelerate trims the results of the last batch by what the innermost loader says of it."""
         self.begin()
-        self.end_of_dataloader = is_prepared(self._loader) and number == len(self._indices) - 1
+        self.end_of_dataloader = is_prepared(self._loader) and self._is_last(number)
         try:
             yield
         finally:
             self.end()
+
+    def _is_last(self, number: int) -> bool:
+        return number == len(self._indices) - 1
 
     # --- a round
 
@@ -309,7 +318,7 @@ class SharedEvaluation(DataLoaderStateMixin):  # type: ignore[misc]
 
         problem = next(iter(problems), None) or effects.describe()
         stores_objects = problem is not None and effects.has_stored_an_object()
-        vote, agreed = job.vote_in_evaluation(_Round([], problem, stores_objects, {job.world.rank: len(data)}))
+        vote, agreed = job.vote_in_evaluation(Round([], problem, stores_objects, {job.world.rank: len(data)}))
         self.has_voted = vote.signal is None
         if agreed.stores_objects:
             job.passes.storing_objects.add(_PURPOSE)

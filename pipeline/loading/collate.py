@@ -136,7 +136,7 @@ class Collator:
         """Return a collated batch as the loss takes it: with tensors for NumPy arrays, and the model's label key."""
         batch = _with_tensors(batch)
         if self._renames_label and isinstance(batch, Mapping) and "label" in batch and "labels" not in batch:
-            return _mapping_like(batch, {"labels" if key == "label" else key: value for key, value in batch.items()})
+            return mapping_like(batch, {"labels" if key == "label" else key: value for key, value in batch.items()})
         return batch
 
     def _stack(self, rows: Sequence[Any], indices: Sequence[int]) -> Any:
@@ -206,7 +206,7 @@ def copy_of_sample(value: Any) -> Any:
     if isinstance(value, np.ndarray):
         return value.copy() if value.nbytes <= COPIED_BYTES else value
     if type(value) in (dict, OrderedDict, defaultdict) or isinstance(value, UserDict):
-        return _mapping_like(value, {key: copy_of_sample(item) for key, item in value.items()})
+        return mapping_like(value, {key: copy_of_sample(item) for key, item in value.items()})
     if type(value) is list:
         return [item if isinstance(item, int | float) else copy_of_sample(item) for item in value]
     if type(value) is tuple or (isinstance(value, tuple) and hasattr(value, "_make")):
@@ -248,7 +248,7 @@ def _with_tensors(batch: Any) -> Any:
     """Convert the NumPy arrays in a batch's mappings, lists and tuples to tensors."""
     if isinstance(batch, Mapping):
         items = {key: _with_tensors(value) for key, value in batch.items()}
-        return batch if all(items[key] is batch[key] for key in items) else _mapping_like(batch, items)
+        return batch if all(items[key] is batch[key] for key in items) else mapping_like(batch, items)
     if isinstance(batch, tuple | list):
         values = [_with_tensors(element) for element in batch]
         if all(new is old for new, old in zip(values, batch, strict=True)):
@@ -257,7 +257,7 @@ def _with_tensors(batch: Any) -> Any:
     return torch.as_tensor(batch) if isinstance(batch, np.ndarray) and batch.dtype.kind in "biufc" else batch
 
 
-def _mapping_like(original: Mapping[Any, Any], items: dict[Any, Any]) -> Any:
+def mapping_like(original: Mapping[Any, Any], items: dict[Any, Any]) -> Any:
     if not isinstance(original, dict | UserDict):
         return items
     made = copy.copy(original)

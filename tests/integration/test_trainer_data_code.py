@@ -1,5 +1,6 @@
 """Where and how often a Trainer's pipelines run the code of a data set or a stream, against plain loops."""
 
+import gc
 import json
 import os
 import random
@@ -36,9 +37,10 @@ from tests.helpers.trainer_rows import (
 )
 
 pytest.importorskip("accelerate")
-pytest.importorskip("transformers", minversion="5.15")
+transformers = pytest.importorskip("transformers", minversion="5.15")
 
 READS_ALL = "reads the whole global batch"
+EVALUATES_ALL = "evaluates all batches"
 RECORD_BYTES = 9000  # more than a file's buffer
 
 
@@ -134,6 +136,23 @@ def test_only_loader_processes_read_data_that_differ_between_the_ranks():
     assert not noted("in training process")
     assert_close(trainer.model.state_dict(), plain_loop(epochs=2)[0])
     assert count_on_main_rank("only those of rank 0 are trained on", lines) == (rank() == 0)
+
+
+class Collecting(Rows):
+    def __getitem__(self, index):
+        gc.collect()
+        return row(index)
+
+
+@scenario("2x2")
+def test_a_loader_process_survives_the_garbage_of_an_ended_job():
+    gc.disable()  # as if no collection happened to fall between the two
+    try:
+        evaluated("2x2", Raw(range(4)))
+        (batch,) = DataLoader(Collecting(size=1), collate_fn=list, num_workers=1, timeout=120)
+    finally:
+        gc.enable()
+    assert batch == [row(0)]
 
 
 class Windows(Rows):
@@ -257,6 +276,91 @@ def test_a_pipeline_collates_only_its_rows_of_a_stream(layout, workers):
     further.subtract([*own, SAMPLES - 1, *range(8)])  # the first batch is also collated whole
     assert min(further.values()) == 0 and further.total() == COMPARED_SAMPLES
     assert {in_loader for _, in_loader in noted("decoded")} == {bool(workers)}
+
+
+def evaluated(layout, data, **arguments):
+    """Return the loss of an evaluation, the labels of a prediction, and the lines of this rank."""
+    with in_layout(layout), logged_lines() as lines:
+        trainer = build(Rows(), collator=decode_or_collate, **arguments)
+        loss = trainer.evaluate(data)["eval_loss"]
+        labels = trainer.predict(data).label_ids[:, 0].tolist()
+        trainer.end()
+    return loss, labels, lines
+
+
+def decode_or_collate(samples):
+    return decode(samples) if "marks" in samples[0] else collate(samples)
+
+
+def assert_evaluated_like_one_process(loss, labels, size=SAMPLES):
+    assert loss == pytest.approx(plain_loss([row(index) for index in range(size)]), abs=1e-5)
+    assert labels == [row(index)["labels"][0] for index in range(size)]
+
+
+@scenario("2x2")
+@thorough(except_cases=["2x2-1"])
+@pytest.mark.parametrize(("layout", "workers"), [("1x4", 0), ("2x2", 1), ("1+3", 1)])
+def test_each_batch_of_an_evaluations_stream_is_collated_by_one_pipeline(layout, workers):
+    processes = {"dataloader_num_workers": workers, "dataloader_persistent_workers": layout == "1+3"}
+    loss, labels, lines = evaluated(layout, Raw(), **processes)
+    assert_evaluated_like_one_process(loss, labels)
+    assert not [line for line in lines if "warning" in line or EVALUATES_ALL in line]
+
+    first_ranks = {PIPELINE_OF_RANK[layout].index(pipeline) for pipeline in PIPELINE_OF_RANK[layout]}
+    decoded = Counter(index for each in first_ranks for index, _ in noted("decoded", each))
+    assert decoded == Counter(2 * [*range(SAMPLES)])
+    assert {in_loader for _, in_loader in noted("decoded")} == {bool(workers)}
+
+
+class Encoded(Raw):
+    def __iter__(self):
+        return (transformers.BatchEncoding(row(index)) for index in self.indices)
+
+
+def collate_attributes(samples):
+    return collate([{"input_ids": sample.input_ids, "labels": sample.labels} for sample in samples])
+
+
+@scenario("2x2")
+@thorough
+def test_a_collator_gets_a_streams_samples_in_their_own_class():
+    with in_layout("2x2"):
+        trainer = build(Encoded(), collator=collate_attributes, max_steps=6)
+        loss = trainer.evaluate(Encoded())["eval_loss"]
+        trainer.train()
+        trainer.end()
+    assert loss == pytest.approx(plain_loss(Rows()), abs=1e-5)
+    assert_close(trainer.model.state_dict(), plain_loop()[0])
+
+
+class Counting(heturun.Trainer):
+    """Keeps something of the batches of an evaluation, from the second round on."""
+
+    seen = 0
+
+    def prediction_step(self, model, inputs, *more, **named):
+        if inputs["input_ids"][0].tolist()[:3] == row(20)["input_ids"][:3]:
+            self.seen += 1
+        result = super().prediction_step(model, inputs, *more, **named)
+        inputs.clear()
+        return result
+
+
+@scenario("2x2")
+@thorough
+@pytest.mark.parametrize("workers", [0, 1])
+@pytest.mark.parametrize("cause", ["other order", "longer", "not picklable", "side effect"])
+def test_all_pipelines_evaluate_the_rest_of_a_stream_that_they_cannot_divide(cause, workers):
+    indices = list(range(SAMPLES))
+    if rank() and cause == "other order":
+        indices[20:] = reversed(indices[20:])
+    if rank() and cause == "longer":
+        indices += range(5)
+    extra = (lambda: (letter for letter in "text")) if cause == "not picklable" else None
+    kind = Counting if cause == "side effect" else heturun.Trainer
+    loss, labels, lines = evaluated("2x2", Raw(indices, extra), kind=kind, dataloader_num_workers=workers)
+    assert_evaluated_like_one_process(loss, labels)
+    assert count_on_main_rank(EVALUATES_ALL, lines) == (rank() == 0)
 
 
 def decode_with_noise(samples):

@@ -275,6 +275,11 @@ def _pairs(count):
     return [{"prompt": f"{prompt} ", "chosen": good, "rejected": bad} for prompt, good, bad in zip(*texts, strict=True)]
 
 
+def _only_in_a_loader_process(rows):
+    assert torch.utils.data.get_worker_info() is not None, "read in the training process"
+    return rows
+
+
 def _dpo(run, model, *, resume=None, arguments=(), **more):
     """Train with a short last batch, and note which layers this rank holds meanwhile."""
     import datasets
@@ -286,6 +291,8 @@ def _dpo(run, model, *, resume=None, arguments=(), **more):
 
     arguments = {"max_steps": 3, "eval_strategy": "steps", "eval_steps": 2, **dict(arguments)}
     trainer = _of_trl(run, "DPO", model, _pairs(EVAL_SAMPLES + 13), arguments=arguments, callbacks=[Held()], **more)
+    if trainer.args.dataloader_num_workers:
+        trainer.train_dataset = trainer.train_dataset.with_transform(_only_in_a_loader_process)
     trainer.train(resume_from_checkpoint=resume)
     seen = {"loss": run.evaluate(trainer, "loss")}
     if hasattr(trainer.model, "peft_config"):
@@ -331,7 +338,9 @@ def dpo_changed_inputs(run):
 
 
 def dpo_precomputed(run):
-    return _dpo(run, llama(), peft_config=_lora(), arguments={"precompute_ref_log_probs": True})
+    arguments = {"precompute_ref_log_probs": True, "dataloader_num_workers": 1}
+    arguments["dataloader_multiprocessing_context"] = "fork"
+    return _dpo(run, llama(), peft_config=_lora(), arguments=arguments)
 
 
 def dpo_resumed(run):

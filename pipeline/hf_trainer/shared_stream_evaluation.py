@@ -1,0 +1,232 @@
+"""A `SharedEvaluation` of a stream: every rank reads all raw samples, and collates only its pipeline's batches.
+
+A stream cannot be read again. So each batch brings its raw samples along, in case all pipelines must evaluate it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, replace
+from functools import cache
+from itertools import chain, islice, pairwise
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.utils.data import get_worker_info
+from transformers.trainer_pt_utils import find_batch_size
+from transformers.trainer_utils import has_length
+from typing_extensions import override
+
+from pipeline.hf_trainer.batches import copies_of
+from pipeline.hf_trainer.evaluation_batches import EvaluationBatches
+from pipeline.hf_trainer.loader_processes import options_of_loader
+from pipeline.hf_trainer.own_rows import packed_samples, unpacked_samples
+from pipeline.hf_trainer.row_reading import (
+    Request,
+    RowCollator,
+    checksum_of_order,
+    collate_of,
+    is_prepared,
+    loader_like,
+    on_device_of,
+    prepared_like,
+    seed_of,
+    spread_over,
+)
+from pipeline.hf_trainer.shared_evaluation import Round, SharedEvaluation, assign, inform_of_unshared
+from pipeline.loading.copies import sample_digest
+from pipeline.loading.startup_process import StartupProcess
+
+_UNLIKE_SAMPLES = "the ranks' raw samples differ, or cannot be compared"
+
+
+@dataclass(frozen=True)
+class _RawBatch:
+    """A batch before collating. It is no container, so that loaders leave it alone.
+
+    Attributes:
+        pipeline: whose turn it is.
+        digests: of a few of its samples.
+        samples: from a loader's process, as `packed_samples` returns them.
+    """
+
+    pipeline: int
+    request: Request
+    digests: tuple[int | None, ...]
+    samples: Any
+
+    def in_private_memory(self) -> _RawBatch:
+        """Return a batch that can be kept: the shared memory of a container may be small."""
+        if isinstance(self.samples, Tensor):
+            return replace(self, samples=self.samples.clone())
+        return self
+
+
+Loaded = tuple[Any, _RawBatch]  # the first is the collated batch, or None
+
+
+class SharedStreamEvaluation(SharedEvaluation):
+    _last: int | None = None  # the number of the stream's last batch, once that has been read
+
+    @override
+    def close(self) -> None:
+        self._iteration.close()
+
+    @override
+    def _iterate(self) -> Generator[Any, None, None]:
+        self._pipelines = []
+        loader = self._own_loader()
+        collator: _TakingTurns = collate_of(loader)
+        collator.begin(self._loading_seed, self._job.batch_sizes)
+        loaded = ((inputs, raw.in_private_memory()) for inputs, raw in loader)
+
+        ahead: list[Loaded] = []  # a round's batches, and the one after them
+        problem = self._known_problem()
+        while problem is None:
+            ahead += islice(loaded, self._round_length + 1 - len(ahead))
+            problem = self._compare([raw for _, raw in ahead])
+            if problem is not None or not ahead:
+                break
+            first = len(self._pipelines)
+            in_round = ahead[: self._round_length]
+            self._pipelines += [raw.pipeline for _, raw in in_round]
+            numbers = range(first, len(self._pipelines))
+            if len(in_round) == len(ahead):
+                self._last = numbers[-1]
+
+            own_batches = (inputs for inputs, raw in in_round if raw.pipeline == self._job.pipeline)
+            results, problem = self._run_round(numbers, own_batches)
+            for number, result in zip(numbers, results, strict=False):
+                with self._at_batch(number), self._replaying(result) as inputs:
+                    yield inputs
+            ahead = ahead[len(results) :]
+            if problem is not None:  # a step may have changed its inputs
+                ahead = [(None, raw) for _, raw in ahead]
+        self.has_voted = False
+        if problem is None:
+            return
+
+        inform_of_unshared(self._job, problem)
+        collator.take_all()
+        self._unshared = EvaluationBatches(self._collated(chain(ahead, loaded), collator), self._job.peers.batch_group)
+        for inputs in self._unshared:
+            with self._replaying(self._evaluate(on_device_of(self._loader, inputs))) as kept_inputs:
+                yield kept_inputs
+
+    def _own_loader(self) -> Any:
+        loader = self._loader
+        if loader in self._persistent:
+            return self._persistent[loader]
+        collator = _TakingTurns(loader, self._trainer.data_collator, self._job.pipeline, self._job.num_pipelines)
+        options = {"collate_fn": collator, "batch_size": loader.batch_size, "drop_last": loader.drop_last}
+        own_loader = prepared_like(loader, loader_like(loader, loader.dataset, **options))
+        if loader.persistent_workers:
+            self._persistent[loader] = own_loader
+        return own_loader
+
+    def _compare(self, batches: Sequence[_RawBatch]) -> str | None:
+        """Return why the pipelines cannot divide these batches, or None."""
+        order = checksum_of_order([[raw.pipeline, len(raw.request.rows), *raw.digests] for raw in batches])
+        is_comparable = all(raw.samples is not None and None not in raw.digests for raw in batches)
+        _, agreed = self._job.vote_in_evaluation(Round([order], None if is_comparable else _UNLIKE_SAMPLES))
+        return _UNLIKE_SAMPLES if agreed.data is None else agreed.problem
+
+    def _collated(self, loaded: Iterable[Loaded], collator: _TakingTurns) -> Iterator[Any]:
+        """Yield all these batches, as Accelerate's loader would."""
+        with closing(StartupProcess(options_of_loader(self._trainer.args, self._loader), [collator])) as side:
+            for number, (present, following) in enumerate(pairwise(chain(loaded, [None]))):
+                assert present is not None
+                inputs, raw = present
+                if inputs is None:
+                    inputs = side.call(_TakingTurns.again, collator, raw)
+                self._last = number if following is None else None
+                with self._at_batch(number):
+                    self._note_size(find_batch_size(inputs))  # type: ignore[no-untyped-call]
+                    yield inputs
+
+    @override
+    def _is_last(self, number: int) -> bool:
+        return number == self._last
+
+    def _note_size(self, size: int | None) -> None:
+        """The loss of a stream's last batch counts by its samples, as with the loader that dispatches batches."""
+        if is_prepared(self._loader) and not has_length(self._loader):
+            self.remainder = size or -1
+
+    @override
+    def _evaluate(self, inputs: Any) -> list[Any]:
+        size = find_batch_size(inputs)  # type: ignore[no-untyped-call]
+        self._note_size(size)
+        return [size, *super()._evaluate(inputs)]
+
+    @override
+    @contextmanager
+    def _replaying(self, result: Sequence[Any]) -> Iterator[Any]:
+        size, *values = result
+        self._note_size(size)
+        with super()._replaying(values) as inputs:
+            if not inputs and size is not None:  # Trainer's loop counts a stream's samples by its inputs
+                inputs = {"rows": torch.empty(size, 0, device="cpu")}
+            yield inputs
+
+
+class _TakingTurns:
+    """The `collate_fn` of a pipeline's loader. Its tensors are shared with the loader's processes."""
+
+    def __init__(self, loader: Any, collator: Any, pipeline: int, pipelines: int) -> None:
+        self._rows = RowCollator(loader, collator)
+        self._pipeline = pipeline
+        self._shares = torch.zeros(pipelines, dtype=torch.int64, device="cpu")
+        self._pass_and_seed = torch.zeros(2, dtype=torch.int64, device="cpu")
+        if loader.num_workers:
+            self._shares.share_memory_()  # type: ignore[no-untyped-call]
+            self._pass_and_seed.share_memory_()  # type: ignore[no-untyped-call]
+        self._counted_pass = 0
+        self._count = 0  # of this process's batches in that pass
+
+    def begin(self, seed: int, shares: Sequence[int]) -> None:
+        """Begin a pass over the stream, whose batches the pipelines take in proportion to `shares`."""
+        self._pass_and_seed[0] += 1
+        self._pass_and_seed[1] = seed
+        self._shares.copy_(torch.tensor(shares, device="cpu"))
+
+    def take_all(self) -> None:
+        """Collate every further batch of this pass."""
+        self._shares[self._pipeline] = 1
+        self._shares[: self._pipeline] = 0
+        self._shares[self._pipeline + 1 :] = 0
+
+    def __call__(self, samples: list[Any]) -> Loaded:
+        present_pass, seed = self._pass_and_seed.tolist()
+        if present_pass != self._counted_pass:
+            self._counted_pass = present_pass
+            self._count = 0
+        process = get_worker_info()
+        number = 0 if process is None else process.id
+        # The processes yield in turn. Each begins with another pipeline, so that all of them work for this one.
+        turns = _turns(tuple(self._shares.tolist()))
+        pipeline = turns[(self._count + number) % len(turns)]
+        request = Request.for_all(range(len(samples)), seed_of(seed, number, self._count))
+        self._count += 1
+
+        digests = tuple(map(sample_digest, spread_over(samples)))
+        raw = _RawBatch(pipeline, request, digests, samples if process is None else packed_samples(samples))
+        if pipeline != self._pipeline and raw.samples is not None:
+            return None, raw
+        if process is None:  # the collator may change them
+            samples = copies_of(samples)
+        return self._collate(samples, request), raw
+
+    def again(self, raw: _RawBatch) -> Any:
+        return self._collate(unpacked_samples(raw.samples), raw.request)
+
+    def _collate(self, samples: list[Any], request: Request) -> Any:
+        with self._rows.drawing(request):
+            return self._rows.collate(samples)
+
+
+@cache
+def _turns(shares: tuple[int, ...]) -> list[int]:
+    return assign(sum(shares), shares)
