@@ -7,6 +7,7 @@ between two programs. So the training thread's stack is read when the launcher a
 from __future__ import annotations
 
 import sys
+import traceback
 from contextlib import suppress
 from types import FrameType
 
@@ -64,15 +65,24 @@ def with_activity(status: WorkerStatus, thread: int, gpu: GpuProgress | None) ->
 
 def activity_of(innermost: FrameType) -> Activity:
     """Return the activity of a stack."""
-    frame: FrameType | None = innermost
-    while frame is not None:
-        module = frame.f_globals.get("__name__") or ""
+    frames = [frame for frame, _ in traceback.walk_stack(innermost)]
+    if any(map(_imports_torch, frames)):  # such as `torch.distributed`, which then waits for nobody
+        return Activity.OTHER
+    for frame in frames:
+        module = _module_of(frame)
         while module:
             if module in ACTIVITIES:
                 return ACTIVITIES[module]
             module, _, _ = module.rpartition(".")
-        frame = frame.f_back
     return Activity.OTHER
+
+
+def _module_of(frame: FrameType) -> str:
+    return frame.f_globals.get("__name__") or ""
+
+
+def _imports_torch(frame: FrameType) -> bool:
+    return frame.f_code.co_name == "<module>" and _module_of(frame).startswith("torch.")
 
 
 def _has_lost_a_peer(thread: int) -> bool:
