@@ -133,10 +133,10 @@ def train_on_the_stand_in(compressor):
     streams = set()
     average = Int8Exchange.average
 
-    def slow_average(*arguments):
+    def slow_average(*arguments, **keywords):
         streams.add(torch.cuda.current_stream())
         cuda_stand_in.occupy(1)
-        average(*arguments)
+        average(*arguments, **keywords)
 
     torch.cuda.synchronize()
     with mock.patch.object(Int8Exchange, "average", slow_average):
