@@ -404,7 +404,7 @@ def test_a_host_joins_with_the_commands_of_the_guides(installed: Installation, t
                 process = subprocess.Popen(argv, cwd=tmp_path, env=env, stdout=output, stderr=output)
             running.callback(process.wait, 120)
             running.callback(process.send_signal, signal.SIGINT)
-            deadline = time.monotonic() + 240
+            deadline = time.monotonic() + 400  # a host starts beside the job that trains
             while awaited not in log.read_text():
                 assert process.poll() is None and time.monotonic() < deadline, log.read_text()
                 time.sleep(0.2)

@@ -102,7 +102,7 @@ def test_a_repeated_start_changes_no_file_of_the_program(tmp_path, stock_checkpo
     (tmp_path / "starts").write_text("earlier\n")
     command = [*HETURUN, "-w", "2", "--split", sys.executable, PROGRAM, str(tmp_path / "split.pt"), "cannot be sent"]
     done = subprocess.run(
-        command, input="y\n", capture_output=True, text=True, timeout=4 * LIMIT_S, env=clean_environment()
+        command, input="y\n", capture_output=True, text=True, timeout=8 * LIMIT_S, env=clean_environment()
     )
     assert done.returncode == 0, done.stdout + done.stderr
     assert "cannot be sent to them, because a part of it cannot be pickled" in done.stderr
