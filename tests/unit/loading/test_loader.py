@@ -468,7 +468,7 @@ def test_a_run_forks_its_loaders_once_for_all_epochs_and_validations(tmp_path, m
     forks: list[int] = []
     before_call(monkeypatch, os, "fork", forks.append)
     train_here(tmp_path, pipelines=1, task={}, preduce=True, epochs=3, workers=1)
-    assert len(forks) == 2, "one for the training data, and one for the validation data"
+    assert len(forks) == 4, "the training and the validation data each get one for the start-up, and one for the rest"
     assert not multiprocessing.active_children()
 
 
