@@ -186,7 +186,7 @@ def test_a_pipeline_takes_a_loader_that_is_split_by_pipeline():
 
 def decode(indices):
     process = get_worker_info()
-    if process is not None and process.num_workers == 2:  # every rank also has one process for its start-up
+    if process is not None and process.id == 1:  # every rank has a process 0 for its start-up
         Path(f"decoded-by-a-loader-of-{os.environ['RANK']}").touch()
     return {"x": X[indices], "labels": Y[indices]}
 

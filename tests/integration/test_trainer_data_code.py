@@ -4,6 +4,7 @@ import gc
 import json
 import os
 import random
+import weakref
 import zipfile
 from collections import Counter
 from pathlib import Path
@@ -145,14 +146,20 @@ class Collecting(Rows):
 
 
 @scenario("2x2")
-def test_a_loader_process_survives_the_garbage_of_an_ended_job():
-    gc.disable()  # as if no collection happened to fall between the two
+def test_after_a_job_a_loader_process_leaves_its_parents_garbage_alone():
+    """That holds the job's process groups, whose destructors may crash a fork."""
+    trained("2x2", Rows(), max_steps=1)
+    gc.disable()  # as if no collection happened to precede the fork
     try:
-        evaluated("2x2", Raw(range(4)))
-        (batch,) = DataLoader(Collecting(size=1), collate_fn=list, num_workers=1, timeout=120)
+        garbage = Rows()
+        garbage.cycle = garbage
+        weakref.finalize(garbage, lambda: note("collected by", os.getpid()))
+        del garbage
+        assert list(DataLoader(Collecting(size=1), collate_fn=list, num_workers=1)) == [[row(0)]]
     finally:
         gc.enable()
-    assert batch == [row(0)]
+    gc.collect()
+    assert noted("collected by") == [os.getpid()]
 
 
 class Windows(Rows):
