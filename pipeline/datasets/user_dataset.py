@@ -25,8 +25,8 @@ from pipeline.core.plugins import load_plugin
 from pipeline.datasets.base import Labels, Options, Split, Splits, TensorInputs
 from pipeline.errors import UserError
 from pipeline.loading.copies import digest_of_draws
-from pipeline.loading.loader import Samples
 from pipeline.loading.loader_options import IN_PROCESS, LoaderOptions
+from pipeline.loading.own_split import PARTS, seeded_split
 from pipeline.loading.pairs import (
     REPEATED_SAMPLES,
     PairComponent,
@@ -38,14 +38,7 @@ from pipeline.loading.pairs import (
     same_values,
 )
 from pipeline.loading.sampler import ENDLESS
-from pipeline.loading.seeding import (
-    TRAIN,
-    VALIDATION,
-    SeededSamples,
-    seeded_for_loading,
-    seeded_for_sample,
-)
-from pipeline.loading.startup_process import StartupProcess
+from pipeline.loading.seeding import TRAIN, VALIDATION, seeded_for_loading, seeded_for_sample
 from pipeline.loading.streams import StreamReader, is_stream, validation_samples
 
 VALIDATION_KEYS = ("val", "validation", "valid", "test")  # of a dict of data sets, in the order of preference
@@ -114,7 +107,9 @@ def _is_dataset(value: Any) -> bool:
 
 def _split(plugin: str, data: Any, *, seed: int, split: int, loaders: LoaderOptions) -> Split:
     if isinstance(data, Split):
-        return _seeded_split(data, seed, split, IN_PROCESS if data.stream else loaders)
+        # These two classes draw no random numbers, and seeding a sample takes far longer than reading it.
+        parts = [part for part in PARTS if type(getattr(data, part)) not in (TensorInputs, Labels)]
+        return seeded_split(data, parts, IN_PROCESS if data.stream else loaders, seed=seed, split=split)
     declared = _declared_classes(data)
     stream = is_stream(data)
     loaders = IN_PROCESS if stream else loaders.for_data(data, seed=seed, split=split)
@@ -134,25 +129,6 @@ def _split(plugin: str, data: Any, *, seed: int, split: int, loaders: LoaderOpti
         loader_options=loaders if loaders.workers else None,
         startup=reader.startup,
         draws=draws,
-    )
-
-
-def _seeded_split(data: Split, seed: int, split: int, loaders: LoaderOptions) -> Split:
-    loaders = loaders.for_data(data.inputs, seed=seed, split=split)
-    startup = StartupProcess(loaders, shared=(data.inputs, data.targets))
-
-    def seeded(samples: Samples) -> Samples:
-        # These draw no random numbers, and seeding a sample takes far longer than reading it.
-        if type(samples) in (TensorInputs, Labels):
-            return samples
-        return SeededSamples(samples, seed, split, startup)
-
-    return dataclasses.replace(
-        data,
-        inputs=seeded(data.inputs),
-        targets=seeded(data.targets),
-        loader_options=loaders if loaders.workers else None,
-        startup=startup,
     )
 
 

@@ -7,7 +7,7 @@ import math
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext, suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from time import perf_counter
@@ -29,10 +29,9 @@ from pipeline.core.log import STDOUT, get_logger, logging_rank
 from pipeline.core.warnings_file import begin_file, record_error, recording_warnings
 from pipeline.errors import Fenced, PeerLost, Preempted, TooFewReplicas, TrainingDiverged, UserError
 from pipeline.hetero.slowdowns import Slowdowns
-from pipeline.loading.loader import Samples
 from pipeline.loading.loader_options import LoaderOptions
-from pipeline.loading.own_split import read_by_loaders
-from pipeline.loading.seeding import TRAIN, VALIDATION, SeededSamples, seeded_for_sample
+from pipeline.loading.own_split import read_by_loaders, seeded_if_random
+from pipeline.loading.seeding import TRAIN, VALIDATION
 from pipeline.loading.startup_process import end_startup_processes
 from pipeline.placement import Place
 from pipeline.replan.snapshots import Snapshots, snapshots_for
@@ -43,7 +42,6 @@ from pipeline.report.recording import Recording, write_recording
 from pipeline.report.summary import RankReport, write_reports
 from pipeline.report.training_log import TrainingLog
 from pipeline.settings import Settings
-from pipeline.stage.rng import python_and_numpy_states
 from pipeline.train.attempts.attempt_settings import attempt_decisions
 from pipeline.train.attempts.job_identity import identify_task
 from pipeline.train.checks.preflight import check_weights
@@ -54,7 +52,7 @@ from pipeline.train.evaluate import evaluate
 from pipeline.train.loop.fit_loop import FitLoop
 from pipeline.train.loop.watchdog import ending_if_hung
 from pipeline.train.loop.worker import Worker
-from pipeline.train.plan import Split, Task
+from pipeline.train.plan import Task
 from pipeline.train.profiling.measure import measure
 from pipeline.train.profiling.memory_model import MemoryModel
 from pipeline.train.run_hooks import NO_HOOKS, RunHooks
@@ -329,7 +327,7 @@ def loader_options(settings: Settings, world: World, *, is_given: bool = True) -
 
 
 def with_own_splits_in_loaders(data: TaskOrSplits, settings: Settings, world: World) -> TaskOrSplits:
-    """Return these data, with the splits that a script has made itself `read_by_loaders`."""
+    """Return a task or its splits, wrapped so that only loader processes read samples of a script's own classes."""
     loaders = loader_options(settings, world)
     wrap = partial(read_by_loaders, loaders=loaders, seed=settings.seed, hosts_may_differ=settings.attempt is not None)
     splits: dict[str, Any] = {"train": wrap(data.train, split=TRAIN), "val": wrap(data.val, split=VALIDATION)}
@@ -342,37 +340,13 @@ def use_threads(world: World) -> None:
         torch.set_num_threads(threads_per_worker(world.local_size))
 
 
-@dataclass(frozen=True)
-class _SeededSplit:
-    inputs: Samples
-    targets: Samples
-    size: int
-
-
 def with_seeded_samples(task: Task, seed: int) -> Task:
     """Return `task` with seeded samples in each split whose first sample draws from a global generator.
 
     This covers scripts that build their own `Task`. What `--dataset FILE.py:NAME` gives is seeded already.
     """
-    train = None if task.train is None else _seeded_if_random(task.train, seed, TRAIN)
-    val = None if task.val is None else _seeded_if_random(task.val, seed, VALIDATION)
+    train = seeded_if_random(task.train, seed=seed, split=TRAIN)
+    val = seeded_if_random(task.val, seed=seed, split=VALIDATION)
     if train is task.train and val is task.val:
         return task
     return replace(task, train=train, val=val)
-
-
-def _seeded_if_random(data: Split, seed: int, split: int) -> Split:
-    if not data.size:
-        return data
-    with seeded_for_sample(seed, split, 0):
-        before = _generator_states()
-        with suppress(UserError):  # a damaged sample is reported by the stage that needs it
-            data.inputs[0, 0]
-            data.targets[0, 0]
-        if _generator_states() == before:
-            return data
-    return _SeededSplit(SeededSamples(data.inputs, seed, split), SeededSamples(data.targets, seed, split), data.size)
-
-
-def _generator_states() -> tuple[object, ...]:
-    return torch.default_generator.get_state().tolist(), python_and_numpy_states()

@@ -207,6 +207,7 @@ def test_only_loader_processes_read_a_scripts_own_split(made_in):
     own = Split(inputs=OwnColumn(0), targets=OwnColumn(1), size=8, num_classes=3)
 
     def make_task(settings, splits):
+        assert isinstance(splits.train.inputs, OwnColumn)
         assert splits.train.inputs.samples == OwnColumn.samples
         splits.train.inputs.divisor = 8
         task = recipes.recipe_task(settings, splits, recipes.Classification())
