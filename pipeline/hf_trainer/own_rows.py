@@ -7,7 +7,6 @@ brings all its raw samples along, to be collated again.
 
 from __future__ import annotations
 
-import pickle
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Generator, Iterator, Sequence
@@ -17,7 +16,6 @@ from time import perf_counter
 from typing import Any, NamedTuple, TypeVar
 
 import torch
-from torch import Tensor
 from torch.utils.data import get_worker_info
 from typing_extensions import override
 
@@ -26,7 +24,6 @@ from pipeline.hf_trainer.loader_processes import WorkerInit, options_of_loader
 from pipeline.hf_trainer.row_reading import (
     Request,
     Requests,
-    RowCollator,
     RowReader,
     digests_alone,
     loader_like,
@@ -35,12 +32,11 @@ from pipeline.hf_trainer.row_reading import (
     seed_of,
     spread_over,
 )
+from pipeline.hf_trainer.stream_collating import StreamCollator, packed_samples, unpacked_samples
 from pipeline.loading.copies import sample_digest
-from pipeline.loading.startup_process import StartupProcess, pickled
+from pipeline.loading.startup_process import StartupProcess
 
 T = TypeVar("T")
-
-PIPED_BYTES = 1 << 16  # more raw samples go through shared memory, which the training process need not read
 
 
 class Portion(NamedTuple):
@@ -225,7 +221,7 @@ class StreamRows(OwnRows):
     """Reads all raw samples of a stream, so that their order is that of one process, and collates only some."""
 
     def __init__(self, global_loader: Any, collator: Any, args: Any) -> None:
-        self._collator = _StreamCollator(global_loader, collator)
+        self._collator = _PortionCollator(global_loader, collator)
         super().__init__(global_loader, self._collator, args)
         batching = {"batch_size": global_loader.batch_size, "drop_last": global_loader.drop_last}
         base = loader_like(global_loader, global_loader.dataset, collate_fn=self._collator, **batching)
@@ -263,7 +259,7 @@ class StreamRows(OwnRows):
         assert isinstance(request, _StreamRequest)
         if request.whole_batch is not None:
             return Batch(request.whole_batch, self._collator.own_collator, dict).part(request.rows or range(1))
-        return self._aside(_StreamCollator.again, self._collator, request)
+        return self._aside(_PortionCollator.again, self._collator, request)
 
     @override
     def whole(self, request: Request) -> Any:
@@ -274,7 +270,7 @@ class StreamRows(OwnRows):
         assert isinstance(request, _StreamRequest)
         if request.whole_batch is not None:
             return []
-        return self._aside(_StreamCollator.digests, self._collator, request)
+        return self._aside(_PortionCollator.digests, self._collator, request)
 
     @override
     def again(self, requests: Sequence[Request]) -> list[Any]:
@@ -301,23 +297,18 @@ class _StreamRequest(Request):
         return [len(self.indices), *self.raw_digests]
 
 
-class _StreamCollator:
-    """The `collate_fn` of a pipeline's loader.
+class _PortionCollator(StreamCollator):
+    """Collates a pipeline's rows of each training batch.
 
     Attributes:
-        epoch_seed, portion: shared with the loader's processes, which may outlive an epoch.
+        epoch_seed, portion: shared with the loader's processes.
     """
 
     def __init__(self, loader: Any, collator: Any) -> None:
+        super().__init__(loader, collator)
         self.own_collator = collator
-        self.epoch_seed = torch.zeros((), dtype=torch.int64, device="cpu")
-        self.portion = torch.tensor(EVERYTHING, device="cpu")
-        if loader.num_workers:
-            self.epoch_seed.share_memory_()  # type: ignore[no-untyped-call]
-            self.portion.share_memory_()  # type: ignore[no-untyped-call]
-        self._rows = RowCollator(loader, collator)
-        self._counted_epoch = 0
-        self._count = 0  # of this process's batches in that epoch
+        self.epoch_seed = self._shared(0)
+        self.portion = self._shared(EVERYTHING)
 
     def __call__(self, samples: list[Any]) -> tuple[Any, Request]:
         started = perf_counter()
@@ -330,15 +321,11 @@ class _StreamCollator:
 
     def _request_for(self, samples: list[Any]) -> _StreamRequest:
         epoch_seed = int(self.epoch_seed)
-        if epoch_seed != self._counted_epoch:
-            self._counted_epoch = epoch_seed
-            self._count = 0
-        process = get_worker_info()
-        seed = seed_of(epoch_seed, 0 if process is None else process.id, self._count)
-        self._count += 1
+        process, count = self._count_batch(epoch_seed)
+        seed = seed_of(epoch_seed, process, count)
 
         rows = Portion(*self.portion.tolist()).rows_of(len(samples))
-        if process is None:
+        if get_worker_info() is None:
             kept: Any = list(samples)
             for row in rows or range(1):  # the collator may change these
                 (kept[row],) = copies_of([samples[row]])
@@ -347,32 +334,9 @@ class _StreamCollator:
         digests = tuple(map(sample_digest, spread_over(samples)))
         return _StreamRequest(tuple(range(len(samples))), rows, seed, raw_digests=digests, samples=kept)
 
-    def _collate(self, samples: Sequence[Any], request: Request) -> Any:
-        with self._rows.drawing(request):
-            return self._rows.collate([samples[index] for index in request.own_indices])
-
     def again(self, request: _StreamRequest) -> Any:
         return self._collate(unpacked_samples(request.samples), request)
 
     def digests(self, request: _StreamRequest) -> list[int | None]:
         samples = unpacked_samples(request.samples)
         return digests_alone(lambda alone: self._collate(samples, alone), spread_over(request.indices))
-
-
-def packed_samples(samples: list[Any]) -> bytes | Tensor | None:
-    """Return samples in a form that costs the training process nothing to receive; None if they cannot be pickled."""
-    try:
-        data = pickled(samples)
-    except Exception:  # a sample's own class may raise anything
-        return None
-    if len(data) <= PIPED_BYTES:
-        return data
-    return torch.frombuffer(bytearray(data), dtype=torch.uint8)
-
-
-def unpacked_samples(kept: list[Any] | bytes | Tensor) -> list[Any]:
-    """Return samples that a collator may change."""
-    if isinstance(kept, list):
-        return copies_of(kept)
-    samples: list[Any] = pickle.loads(kept if isinstance(kept, bytes) else kept.numpy().data)
-    return samples

@@ -22,10 +22,8 @@ from typing_extensions import override
 from pipeline.hf_trainer.batches import copies_of
 from pipeline.hf_trainer.evaluation_batches import EvaluationBatches
 from pipeline.hf_trainer.loader_processes import options_of_loader
-from pipeline.hf_trainer.own_rows import packed_samples, unpacked_samples
 from pipeline.hf_trainer.row_reading import (
     Request,
-    RowCollator,
     checksum_of_order,
     collate_of,
     is_prepared,
@@ -36,6 +34,7 @@ from pipeline.hf_trainer.row_reading import (
     spread_over,
 )
 from pipeline.hf_trainer.shared_evaluation import Round, SharedEvaluation, assign, inform_of_unshared
+from pipeline.hf_trainer.stream_collating import StreamCollator, packed_samples, unpacked_samples
 from pipeline.loading.copies import sample_digest
 from pipeline.loading.startup_process import StartupProcess
 
@@ -68,6 +67,8 @@ Loaded = tuple[Any, _RawBatch]  # the first is the collated batch, or None
 
 
 class SharedStreamEvaluation(SharedEvaluation):
+    """Reads one batch beyond each round, since only then does it know whether the round ends the stream."""
+
     _last: int | None = None  # the number of the stream's last batch, once that has been read
 
     @override
@@ -172,19 +173,14 @@ class SharedStreamEvaluation(SharedEvaluation):
             yield inputs
 
 
-class _TakingTurns:
-    """The `collate_fn` of a pipeline's loader. Its tensors are shared with the loader's processes."""
+class _TakingTurns(StreamCollator):
+    """Collates a batch if it is this pipeline's turn."""
 
     def __init__(self, loader: Any, collator: Any, pipeline: int, pipelines: int) -> None:
-        self._rows = RowCollator(loader, collator)
+        super().__init__(loader, collator)
         self._pipeline = pipeline
-        self._shares = torch.zeros(pipelines, dtype=torch.int64, device="cpu")
-        self._pass_and_seed = torch.zeros(2, dtype=torch.int64, device="cpu")
-        if loader.num_workers:
-            self._shares.share_memory_()  # type: ignore[no-untyped-call]
-            self._pass_and_seed.share_memory_()  # type: ignore[no-untyped-call]
-        self._counted_pass = 0
-        self._count = 0  # of this process's batches in that pass
+        self._shares = self._shared([0] * pipelines)
+        self._pass_and_seed = self._shared([0, 0])
 
     def begin(self, seed: int, shares: Sequence[int]) -> None:
         """Begin a pass over the stream, whose batches the pipelines take in proportion to `shares`."""
@@ -200,31 +196,23 @@ class _TakingTurns:
 
     def __call__(self, samples: list[Any]) -> Loaded:
         present_pass, seed = self._pass_and_seed.tolist()
-        if present_pass != self._counted_pass:
-            self._counted_pass = present_pass
-            self._count = 0
-        process = get_worker_info()
-        number = 0 if process is None else process.id
+        process, count = self._count_batch(present_pass)
         # The processes yield in turn. Each begins with another pipeline, so that all of them work for this one.
         turns = _turns(tuple(self._shares.tolist()))
-        pipeline = turns[(self._count + number) % len(turns)]
-        request = Request.for_all(range(len(samples)), seed_of(seed, number, self._count))
-        self._count += 1
+        pipeline = turns[(count + process) % len(turns)]
+        request = Request.for_all(range(len(samples)), seed_of(seed, process, count))
 
+        is_loader_process = get_worker_info() is not None
         digests = tuple(map(sample_digest, spread_over(samples)))
-        raw = _RawBatch(pipeline, request, digests, samples if process is None else packed_samples(samples))
+        raw = _RawBatch(pipeline, request, digests, packed_samples(samples) if is_loader_process else samples)
         if pipeline != self._pipeline and raw.samples is not None:
             return None, raw
-        if process is None:  # the collator may change them
+        if not is_loader_process:  # the collator may change them
             samples = copies_of(samples)
         return self._collate(samples, request), raw
 
     def again(self, raw: _RawBatch) -> Any:
         return self._collate(unpacked_samples(raw.samples), raw.request)
-
-    def _collate(self, samples: list[Any], request: Request) -> Any:
-        with self._rows.drawing(request):
-            return self._rows.collate(samples)
 
 
 @cache

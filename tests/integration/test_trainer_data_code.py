@@ -7,6 +7,7 @@ import random
 import weakref
 import zipfile
 from collections import Counter
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -317,6 +318,56 @@ def test_each_batch_of_an_evaluations_stream_is_collated_by_one_pipeline(layout,
     decoded = Counter(index for each in first_ranks for index, _ in noted("decoded", each))
     assert decoded == Counter(2 * [*range(SAMPLES)])
     assert {in_loader for _, in_loader in noted("decoded")} == {bool(workers)}
+
+
+class DividedAmongWorkers(Raw):
+    """Each loader process yields every other batch, so the samples keep their order."""
+
+    def __iter__(self):
+        worker = get_worker_info()
+        return (sample for sample in super().__iter__() if sample["index"] // 2 % worker.num_workers == worker.id)
+
+
+class WithLength(Raw):
+    def __len__(self):
+        return len(self.indices)
+
+
+@scenario("2x2")
+@thorough
+@pytest.mark.parametrize("layout", ["2x2", "1x4"])
+@pytest.mark.parametrize(
+    ("kind", "arguments"),
+    [(DividedAmongWorkers, {"dataloader_num_workers": 2}), (WithLength, {}), (Raw, {"per_device_eval_batch_size": 1})],
+    ids=["two processes", "with a length", "batches of one"],
+)
+def test_pipelines_divide_the_evaluation_of_other_kinds_of_stream(layout, kind, arguments):
+    loss, labels, lines = evaluated(layout, kind(), **arguments)
+    rows = [row(index) for index in range(SAMPLES)]
+    expected = plain_loss(rows)
+    if "per_device_eval_batch_size" in arguments:
+        expected = sum(plain_loss([each]) for each in rows) / SAMPLES
+    assert loss == pytest.approx(expected, abs=1e-5)
+    assert labels == [each["labels"][0] for each in rows]
+    assert not [line for line in lines if "warning" in line or EVALUATES_ALL in line]
+
+
+@scenario("2x2")
+@thorough
+def test_batch_eval_metrics_gets_every_batch_of_a_stream_and_is_told_of_the_last():
+    labels = []
+
+    def compute_metrics(prediction, compute_result):
+        labels.extend(prediction.label_ids[:, 0].tolist())
+        return {"samples": len(labels)} if compute_result else None
+
+    kind = partial(heturun.Trainer, compute_metrics=compute_metrics)
+    with in_layout("2x2"):
+        trainer = build(Rows(), kind=kind, collator=decode_or_collate, batch_eval_metrics=True)
+        metrics = trainer.evaluate(Raw())
+        trainer.end()
+    assert metrics["eval_samples"] == SAMPLES
+    assert_evaluated_like_one_process(metrics["eval_loss"], labels)
 
 
 class Encoded(Raw):
