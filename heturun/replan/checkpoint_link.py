@@ -223,10 +223,9 @@ class CheckpointLink:
         if newest is None:
             return ""
         try:
-            settings = from_text((newest / VALUES_FILE).read_bytes()).values.get("settings", {})
+            origin = from_text((newest / VALUES_FILE).read_bytes()).resumed_from
         except (OSError, ValueError):  # the workers report a damaged one
             return ""
-        origin = settings.get("resume")
         return str(Path(self._working_directory, origin).resolve()) if origin else ""
 
     def _read(self) -> LinkFile | None:
@@ -250,9 +249,10 @@ class CheckpointLink:
     def _why_superseded(self, link: LinkFile, job: StoredJob) -> str:
         """Return why the user has chosen a checkpoint over the snapshots of a job that has stopped, or ""."""
         last_written = (job.description or {}).get("checkpoint")
-        origin = self._origin_of_newest() if link.origin is None else link.origin
-        if self.rolls_back and (last_written is None or origin != self._origin):
-            return "--resume goes back to an earlier checkpoint"
+        if self.rolls_back:
+            origin = self._origin_of_newest() if link.origin is None else link.origin
+            if last_written is None or origin != self._origin:
+                return "--resume goes back to an earlier checkpoint"
         last_name = link.checkpoint if last_written is None else Path(str(last_written)).name
         if last_name != self._newest_name():
             return f"the checkpoints in {self.directory} have changed"

@@ -45,6 +45,11 @@ class Manifest:
     number: int = 0
     self_contained: bool = True
 
+    @property
+    def resumed_from(self) -> str:
+        """The path that its job gave to --resume, or an empty string."""
+        return str(self.values.get("settings", {}).get("resume") or "")
+
 
 class ManifestHeader(NamedTuple):
     """The fields that precede the values, which may be long."""

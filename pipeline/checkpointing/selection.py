@@ -99,8 +99,7 @@ def _resolved(path: Path | None) -> Path | None:
 
 
 def _was_resumed_from(manifest: Manifest, path: Path) -> bool:
-    origin = manifest.values.get("settings", {}).get("resume")
-    return bool(origin) and Path(origin).resolve() == path.resolve()
+    return bool(manifest.resumed_from) and Path(manifest.resumed_from).resolve() == path.resolve()
 
 
 def _same_attempt(stored: Mapping[str, Any], settings: Settings) -> bool:

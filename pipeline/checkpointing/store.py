@@ -75,11 +75,12 @@ class CheckpointStore:
         self._buffers: dict[str, StagingBuffers] = {}
         self._saves_alone = False
         self._reported: Path | None = None  # the last checkpoint that the launcher was told of
-        self._saved_step: int | None = (
-            None  # of the newest checkpoint in the directory, if this job saved or resumed it
-        )
+        self._saved_step: int | None = None  # of the directory's newest checkpoint, if this job saved or resumed it
         if resume is not None and Path(resume.folder).parent == self._directory:
             self._saved_step = resume.updates
+        self._snapshot_step: int | None = None  # of the snapshot that this job has resumed
+        if resume is not None and local_snapshot(resume.folder):
+            self._snapshot_step = resume.updates
         self._has_warned_of_grace = False
         self.save_s = 0.0
         self._quota_saves_left = 0  # a quota shows only when a write fails
@@ -441,9 +442,6 @@ class CheckpointStore:
         self.run = self._lock.take(self.run or self._collectives.job)
         generation, generations = self._collectives.generations()
         world = self._collectives.world
-        snapshot_step = None
-        if self._resume is not None and local_snapshot(self._resume.folder):
-            snapshot_step = self._resume.updates
         return Writer(
             self._collectives.job,
             self.run,
@@ -452,7 +450,7 @@ class CheckpointStore:
             generations,
             pipelines=world.num_pipelines,
             resumed="" if self._resume is None else Path(self._resume.folder).name,
-            snapshot_step=snapshot_step,
+            snapshot_step=self._snapshot_step,
             is_over_quota=self._quota_saves_left > 0 and not self._has_deleted_in_vain,
         )
 
