@@ -13,6 +13,7 @@ from typing_extensions import override
 
 from pipeline import datasets
 from pipeline.api.recipe_loss import task_with_loss, task_with_module
+from pipeline.api.recipe_reads import reading_for, task_from
 from pipeline.cluster.world import World, join_world, report_failures
 from pipeline.core.extra_arguments import TRIAL, is_switched_on
 from pipeline.core.log import get_logger, logging_rank
@@ -31,14 +32,7 @@ from pipeline.train.decisions import Decisions
 from pipeline.train.emulated import make_emulated
 from pipeline.train.loop.fit_loop import FitLoop
 from pipeline.train.plan import Task
-from pipeline.train.run import (
-    deadline,
-    loader_options,
-    log_on_rank_zero,
-    train,
-    use_threads,
-    with_own_splits_in_loaders,
-)
+from pipeline.train.run import deadline, loader_options, log_on_rank_zero, train, use_threads
 from pipeline.train.run_hooks import RunHooks
 from pipeline.zoo import make_model
 from pipeline.zoo.user_model import UncutModel
@@ -109,8 +103,8 @@ def run_recipe(
                 settings = decisions.settings
             splits = with_image_options(splits, settings, dataset=settings.dataset)
         if not settings.test_io:
-            splits = with_own_splits_in_loaders(splits, settings, world)  # `make_task` reads an example
-            task = make_task(settings, splits)
+            with reading_for(settings, world):
+                task = make_task(settings, splits)
             if task.val is None or not settings.validate_every:
                 decisions = _without_presets_validation(decisions, log_on_rank_zero(world))
             train(decisions, task, world, hooks=_KeepWeights())
@@ -169,6 +163,12 @@ def recipe_task(settings: Settings, splits: datasets.Splits, criterion: Criterio
     """
     if settings.label_smoothing and getattr(criterion, "label_smoothing", None) != settings.label_smoothing:
         raise UserError("--label-smoothing: this script's criterion ignores it; pass it as train_resnet.py does")
+    return task_from(splits, partial(_model_task, settings, criterion, model_options))
+
+
+def _model_task(
+    settings: Settings, criterion: Criterion, model_options: dict[str, Any], splits: datasets.Splits
+) -> Task:
     (example,) = readable_samples(splits.train.inputs, 1)
     try:
         model = make_model(settings.model, example=example, init_seed=settings.seed, **model_options)

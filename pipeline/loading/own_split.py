@@ -12,7 +12,7 @@ import torch
 from typing_extensions import override
 
 from pipeline.errors import UserError
-from pipeline.loading.loader import Batch, Key, Samples, read_batch
+from pipeline.loading.loader import Batch, Key, Samples
 from pipeline.loading.loader_options import IN_PROCESS, LoaderOptions
 from pipeline.loading.seeding import SeededSamples, seeded_for_sample
 from pipeline.loading.split import Split
@@ -22,6 +22,7 @@ from pipeline.stage.rng import python_and_numpy_states
 AnySplit = TypeVar("AnySplit")  # a `Split`, any object with its `inputs`, `targets` and `size`, or None
 
 PARTS = ("inputs", "targets")
+_OTHER_READS = ("together", "compared", "unmarked")  # the protocols of loader.py
 
 
 def seeded_split(data: Split, parts: Iterable[str], loaders: LoaderOptions, *, seed: int, split: int) -> Split:
@@ -33,13 +34,13 @@ def seeded_split(data: Split, parts: Iterable[str], loaders: LoaderOptions, *, s
 
 
 def seeded_if_random(data: AnySplit, *, seed: int, split: int) -> AnySplit | Split:
-    """Return a `seeded_split` if the first sample draws from a global generator, and else `data`."""
+    """Return a `seeded_split`, shuffled by rows, if the first sample draws from a global generator; else `data`."""
     if data is None:
         return data
-    given = _as_split(data)
+    given = _as_split(data, names=(*PARTS, "size"))
     if not given.size or not _is_random(given.inputs, given.targets):
         return data
-    return _shuffled_by_rows(seeded_split(given, PARTS, IN_PROCESS, seed=seed, split=split))
+    return seeded_split(given, PARTS, IN_PROCESS, seed=seed, split=split)
 
 
 def read_by_loaders(
@@ -52,16 +53,17 @@ def read_by_loaders(
     """
     if data is None or not (loaders.workers or hosts_may_differ):
         return data
-    given = _as_split(data)
-    own_parts = [part for part in PARTS if _is_own(getattr(given, part))]
+    given = _as_split(data, names=[field.name for field in fields(Split)])
+    own_parts = [part for part in PARTS if is_own(getattr(given, part))]
     if not own_parts or given.stream:
         return data
 
     seeded = seeded_split(given, own_parts, loaders, seed=seed, split=split)
     assert seeded.startup is not None
-    if given.shard_shuffle is not None and seeded.startup.call(_is_random, given.inputs, given.targets):
-        seeded = _shuffled_by_rows(seeded)
-    stand_ins: dict[str, Any] = {part: _OwnSamples(getattr(seeded, part)) for part in own_parts}
+    is_random = given.size > 0 and seeded.startup.call(_is_random, given.inputs, given.targets)
+    if is_random:  # as by `seeded_if_random`, so that the weights do not depend on loader processes
+        seeded = replace(seeded, order=None, shard_shuffle=None)
+    stand_ins: dict[str, Any] = {part: _OwnSamples(getattr(seeded, part), is_random=is_random) for part in own_parts}
     return replace(seeded, **stand_ins)
 
 
@@ -70,14 +72,13 @@ def as_given(samples: Any) -> Any:
     return samples.source_data if isinstance(samples, _OwnSamples) else samples
 
 
-def _as_split(data: Any) -> Split:
-    if isinstance(data, Split):
-        return data
-    return Split(**{field.name: getattr(data, field.name) for field in fields(Split) if hasattr(data, field.name)})
-
-
-def _is_own(samples: Samples) -> bool:
+def is_own(samples: Samples) -> bool:
+    """Return whether these inputs or targets are of a script's class, and not of heturun's."""
     return not type(samples).__module__.startswith("pipeline.")
+
+
+def _as_split(data: Any, *, names: Iterable[str]) -> Split:
+    return Split(**{name: getattr(data, name) for name in names if hasattr(data, name)})
 
 
 def _is_random(inputs: Samples, targets: Samples) -> bool:
@@ -94,28 +95,21 @@ def _generator_states() -> tuple[object, ...]:
     return torch.default_generator.get_state().tolist(), python_and_numpy_states()
 
 
-def _shuffled_by_rows(data: Split) -> Split:
-    """Return a split without its shard shuffle. Scripts that augment shards at random have always had this order."""
-    return replace(data, shard_shuffle=None)
-
-
 class _OwnSamples:
-    """`SeededSamples` with the class and the attributes of the script's object, from which it may build its model."""
+    """`SeededSamples` that still have the attributes of the script's object.
+
+    Args:
+        is_random: whether the split draws random numbers. It is then only read sample by sample, each with its seed.
+    """
 
     read_with_inputs = True
     _seeded: SeededSamples
 
-    def __init__(self, seeded: SeededSamples) -> None:
+    def __init__(self, seeded: SeededSamples, *, is_random: bool) -> None:
         vars(self)["_seeded"] = seeded
-
-    @override
-    def __reduce__(self) -> tuple[Any, ...]:
-        return _OwnSamples, (self._seeded,)
-
-    @property  # type: ignore[misc]
-    @override
-    def __class__(self) -> type:
-        return type(self._seeded.samples)
+        for name in _OTHER_READS:
+            if hasattr(seeded.samples, name) and not is_random:
+                vars(self)[name] = partial(seeded.startup.call, _call_method, seeded.samples, name)
 
     def __len__(self) -> int:
         return len(self._seeded)
@@ -128,19 +122,16 @@ class _OwnSamples:
         return self._seeded.samples
 
     def __getattr__(self, name: str) -> Any:
-        if name.startswith("__"):
+        # The samples of `split_normalisation` would be read in the training process.
+        if name.startswith("__") or name in ("_seeded", "split_normalisation", *_OTHER_READS):
             raise AttributeError(name)
-        value = getattr(self._seeded.samples, name)
-        # The protocols of loader.py read samples too.
-        if name == "together":
-            return partial(read_batch, self._seeded)
-        if name in ("compared", "unmarked"):
-            return partial(self._seeded.startup.call, value)
-        if name == "split_normalisation":  # its samples would not be seeded
-            return lambda device: None
-        return value
+        return getattr(self._seeded.samples, name)
 
     @override
     def __setattr__(self, name: str, value: Any) -> None:
         setattr(self._seeded.samples, name, value)
         self._seeded.startup.close()  # that process has the old value
+
+
+def _call_method(samples: Samples, name: str, argument: Any) -> Any:
+    return getattr(samples, name)(argument)

@@ -185,7 +185,6 @@ def test_pipeline_evaluates_each_sample_from_one_read():
 class OwnColumn:
     """The inputs or the labels of a script's own `Split`."""
 
-    samples = "an attribute of the script's"
     divisor = 1  # until the script sets it
 
     def __init__(self, column):
@@ -207,10 +206,10 @@ def test_only_loader_processes_read_a_scripts_own_split(made_in):
     own = Split(inputs=OwnColumn(0), targets=OwnColumn(1), size=8, num_classes=3)
 
     def make_task(settings, splits):
-        assert isinstance(splits.train.inputs, OwnColumn)
-        assert splits.train.inputs.samples == OwnColumn.samples
-        splits.train.inputs.divisor = 8
+        assert splits.train is own
+        assert recipes.readable_samples(splits.train.inputs, 2)[1][0].tolist() == [1.0] * 6
         task = recipes.recipe_task(settings, splits, recipes.Classification())
+        splits.train.inputs.divisor = 8
         return task if made_in == "load_data" else replace(task, train=own, val=own)
 
     flags = (

@@ -1,4 +1,4 @@
-"""What a script and the planning of its run see of the script's own split, with and without loader processes."""
+"""How a run reads a script's own split, with and without loader processes."""
 
 import pickle
 
@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch.utils.data import get_worker_info
 
-from pipeline.loading.loader import BatchReadable, read_batch
+from pipeline.loading.loader import read_batch
 from pipeline.loading.loader_options import LoaderOptions
 from pipeline.loading.own_split import read_by_loaders, seeded_if_random
 from pipeline.loading.shard_shuffle import ShardShuffle
@@ -24,7 +24,7 @@ class Plain:
 
 class Batched(Plain):
     def together(self, keys):
-        return (torch.stack([self[key][0] for key in keys]),)
+        return (torch.tensor([[len(keys), get_worker_info() is not None]] * len(keys)),)
 
     def compared(self, index):
         return self[0, index]
@@ -48,13 +48,6 @@ def as_trained(inputs, *, workers, **fields):
 
 
 @pytest.mark.integration
-def test_a_script_finds_its_own_class_behind_loader_processes():
-    inputs = as_trained(Plain(), workers=1).inputs
-    assert isinstance(inputs, Plain) and not isinstance(inputs, BatchReadable)
-    assert inputs[0, 3][0].tolist() == [3, True]
-
-
-@pytest.mark.integration
 def test_a_pickled_copy_draws_the_same_numbers():
     inputs = as_trained(Augmented(), workers=1).inputs
     assert torch.equal(pickle.loads(pickle.dumps(inputs))[1, 2][0], inputs[1, 2][0])
@@ -63,7 +56,7 @@ def test_a_pickled_copy_draws_the_same_numbers():
 @pytest.mark.integration
 def test_other_ways_of_reading_use_the_loader_process_too():
     inputs = as_trained(Batched(), workers=1).inputs
-    assert read_batch(inputs, [(0, 1), (0, 2)])[0].tolist() == [[1, True], [2, True]]
+    assert read_batch(inputs, [(0, 1), (0, 2)])[0].tolist() == [[2, True], [2, True]]
     assert inputs.compared(3)[0].tolist() == [3, True]
 
 
@@ -75,5 +68,14 @@ def test_the_order_of_shards_does_not_depend_on_loader_processes(workers):
     assert as_trained(Augmented(), workers=workers, shard_shuffle=shuffle).shard_shuffle is None
 
 
-def test_an_augmented_stream_is_still_read_in_order():
-    assert as_trained(Augmented(), workers=0, stream=True).stream
+class BuiltByItself(Split):
+    def __init__(self):
+        super().__init__(inputs=Augmented(), targets=Augmented(), size=4)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("workers", [0, 1])
+def test_inputs_and_targets_of_a_subclass_with_its_own_constructor_draw_alike(workers):
+    data = read_by_loaders(BuiltByItself(), LoaderOptions(workers=workers), seed=0, split=0, hosts_may_differ=False)
+    data = seeded_if_random(data, seed=0, split=0)
+    assert torch.equal(data.inputs[0, 1][0], data.targets[0, 1][0])
