@@ -186,7 +186,7 @@ storage_use_count: Any = getattr(_C, "_storage_Use_Count", None)
 def count_storage_users(tensor: Tensor) -> int:
     """Return how many tensors use the storage of this one."""
     storage = tensor.untyped_storage()
-    return int(storage_use_count(storage._cdata)) - 1  # without the storage's Python object
+    return int(private(_C, "_storage_Use_Count")(storage._cdata)) - 1  # without the storage's Python object
 
 
 # --- autograd and tracing

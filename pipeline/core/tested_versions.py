@@ -36,7 +36,7 @@ def warn_if_untested(library: str, version: str) -> None:
     if library == "torch":
         subject = "heturun"
         check = "run heturun doctor --train"
-    elif library == "peft":
+    elif library in ("peft", "accelerate"):
         subject = "heturun"
         check = "compare a short run with plain PyTorch"
     else:
@@ -49,8 +49,11 @@ def warn_if_untested(library: str, version: str) -> None:
 
 
 def warn_if_untested_for(model: Any) -> None:
-    """Likewise for the libraries that a module or a `LayeredModel` runs on: torch, and peft if it has adapters."""
+    """Likewise for torch, for Accelerate if it is in use, and for peft if a module or `LayeredModel` has adapters."""
     warn_if_untested("torch", str(sys.modules["torch"].__version__))
+    accelerate = sys.modules.get("accelerate")  # transformers imports it unasked
+    if accelerate is not None and getattr(accelerate.PartialState, "_shared_state", None):
+        warn_if_untested("accelerate", accelerate.__version__)
     peft = sys.modules.get("peft")  # transformers may import it unasked
     if hasattr(model, "recipe") and not hasattr(model, "modules"):  # it was cut from the user's module
         model = model.recipe.template

@@ -43,7 +43,7 @@ from pipeline.torch_internals import (
 )
 
 MAX_LAYOUTS = 100_000
-DATA = vars(TensorBase)["data"]  # torch's own `Tensor.data`
+DATA = TensorBase.data  # torch's own `Tensor.data`
 _QUANTISED = (torch.qint8, torch.quint8, torch.qint32, torch.quint4x2, torch.quint2x4)  # such tensors cannot travel
 _COPY = torch.ops.aten.copy_.default
 

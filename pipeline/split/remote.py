@@ -40,7 +40,7 @@ _QUERIES = (METADATA | {"stride", "storage_offset", "is_contiguous", "is_leaf", 
 _BY_VALUE = frozenset({"tolist", "numpy", "__array__", "__repr__", "__format__"})
 _REFUSED = frozenset({"share_memory_", "__dlpack__", "__cuda_array_interface__", "apply_", "map_", "as_subclass"})
 _HOOKS = frozenset({"register_hook", "register_post_accumulate_grad_hook"})
-GRAD = vars(TensorBase)["grad"]
+GRAD = TensorBase.grad
 
 
 def is_query(function: Any) -> bool:

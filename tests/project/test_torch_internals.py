@@ -8,6 +8,7 @@ import runpy
 from pathlib import Path
 
 import pytest
+import torch
 
 from pipeline import torch_internals
 from pipeline.errors import UserError
@@ -95,10 +96,17 @@ def test_a_name_that_is_gone_fails_only_where_it_is_used(monkeypatch: pytest.Mon
             use()
 
 
-def test_so_does_one_that_is_looked_up_at_each_call(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr("torch._C._current_graph_task_id")
-    with pytest.raises(UserError, match=r"has no torch._C._current_graph_task_id, .* a tested version"):
-        torch_internals.is_in_backward()
+@pytest.mark.parametrize(
+    ("name", "use"),
+    [
+        ("torch._C._current_graph_task_id", torch_internals.is_in_backward),
+        ("torch._C._storage_Use_Count", lambda: torch_internals.count_storage_users(torch.ones(1))),
+    ],
+)
+def test_so_does_one_that_is_looked_up_at_each_call(monkeypatch: pytest.MonkeyPatch, name, use) -> None:
+    monkeypatch.delattr(name)
+    with pytest.raises(UserError, match=rf"has no {name}, .* a tested version"):
+        use()
 
 
 def test_this_release_has_every_name() -> None:

@@ -41,3 +41,16 @@ def test_a_newer_accelerate_gets_a_trainers_warning(monkeypatch, tmp_path):
     with logged_lines() as lines:
         heturun.Trainer(torch.nn.Linear(2, 2), transformers.TrainingArguments(tmp_path, use_cpu=True, report_to=[]))
     assert sum("is tested with accelerate 1.4 to" in line and "not 2.0.0" in line for line in lines) == 1
+
+
+@pytest.mark.parametrize("is_used", [True, False])
+def test_a_newer_accelerate_gets_a_warning_in_any_program_that_uses_it(monkeypatch, tmp_path, is_used):
+    accelerate = pytest.importorskip("accelerate")
+    monkeypatch.setattr(accelerate, "__version__", "2.0.0")
+    monkeypatch.setattr(accelerate.PartialState, "_shared_state", {})
+    if is_used:
+        accelerate.PartialState(cpu=True)
+    warn_if_untested.cache_clear()
+    with logged_lines() as lines:
+        run_here(tmp_path, max_steps=1)
+    assert sum("is tested with accelerate 1.4 to" in line for line in lines) == is_used
