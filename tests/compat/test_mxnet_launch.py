@@ -230,7 +230,7 @@ def test_directory_is_synced_to_both_hosts_and_a_failed_worker_ends_the_job(tmp_
             text=True,
         )
         output, _ = job.communicate(timeout=100)
-        assert net.wait_until_empty(within_s=5.0) == {}
+        assert net.wait_until_empty() == {}
     assert job.returncode == 7, output
     seen = {line.partition(" ")[0]: line.partition("I am on ")[2] for line in output.splitlines() if "I am on" in line}
     assert seen == {"[w0/0/0]": f"w0 in {there}", "[w1/0/1]": f"w1 in {there}"}

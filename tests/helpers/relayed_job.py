@@ -109,7 +109,7 @@ class Job:
         self.launcher.ends_with(0)
         for guest in self.guests.values():
             guest.ends_with(0, "the job has finished")
-        assert self.net.wait_until_empty(within_s=30) == {}
+        assert self.net.wait_until_empty() == {}
         return load_file(self.net.private("w0") / weights)
 
     def workers(self, host: str) -> list[int]:

@@ -782,4 +782,4 @@ def test_job_succeeds_without_a_disconnected_host(hosts: TwoHosts, folder: Path,
     finally:
         process.kill()
         hosts.plug("w1")
-    assert hosts.wait_until_empty(within_s=10.0) == {}
+    assert hosts.wait_until_empty() == {}

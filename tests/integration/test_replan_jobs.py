@@ -248,7 +248,7 @@ def test_an_elastic_job_waits_for_hosts_after_losing_its_coordinator_and_gives_u
             joined.terminate()
             assert joined.wait(LIMIT_S) == 0
         assert job.finish(within_s=LIMIT_S) == 1
-        assert not net.wait_until_empty(within_s=20)
+        assert not net.wait_until_empty()
     assert len(job.relaunches()) == 1 and job.numbers(BATCH, 1)[0] > 10 and job.numbers(SPEED, 1)
     assert (
         "host w2 leaves" in job.text()

@@ -141,7 +141,7 @@ def test_a_module_on_two_hosts_saves_the_stock_checkpoint_on_the_first(tmp_path,
         torch.testing.assert_close(torch.load(net.private("w0") / "split.pt"), stock_checkpoint, rtol=0, atol=0)
         assert "repeat the program's start" not in output
         assert not (net.private("w1") / "split.pt").exists()
-        assert net.wait_until_empty(within_s=10.0) == {}
+        assert net.wait_until_empty() == {}
 
 
 @thorough
@@ -169,7 +169,7 @@ def test_a_program_behind_ssh_reads_the_launchers_input_and_saves_on_ctrl_c(tmp_
         finally:
             end(process, checkpoint)
         torch.testing.assert_close(torch.load(net.private("w1") / "split.pt"), stock_checkpoint, rtol=0, atol=0)
-        assert net.wait_until_empty(within_s=10.0) == {}
+        assert net.wait_until_empty() == {}
 
 
 def test_a_shell_script_is_refused_in_the_words_of_split(tmp_path):

@@ -82,7 +82,7 @@ def test_the_scenarios_cross_the_hosts_of_a_cluster_file(tmp_path):
         streams = {"text": True, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
         process = net.run_in("w0", command, cwd=tmp_path, env=clean_environment(**NO_GPUS), **streams)
         report, _ = process.communicate(timeout=LIMIT_S)
-        assert net.wait_until_empty(within_s=10.0) == {}
+        assert net.wait_until_empty() == {}
     assert "devices: the CPUs of w0, the CPUs of w1" in report, report
     assert verdicts(report) == {**ON_CPUS, "resume": "not tried"}, report
     assert " 0 failed" in report, report

@@ -90,5 +90,5 @@ def test_a_host_joins_others_are_refused_and_it_replaces_the_killed_launcher(
         second.ends_with(0)
         trained = load_file(folders["w1"] / "trained.safetensors")
         torch.testing.assert_close(trained, dict(joining_script.plain_training()), atol=1e-5, rtol=0)
-        assert net.wait_until_empty(within_s=20.0) == {}
+        assert net.wait_until_empty() == {}
         assert [path for host in ("w1", "w2", "w3") for path in net.private(host).glob("heturun*")] == []

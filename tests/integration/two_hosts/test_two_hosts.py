@@ -306,7 +306,7 @@ def test_a_launcher_that_is_killed_leaves_nothing_on_either_host(launch: Launch,
     launch.until(job, "UP", 2)
     job.kill()
     job.communicate(timeout=10.0)
-    assert launch.net.wait_until_empty(within_s=8.0) == {}
+    assert launch.net.wait_until_empty() == {}
 
 
 def test_a_host_that_refuses_the_key_is_named(launch: Launch, launcher: str) -> None:

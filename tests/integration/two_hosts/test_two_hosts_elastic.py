@@ -117,7 +117,7 @@ def job(
         running = Job(process, folder / "hurry")
         running.until(r"^\[w\d/\d/0\] Epoch\[0\] Batch ")
         yield running
-        assert net.wait_until_empty(within_s=5.0) == {}
+        assert net.wait_until_empty() == {}
     finally:
         process.kill()
         with suppress(subprocess.TimeoutExpired):

@@ -100,7 +100,7 @@ def test_open_mpi_files_are_removed_on_both_hosts_however_the_job_ends(launch: L
         job.communicate(timeout=30)
         if how == "cable":
             launch.net.plug("w0")
-        assert launch.net.wait_until_empty(within_s=8.0) == {}
+        assert launch.net.wait_until_empty() == {}
         left = {*shared, *map(os.path.dirname, shared), *folders} - {"/dev/shm"}
         assert [path for path in left if os.path.exists(path)] == []
     finally:

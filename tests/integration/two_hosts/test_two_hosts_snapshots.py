@@ -92,7 +92,7 @@ def test_a_pipeline_survives_a_lost_host_truncated_snapshots_and_a_leaving_host(
             assert job.numbers(RESUMED, 3) == job.numbers(BATCH, 2)[-1:]  # nothing is repeated
             (tmp_path / FAST).touch()
             assert job.finish(within_s=3 * LIMIT_S) == 0, job.tail()
-        assert not stores(net, "w0") and not net.wait_until_empty(within_s=20)
+        assert not stores(net, "w0") and not net.wait_until_empty()
         found = dcp.read_weights(dcp.latest(net.private("w0") / "out/checkpoint"))
         expected = plain_weights()
     assert len(found) == len(expected) - 1  # the tied weight comes once

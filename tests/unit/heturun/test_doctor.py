@@ -244,7 +244,7 @@ def test_doctor_checks_two_hosts_and_names_an_unreachable_third(tmp_path: Path) 
             "w0", command, cwd=tmp_path, env=environment, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
         )
         output, _ = done.communicate(timeout=120)
-        assert net.wait_until_empty(within_s=10.0) == {}
+        assert net.wait_until_empty() == {}
     lines = {line[7:].partition("  ")[0]: line for line in output.splitlines()}
     assert done.returncode == 1 and "WRONG  hosts         nowhere.invalid was not reached" in output, output
     assert "reached w0 (this machine), w1" in lines["hosts"]

@@ -190,7 +190,7 @@ def toys(code: str, *, places: str = "[here, here]", **rules: object) -> list[st
 def test_helpers_start_and_end_with_the_job_and_their_output_is_prefixed(on_demand: bool) -> None:
     with job("-w", "2", "--launcher", "local", code=WORK, starter=toys(WAIT, on_demand=on_demand)) as running:
         assert running.finish(within_s=30) == 0, running.lines
-        assert running.left(within_s=5) == []
+        assert running.left() == []
     assert sorted(running.lines) == sorted(
         ["[localhost/0/0] WORKS", "[localhost/0/1] WORKS", "[localhost/toy0] HELPS 0", "[localhost/toy1] HELPS 0"]
     )
@@ -201,7 +201,7 @@ def test_a_helper_that_fails_ends_the_job_with_one_line() -> None:
     code = f"if name == 'toy1': sys.exit(3)\n{WAIT}"
     with job("-w", "2", "--launcher", "local", code="time.sleep(100)", starter=toys(code)) as running:
         assert running.finish(within_s=30) == 1, running.lines
-        assert running.left(within_s=5) == []
+        assert running.left() == []
     assert [line for line in running.lines if "HELPS" not in line] == ["heturun: toy1 (localhost) exited with status 3"]
 
 
@@ -214,7 +214,7 @@ def test_restartable_helper_restarts_and_the_job_continues() -> None:
     work = f"{WORK}\ncontrol.lookup('toy1 stays', timeout_s=30)"
     with job("-w", "1", "--launcher", "local", code=work, starter=toys(code, restarts=2)) as running:
         assert running.finish(within_s=30) == 0, running.lines
-        assert running.left(within_s=5) == []
+        assert running.left() == []
     assert "[localhost/toy1] HELPS 1" in running.lines
     killed = f"was ended by signal {int(signal.SIGKILL)} (SIGKILL)"
     assert f"heturun: toy1 (localhost) {killed}; it starts again (1 of 2 restarts)" in running.lines
@@ -243,4 +243,4 @@ def test_helpers_run_on_several_hosts_and_end_there(tmp_path: Path) -> None:
             process.kill()
         assert process.returncode == 0, said
         assert {"[w0/toy0] HELPS 0", "[w1/toy1] HELPS 0"} <= set(said.splitlines())
-        assert hosts.wait_until_empty(within_s=10.0) == {}
+        assert hosts.wait_until_empty() == {}
