@@ -1,6 +1,6 @@
 """Every change that heturun makes to the modules, classes and objects of other libraries, with its reason.
 
-A patch is applied only when its feature is used; docs/reference/patches.md counts them for each kind of program.
+Most are applied only when their feature is used; docs/reference/patches.md counts them for each kind of program.
 Search for a patch's name to find its code. `tests/project/test_patches.py` looks for changes that are missing here.
 The methods that `heturun.Trainer` overrides are no patches; `hf_trainer/checks.py` checks their signatures.
 
