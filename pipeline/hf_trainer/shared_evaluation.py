@@ -27,7 +27,7 @@ from accelerate.utils import send_to_device
 from torch.utils.data import DataLoader
 
 from pipeline.core import patches
-from pipeline.core.agreement import Fold
+from pipeline.core.agreement import Fold, decode_inner_record, encode_record
 from pipeline.errors import UserError
 from pipeline.hf_trainer.differing_data import COPIES, DATA_DIFFER, FirstSamples
 from pipeline.hf_trainer.evaluation_batches import EvaluationBatches
@@ -61,8 +61,15 @@ _WAITS = "its code waits for other ranks"
 _PURPOSE = "shared evaluation"  # in `ForwardPasses.storing_objects`
 
 
+class _Start(NamedTuple):
+    """What the ranks agree on before they divide a data set: `Round.data`, and their encoded `FirstSamples`."""
+
+    data: Annotated[list[int | None] | None, Fold.SAME]
+    first_samples: Annotated[Any, Fold.RECORD]
+
+
 class Round(NamedTuple):
-    """What the ranks agree on before the first round, and after each.
+    """What the ranks agree on after each round, and also before each round of a stream.
 
     Attributes:
         data: what the ranks compare of their data; None if they differ.
@@ -224,15 +231,18 @@ class SharedEvaluation(DataLoaderStateMixin):  # type: ignore[misc]
                 readers.side.close()
         first = list(islice(loaded, 1))
         own_batches = map(itemgetter(0), chain(first, loaded))
-        if job.vote_in_evaluation(Round([checksum_of_order(self._indices), *digests]))[1].data is None:
-            return own_batches, DATA_DIFFER
 
         first_sample = None
         if first and job.world.stage == 0:
             _, request = first[0]
             first_sample = request.first_sample
-        _, agreed = job.vote_in_evaluation(FirstSamples.of(first_sample, digests))
-        return own_batches, COPIES if agreed.are_copies else None
+        data = [checksum_of_order(self._indices), *digests]
+        _, agreed = job.vote_in_evaluation(_Start(data, encode_record(FirstSamples.of(first_sample, digests))))
+        if agreed.data is None:
+            return own_batches, DATA_DIFFER
+        if decode_inner_record(FirstSamples, agreed.first_samples).are_copies:
+            return own_batches, COPIES
+        return own_batches, None
 
     def _new_loader(self, requests: Requests, worker_seed: int, **options: Any) -> DataLoader[Any]:
         loader = self._loader
