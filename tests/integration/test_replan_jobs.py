@@ -170,14 +170,22 @@ SLOW_READS = {
 
 @thorough
 @pytest.mark.parametrize("flags", SLOW_READS.values(), ids=SLOW_READS)
-def test_a_replica_that_loads_slowly_gets_fewer_samples_once(tmp_path: Path, flags: str) -> None:
+def test_a_replica_that_loads_slowly_gets_and_keeps_a_smaller_share(tmp_path: Path, flags: str) -> None:
+    """Another load on the machine may change the best shares a little. test_slow_spells.py counts the relaunches."""
     if "--with-trainer" in flags:
         pytest.importorskip("transformers")
     command = replicas_command("--replicas", "2", *flags.split())
     with ReplanJob(tmp_path, command, [[HERE] * 2], more=["--replan-after", "4"]) as job:
-        job.wait_for_training(1, 45)  # at least three times the patience
-    (relaunch,) = job.relaunches()
-    assert re.match(r"rank 1 .* loads its data slowly, and is \d\.\d times slower", relaunch)
+
+        def has_trained_with_shares() -> bool:
+            attempts = range(1, len(job.relaunches()) + 1)
+            return any(len(job.numbers(SPEED, attempt)) >= 45 for attempt in attempts)  # three times the patience
+
+        job.wait_until(has_trained_with_shares, within_s=2 * LIMIT_S, what="45 updates in a row with other shares")
+    assert re.match(r"rank 1 .* loads its data slowly, and is \d\.\d times slower", job.relaunches()[0])
+    for relaunch in job.relaunches():
+        fast, slow = map(int, re.search(r"(?:micro-batches|batch sizes) (\d+),(\d+)", relaunch).groups())
+        assert fast > 1.5 * slow, relaunch
     fast, slow = map(int, re.search(r"global batch 128 \((\d+),(\d+) on", job.text()).groups())
     assert fast > 1.5 * slow
 
