@@ -12,7 +12,6 @@ if TYPE_CHECKING:
     from pipeline.api.recipe import Load as Load
     from pipeline.api.recipe import recipe_task as recipe_task
     from pipeline.api.recipe import run_recipe as run_recipe
-    from pipeline.api.recipe_reads import readable_samples as readable_samples
     from pipeline.cli import parse_bert as parse_bert
     from pipeline.cli import parse_resnet as parse_resnet
     from pipeline.core.plugins import is_plugin as is_plugin
@@ -21,6 +20,7 @@ if TYPE_CHECKING:
     from pipeline.datasets import Splits as Splits
     from pipeline.datasets.nlp.wordpiece import read_tokens as read_tokens
     from pipeline.errors import UserError as UserError
+    from pipeline.loading.damaged import readable_samples as readable_samples
     from pipeline.loading.sampler import sequential_order as sequential_order
     from pipeline.models.criterion import BertPretraining as BertPretraining
     from pipeline.models.criterion import Classification as Classification
@@ -45,7 +45,7 @@ _MODULES = {
     "Splits": "pipeline.datasets",
     "read_tokens": "pipeline.datasets.nlp.wordpiece",
     "UserError": "pipeline.errors",
-    "readable_samples": "pipeline.api.recipe_reads",
+    "readable_samples": "pipeline.loading.damaged",
     "sequential_order": "pipeline.loading.sampler",
     "BertPretraining": "pipeline.models.criterion",
     "Classification": "pipeline.models.criterion",

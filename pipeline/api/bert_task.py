@@ -5,7 +5,7 @@ from __future__ import annotations
 import tempfile
 from contextlib import suppress
 from dataclasses import replace
-from functools import cache, partial
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +13,6 @@ import torch
 from torch import Tensor
 
 from pipeline.api.recipe import recipe_task
-from pipeline.api.recipe_reads import task_from
 from pipeline.checkpointing.directory import checkpoints, find_latest
 from pipeline.checkpointing.weight_files import checkpoint_at
 from pipeline.core.io.hf_hub import is_hub_model_id
@@ -37,10 +36,6 @@ def pretraining_task(settings: Settings, splits: Splits, criterion: Criterion) -
     Raises:
         UserError: as `recipe_task` and `find_vocabulary`; or an option lacks its vocabulary or its validation set.
     """
-    return task_from(splits, partial(_pretraining_task, settings, criterion))
-
-
-def _pretraining_task(settings: Settings, criterion: Criterion, splits: Splits) -> Task:
     typed = [name for name in settings.validation_options if name not in settings.from_preset]
     if settings.dataset == "wiki" and splits.val is None and settings.validate_every and typed:
         raise UserError(

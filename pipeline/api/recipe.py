@@ -13,13 +13,13 @@ from typing_extensions import override
 
 from pipeline import datasets
 from pipeline.api.recipe_loss import task_with_loss, task_with_module
-from pipeline.api.recipe_reads import reading_for, task_from
 from pipeline.cluster.world import World, join_world, report_failures
 from pipeline.core.extra_arguments import TRIAL, is_switched_on
 from pipeline.core.log import get_logger, logging_rank
 from pipeline.core.options.flags import option
 from pipeline.errors import UserError
 from pipeline.loading.damaged import readable_samples
+from pipeline.loading.own_split import reading_examples
 from pipeline.models.criterion import Criterion
 from pipeline.precedence import FLAGS_BY_FIELD
 from pipeline.preset_defaults import describe_preset
@@ -80,6 +80,8 @@ def run_recipe(
         stream_options: dict[str, Any] = {}
         if settings.task == "bert":
             stream_options = {"batch_size": settings.batch_size, "pipelines": world.num_pipelines}
+        loaders = loader_options(settings, world)
+        example_loaders = replace(loaders, seed=settings.seed)
         load = partial(
             datasets.load,
             settings.dataset,
@@ -89,10 +91,10 @@ def run_recipe(
             training=not settings.evaluate,
             val_labels=settings.val_labels,
             warn=log_on_rank_zero(world),
-            loaders=loader_options(settings, world),
+            loaders=loaders,
             **stream_options,
         )
-        with logging_rank(world.rank):
+        with logging_rank(world.rank), reading_examples(example_loaders):
             splits = load_data(settings, load)
         if settings.task == "resnet":
             from pipeline.datasets.image_options import with_image_options  # BERT needs no torchvision
@@ -103,7 +105,7 @@ def run_recipe(
                 settings = decisions.settings
             splits = with_image_options(splits, settings, dataset=settings.dataset)
         if not settings.test_io:
-            with reading_for(settings, world):
+            with reading_examples(example_loaders):
                 task = make_task(settings, splits)
             if task.val is None or not settings.validate_every:
                 decisions = _without_presets_validation(decisions, log_on_rank_zero(world))
@@ -163,12 +165,6 @@ def recipe_task(settings: Settings, splits: datasets.Splits, criterion: Criterio
     """
     if settings.label_smoothing and getattr(criterion, "label_smoothing", None) != settings.label_smoothing:
         raise UserError("--label-smoothing: this script's criterion ignores it; pass it as train_resnet.py does")
-    return task_from(splits, partial(_model_task, settings, criterion, model_options))
-
-
-def _model_task(
-    settings: Settings, criterion: Criterion, model_options: dict[str, Any], splits: datasets.Splits
-) -> Task:
     (example,) = readable_samples(splits.train.inputs, 1)
     try:
         model = make_model(settings.model, example=example, init_seed=settings.seed, **model_options)

@@ -146,6 +146,9 @@ class _Joined:
     def __getitem__(self, key: Key) -> Batch:
         return (*sample_of(self.first, key), *sample_of(self.second, key))
 
+    def viewed(self) -> tuple[Samples, ...]:
+        return self.first, self.second
+
 
 @dataclass(frozen=True, eq=False)
 class _Weights:
@@ -171,6 +174,9 @@ class _Weights:
     def compared(self, index: int) -> Batch:
         """Return the labels, which ranks compare at the start."""
         return self.targets[0, index]
+
+    def viewed(self) -> tuple[Samples, ...]:
+        return (self.targets,)
 
 
 class _Computed:

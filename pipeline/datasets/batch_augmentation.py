@@ -63,7 +63,8 @@ class BatchAugmentation:
                 "--random-erase, --mixup-alpha and --cutmix-alpha need floating-point images of (channels, height, "
                 f"width), but an input is {inputs[0].dtype} {tuple(inputs[0].shape)}; leave them out"
             )
-        label, *others = train.targets[0]
+        (targets,) = readable_samples(train.targets, 1)
+        label, *others = targets
         is_class = label.dim() == 0 and train.num_classes is not None
         is_distribution = label.is_floating_point() and label.shape == (train.num_classes,)
         if mixes and (others or not (is_class or is_distribution)):

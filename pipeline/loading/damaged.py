@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Annotated, Any, NamedTuple
 
 import torch
@@ -21,6 +22,7 @@ from pipeline.core.agreement import Fold
 from pipeline.core.log import get_logger
 from pipeline.errors import DamagedSample, UserError
 from pipeline.loading.loader import Batch, DeviceNormalisable, Key, Locatable, MicrobatchSampler, Samples
+from pipeline.loading.own_split import read_example
 from pipeline.stage.executor import Hooks
 from pipeline.transport.protocol import Transport
 
@@ -72,6 +74,10 @@ class WithStandIns:
 
 def readable_samples(samples: Samples, count: int) -> list[Batch]:
     """Return the first `count` samples that are not damaged, as examples at start-up; too few are repeated."""
+    return read_example(partial(_first_readable, count=count), samples)
+
+
+def _first_readable(samples: Samples, count: int) -> list[Batch]:
     readable: list[Batch] = []
     for index in range(min(len(samples), count + MAX_DAMAGED_EXAMPLES)):
         with suppress(DamagedSample):  # the loader reports it when training reaches it

@@ -1,28 +1,60 @@
-"""Seed the samples of a split that a user has made, and keep the training process from reading them."""
+"""Seed the samples of a split that a user has made, and keep the training process from reading them.
+
+A script's `make_task` gets its own objects, which it may copy or change. They are wrapped only in the finished task.
+Until then, `read_example` makes each of heturun's reads in a loader process of its own.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing, contextmanager, suppress
+from contextvars import ContextVar
 from dataclasses import fields, replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar, runtime_checkable
 
 import torch
-from typing_extensions import override
 
 from pipeline.errors import UserError
-from pipeline.loading.loader import Batch, Key, Samples
+from pipeline.loading.loader import Batch, Key, Locatable, Samples, sample_of
 from pipeline.loading.loader_options import IN_PROCESS, LoaderOptions
 from pipeline.loading.seeding import SeededSamples, seeded_for_sample
 from pipeline.loading.split import Split
 from pipeline.loading.startup_process import StartupProcess
 from pipeline.stage.rng import python_and_numpy_states
 
+T = TypeVar("T")
 AnySplit = TypeVar("AnySplit")  # a `Split`, any object with its `inputs`, `targets` and `size`, or None
 
 PARTS = ("inputs", "targets")
 _OTHER_READS = ("together", "compared", "unmarked")  # the protocols of loader.py
+_example_loaders: ContextVar[LoaderOptions] = ContextVar("example_loaders", default=IN_PROCESS)
+
+
+@runtime_checkable
+class View(Protocol):
+    """Inputs or targets that heturun derives from others, which may be a script's own."""
+
+    def viewed(self) -> tuple[Samples, ...]: ...
+
+
+@contextmanager
+def reading_examples(loaders: LoaderOptions) -> Iterator[None]:
+    """Have `read_example` follow these options, while a script builds its data and its task."""
+    token = _example_loaders.set(loaders)
+    try:
+        yield
+    finally:
+        _example_loaders.reset(token)
+
+
+def read_example(read: Callable[[Samples], T], samples: Samples) -> T:
+    """Return `read(samples)`; from a loader process if they are a script's own, and `reading_examples` has any."""
+    loaders = _example_loaders.get()
+    if not loaders.workers or not _is_own(samples):
+        return read(samples)
+    with closing(StartupProcess(replace(loaders, dataset=samples), shared=[samples])) as process:
+        return process.call(read, samples)
 
 
 def seeded_split(data: Split, parts: Iterable[str], loaders: LoaderOptions, *, seed: int, split: int) -> Split:
@@ -46,7 +78,7 @@ def seeded_if_random(data: AnySplit, *, seed: int, split: int) -> AnySplit | Spl
 def read_by_loaders(
     data: AnySplit, loaders: LoaderOptions, *, seed: int, split: int, hosts_may_differ: bool
 ) -> AnySplit | Split:
-    """Return a `seeded_split` if `data` has parts of a script's own classes and loader processes, and else `data`.
+    """Return a split that only loader processes read; `data` itself if there are none, or if it needs no change.
 
     Args:
         hosts_may_differ: whether another host may have loader processes, with which the first stage reads the targets.
@@ -54,27 +86,24 @@ def read_by_loaders(
     if data is None or not (loaders.workers or hosts_may_differ):
         return data
     given = _as_split(data, names=[field.name for field in fields(Split)])
-    own_parts = [part for part in PARTS if is_own(getattr(given, part))]
+    own_parts = [part for part in PARTS if _is_own(getattr(given, part))]
     if not own_parts or given.stream:
         return data
 
-    seeded = seeded_split(given, own_parts, loaders, seed=seed, split=split)
-    assert seeded.startup is not None
-    is_random = given.size > 0 and seeded.startup.call(_is_random, given.inputs, given.targets)
-    if is_random:  # as by `seeded_if_random`, so that the weights do not depend on loader processes
-        seeded = replace(seeded, order=None, shard_shuffle=None)
-    stand_ins: dict[str, Any] = {part: _OwnSamples(getattr(seeded, part), is_random=is_random) for part in own_parts}
-    return replace(seeded, **stand_ins)
+    seeded = seeded_split(given, PARTS, loaders, seed=seed, split=split)
+    startup = seeded.startup
+    assert startup is not None
+    if given.size and startup.call(_is_random, given.inputs, given.targets):
+        # As by `seeded_if_random`, so that the weights do not depend on loader processes.
+        return replace(seeded, order=None, shard_shuffle=None)
+    wrapped: dict[str, Any] = {part: _UnseededSamples(getattr(given, part), startup) for part in own_parts}
+    return replace(given, loader_options=seeded.loader_options, startup=startup, **wrapped)
 
 
-def as_given(samples: Any) -> Any:
-    """Return the script's object behind the inputs or targets of `read_by_loaders`; any other value as it is."""
-    return samples.source_data if isinstance(samples, _OwnSamples) else samples
-
-
-def is_own(samples: Samples) -> bool:
-    """Return whether these inputs or targets are of a script's class, and not of heturun's."""
-    return not type(samples).__module__.startswith("pipeline.")
+def _is_own(samples: Samples) -> bool:
+    if not type(samples).__module__.startswith("pipeline."):
+        return True
+    return isinstance(samples, View) and any(map(_is_own, samples.viewed()))
 
 
 def _as_split(data: Any, *, names: Iterable[str]) -> Split:
@@ -95,42 +124,25 @@ def _generator_states() -> tuple[object, ...]:
     return torch.default_generator.get_state().tolist(), python_and_numpy_states()
 
 
-class _OwnSamples:
-    """`SeededSamples` that still have the attributes of the script's object.
-
-    Args:
-        is_random: whether the split draws random numbers. It is then only read sample by sample, each with its seed.
-    """
+class _UnseededSamples:
+    """Samples that draw no random numbers, and that the start-up reads in its loader process."""
 
     read_with_inputs = True
-    _seeded: SeededSamples
 
-    def __init__(self, seeded: SeededSamples, *, is_random: bool) -> None:
-        vars(self)["_seeded"] = seeded
+    def __init__(self, samples: Samples, startup: StartupProcess) -> None:
+        self.source_data = samples
+        self._startup = startup
+        if isinstance(samples, Locatable):
+            self.place = samples.place
         for name in _OTHER_READS:
-            if hasattr(seeded.samples, name) and not is_random:
-                vars(self)[name] = partial(seeded.startup.call, _call_method, seeded.samples, name)
+            if hasattr(samples, name):
+                setattr(self, name, partial(startup.call, _call_method, samples, name))
 
     def __len__(self) -> int:
-        return len(self._seeded)
+        return len(self.source_data)
 
     def __getitem__(self, key: Key) -> Batch:
-        return self._seeded[key]
-
-    @property
-    def source_data(self) -> Samples:
-        return self._seeded.samples
-
-    def __getattr__(self, name: str) -> Any:
-        # The samples of `split_normalisation` would be read in the training process.
-        if name.startswith("__") or name in ("_seeded", "split_normalisation", *_OTHER_READS):
-            raise AttributeError(name)
-        return getattr(self._seeded.samples, name)
-
-    @override
-    def __setattr__(self, name: str, value: Any) -> None:
-        setattr(self._seeded.samples, name, value)
-        self._seeded.startup.close()  # that process has the old value
+        return self._startup.call(sample_of, self.source_data, key)
 
 
 def _call_method(samples: Samples, name: str, argument: Any) -> Any:

@@ -24,7 +24,6 @@ from torch import Tensor
 from torch.utils.data import ConcatDataset, Dataset, IterableDataset, Subset, TensorDataset
 from typing_extensions import override
 
-from pipeline.loading.own_split import as_given
 from pipeline.loading.startup_process import CannotSend, StartupProcess
 from pipeline.models.sample_walker import SampleWalker, has_path_shape, is_path
 
@@ -119,8 +118,7 @@ class _Reader(SampleWalker):
     def _add_attributes(self, data: Sized, wrappers: int) -> None:
         """Add what an object of the user's own class holds: arrays, columns with a value per sample, and data sets."""
         has_values = False
-        for name, attribute in sorted(getattr(data, "__dict__", {}).items()):
-            value = as_given(attribute)
+        for name, value in sorted(getattr(data, "__dict__", {}).items()):
             if isinstance(value, Dataset | HasSource) or _is_arrow(value):
                 self.add_data_set(value, wrappers + 1)
             elif isinstance(value, Tensor | np.ndarray) or _is_column(value, len(data)):

@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from time import perf_counter
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -67,13 +67,8 @@ from pipeline.train.startup import (
 from pipeline.train.thread_launcher import run_threads
 from pipeline.transport.protocol import Transport
 
-if TYPE_CHECKING:
-    from pipeline.datasets.base import Splits
-
 logger = get_logger(__name__)
 rank_zero_logger = get_logger(__name__, rank_zero_only=True)
-
-TaskOrSplits = TypeVar("TaskOrSplits", Task, "Splits")
 
 DEFAULT_TIMEOUT_S = 300.0
 
@@ -93,7 +88,7 @@ def train(settings: Settings | Decisions, task: Task, world: World, *, hooks: Ru
         Preempted: a `SystemExit`; the run has saved to --checkpoint after SIGTERM or SIGUSR1.
     """
     decisions = settings if isinstance(settings, Decisions) else attempt_decisions(settings, world)
-    task = with_own_splits_in_loaders(task, decisions.settings, world)
+    task = _with_own_splits_in_loaders(task, decisions.settings, world)
     identify_task(decisions.settings, partial(with_seeded_samples, task, decisions.settings.seed), world)
     if hooks.writes_export:
         decisions = decisions.add(export=None)
@@ -326,12 +321,15 @@ def loader_options(settings: Settings, world: World, *, is_given: bool = True) -
     )
 
 
-def with_own_splits_in_loaders(data: TaskOrSplits, settings: Settings, world: World) -> TaskOrSplits:
-    """Return a task or its splits, wrapped so that only loader processes read samples of a script's own classes."""
+def _with_own_splits_in_loaders(task: Task, settings: Settings, world: World) -> Task:
+    """Return the task, wrapped so that only loader processes read samples of a script's own classes."""
     loaders = loader_options(settings, world)
-    wrap = partial(read_by_loaders, loaders=loaders, seed=settings.seed, hosts_may_differ=settings.attempt is not None)
-    splits: dict[str, Any] = {"train": wrap(data.train, split=TRAIN), "val": wrap(data.val, split=VALIDATION)}
-    return replace(data, **splits)
+    hosts_may_differ = settings.attempt is not None
+    train = read_by_loaders(task.train, loaders, seed=settings.seed, split=TRAIN, hosts_may_differ=hosts_may_differ)
+    val = read_by_loaders(task.val, loaders, seed=settings.seed, split=VALIDATION, hosts_may_differ=hosts_may_differ)
+    if train is task.train and val is task.val:
+        return task
+    return replace(task, train=train, val=val)
 
 
 def use_threads(world: World) -> None:

@@ -182,6 +182,17 @@ def test_pipeline_evaluates_each_sample_from_one_read():
     assert not reads_in("val here")
 
 
+class OwnForward(nn.Module):
+    """It is cut, and so gets its labels joined to its inputs."""
+
+    def __init__(self):
+        super().__init__()
+        self.layers = classifier()
+
+    def forward(self, x):
+        return self.layers(x) + x[:, :3]
+
+
 class OwnColumn:
     """The inputs or the labels of a script's own `Split`."""
 
@@ -201,8 +212,10 @@ class OwnColumn:
 
 
 @scenario("2x2")
-@pytest.mark.parametrize("made_in", ["load_data", "make_task"])
-def test_only_loader_processes_read_a_scripts_own_split(made_in):
+@pytest.mark.parametrize(
+    ("made_in", "model"), [("load_data", "classifier"), ("make_task", "classifier"), ("load_data", "OwnForward")]
+)
+def test_only_loader_processes_read_a_scripts_own_split(made_in, model):
     own = Split(inputs=OwnColumn(0), targets=OwnColumn(1), size=8, num_classes=3)
 
     def make_task(settings, splits):
@@ -213,7 +226,7 @@ def test_only_loader_processes_read_a_scripts_own_split(made_in):
         return task if made_in == "load_data" else replace(task, train=own, val=own)
 
     flags = (
-        f"--model {__file__}:classifier --workers 2 --batch-size 4 --epochs 3 --pipeline 1f1b --learning-rate 0.1 "
+        f"--model {__file__}:{model} --workers 2 --batch-size 4 --epochs 3 --pipeline 1f1b --learning-rate 0.1 "
         "--momentum 0 --weight-decay 0 --lr-schedule constant --export weights.safetensors --no-plots"
     )
     settings = recipes.parse_resnet(flags.split())
@@ -222,7 +235,7 @@ def test_only_loader_processes_read_a_scripts_own_split(made_in):
         return
     assert not Path("read here").exists()
 
-    model = classifier()
+    model = globals()[model]()
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     for _ in range(3):
         optimizer.zero_grad()

@@ -34,7 +34,6 @@ NO_PATCHES = {
     "train/script_exit.py": "__own_module__",
     "loading/augmented.py": "inputs targets",
     "loading/damaged.py": "inputs targets",
-    "loading/own_split.py": "*",
     "models/memory_tracker.py": "atexit",
     "models/replay/blocks.py": "* __class__ _replay_source",
     "models/replay/released.py": "* _location _own_class _stage_device",

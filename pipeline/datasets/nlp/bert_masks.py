@@ -24,6 +24,7 @@ from pipeline.datasets.base import BatchSamples, Split
 from pipeline.datasets.nlp.bert_samples import KEEP_SHARE, MASK_SHARE, SpecialTokens
 from pipeline.datasets.nlp.bert_shards import IGNORE
 from pipeline.errors import UserError
+from pipeline.loading.damaged import readable_samples
 from pipeline.loading.loader import Batch, Samples, read_batch
 from pipeline.loading.read_once import read_once
 from pipeline.models.labels import PREDICTED
@@ -56,6 +57,9 @@ class _MarkedInputs(BatchSamples):
         """Return the inputs without marks, so that a checkpoint's fingerprint of the data does not depend on them."""
         return self.inputs[0, index]
 
+    def viewed(self) -> tuple[Samples, ...]:
+        return self.inputs, self.targets
+
 
 def with_dynamic_masks(split: Split, special: SpecialTokens, *, seed: int) -> Split:
     """Return the split with new masks in every epoch but the first, of as many tokens as the stored ones.
@@ -65,7 +69,8 @@ def with_dynamic_masks(split: Split, special: SpecialTokens, *, seed: int) -> Sp
     Raises:
         UserError: the samples do not have these special tokens.
     """
-    first_token = int(split.inputs[0][0][0])
+    (example,) = readable_samples(split.inputs, 1)
+    first_token = int(example[0][0])
     if first_token != special.cls:
         raise UserError(
             f"--dynamic-masking: the samples begin with token {first_token}, but the vocabulary's [CLS] is "
@@ -127,3 +132,6 @@ class _Columns(BatchSamples):
     @override
     def together(self, keys: Keys) -> Batch:
         return self.masks.read(keys)[self.columns]
+
+    def viewed(self) -> tuple[Samples, ...]:
+        return self.masks.split.inputs, self.masks.split.targets

@@ -142,10 +142,9 @@ class Holding:
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("around", [lambda samples: samples, Holding], ids=["alone", "inside other samples"])
-def test_loader_processes_do_not_change_the_fingerprint_of_a_scripts_own_split(around):
+def test_loader_processes_do_not_change_the_fingerprint_of_a_scripts_own_split():
     own = Split(inputs=Holding(torch.arange(3)), targets=Holding(torch.ones(3)), size=3)
     wrapped = read_by_loaders(own, LoaderOptions(workers=2), seed=0, split=0, hosts_may_differ=False)
     wrapped.startup.close()
     assert wrapped.inputs is not own.inputs
-    assert whole_fingerprint(around(wrapped.inputs)) == whole_fingerprint(around(own.inputs))
+    assert whole_fingerprint(wrapped.inputs) == whole_fingerprint(own.inputs)
