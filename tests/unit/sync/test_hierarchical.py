@@ -18,7 +18,6 @@ from torch import Tensor
 from pipeline.cluster.world import World
 from pipeline.coordination.state.work_queue import WorkQueue
 from pipeline.errors import UserError
-from pipeline.placement import Place
 from pipeline.settings import Settings
 from pipeline.simulation.events.fake_weights import FakeWeights
 from pipeline.simulation.events.job import Fault, JobRun
@@ -180,10 +179,9 @@ def test_team_of_processes_rejoins_after_its_lost_member_restarts(tmp_path: Path
 
 def train_teams_on(hosts, folder, **options):
     """Train teams of two, with each pipeline on the host that its letter names, and return the weights."""
-    places = [Place(pipeline, 0, host) for pipeline, host in enumerate(hosts)]
     options |= {"team": 2, "epochs": 1, "validate_every": 0, "export": str(folder / "weights.safetensors")}
     options |= {"learning_rate": 0.1, "lr_schedule": "constant"}
-    with mock.patch.object(World, "places", places):
+    with mock.patch.object(World, "replica_host", lambda world, rank: hosts[rank]):
         train_here(folder, pipelines=len(hosts), task={"train_size": 8 * 8 * len(hosts)}, **options)
     return load_file(options["export"])
 
