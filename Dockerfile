@@ -7,8 +7,8 @@ ENV LD_LIBRARY_PATH=/usr/local/nvidia/lib64 PATH=$PATH:/usr/local/nvidia/bin
 WORKDIR /heturun
 COPY pyproject.toml README.md *.py ./
 COPY config config
+COPY examples examples
 COPY heturun heturun
 COPY pipeline pipeline
 RUN pip install --no-cache-dir .
 COPY datasets datasets
-COPY examples examples

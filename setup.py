@@ -13,7 +13,7 @@ PROJECT_FILES = runpy.run_path(str(ROOT / "pipeline" / "core" / "project_files.p
 
 
 class BuildWithTemplates(build_py):
-    """Also copy the training scripts, device_list.py and config/ into the built package."""
+    """Also copy the files of `heturun init` into the built package."""
 
     def run(self) -> None:
         super().run()

@@ -1,4 +1,4 @@
-"""heturun init: write the training scripts, device_list.py and config/ into a directory."""
+"""heturun init: write the training scripts, device_list.py, config/ and examples/paced.py into a directory."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Locate the files that `heturun init` writes: the training scripts, device_list.py and config/.
+"""Locate the files that `heturun init` writes: the training scripts, device_list.py, config/ and an example.
 
-Their only source is the top level of the repository. setup.py copies them into a wheel as pipeline/templates/; a
+Their only source is the repository. setup.py copies them into a wheel as pipeline/templates/; a
 checkout or an editable install reads the originals. setup.py runs this file, so it may import only the standard
 library.
 """
@@ -10,7 +10,14 @@ from __future__ import annotations
 from pathlib import Path
 
 TEMPLATES = "pipeline/templates"  # relative to the directory that holds the packages
-PATTERNS = ("train_resnet.py", "train_bert.py", "device_list.py", "config/**/*.yml", "config/**/*.csv")
+PATTERNS = (
+    "train_resnet.py",
+    "train_bert.py",
+    "device_list.py",
+    "config/**/*.yml",
+    "config/**/*.csv",
+    "examples/paced.py",  # the model and the data of the README's comparison
+)
 
 
 def project_root() -> Path:

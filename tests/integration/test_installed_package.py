@@ -247,7 +247,8 @@ def test_profile_simulate_and_plan_work_after_init(installed: Installation, proj
 @thorough
 def test_compare_works_after_init(installed: Installation, project: Path) -> None:
     variants = "--run allreduce --run preduce --hetero one_slow --warmup 2 --steps 5 --out page"
-    train = "python3 train_resnet.py --placement 1x2 --pipeline dp --emulate 2,4 --batch-size 8"
+    train = "python3 train_resnet.py --placement 1x2 --pipeline dp --batch-size 8"
+    train += " --model examples/paced.py:perceptron --dataset examples/paced.py:digits"
     installed.run(f"heturun compare -w 2 --launcher threads {variants} -- {train}", project)
     assert "preduce" in (project / "page" / "index.html").read_text()
 

@@ -12,7 +12,7 @@ import pytest
 
 from bench.comparison import recommended_rows
 from examples.paced import Paced
-from heturun.commands import compare, run
+from heturun.commands import compare, init, run
 from heturun.compare.results import Comparison, Trial, plan_trials
 from heturun.compare.storage import read_comparison
 from heturun.compare.variants import check_variants, parse_variants
@@ -65,6 +65,12 @@ def test_make_compare_runs_the_pages_command_with_six_runs_that_are_tuned_alike(
     assert all(parse_profile(trial.hetero).replica_links for trial in trials), "or int8 would do nothing"
     ((_, _, batch_size),) = {(trial.learning_rate, trial.momentum, trial.batch_size) for trial in trials}
     assert 3 * Paced.forward_s_per_sample * batch_size == pytest.approx(0.096)
+
+
+def test_init_writes_the_files_that_this_command_names(tmp_path):
+    init.main([str(tmp_path)])
+    named = {word.partition(":")[0] for word in ON_ONE_MACHINE if ".py" in word}
+    assert len(named) == 2 and all((tmp_path / name).is_file() for name in named)
 
 
 def test_the_trial_and_the_run_use_partial_reduce_and_the_run_is_the_one_that_is_compared():
