@@ -12,8 +12,9 @@ from tests.conftest import ROOT
 
 
 def contents(directory: Path) -> dict[Path, bytes]:
-    """Return the scripts and everything under config/, by relative path."""
+    """Return the scripts, the example and everything under config/, by relative path."""
     paths = [*directory.glob("train_*.py"), directory / "device_list.py", *(directory / "config").rglob("*")]
+    paths.append(directory / "examples/paced.py")
     return {path.relative_to(directory): path.read_bytes() for path in paths if path.is_file()}
 
 
@@ -25,6 +26,7 @@ def test_init_writes_the_files_of_the_repository(tmp_path: Path, monkeypatch: py
         "train_bert.py",
         "device_list.py",
         "config",
+        "examples",
     }
     assert contents(tmp_path) == contents(ROOT)
 
