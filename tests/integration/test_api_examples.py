@@ -156,7 +156,7 @@ def test_an_image_classifier_learns_the_classes_of_a_folder(tmp_path, images, fa
     model.save_pretrained(tmp_path / "tiny")
     hf.ViTImageProcessor(size={"height": 16, "width": 16}).save_pretrained(tmp_path / "tiny")
     flags = ("--pretrained", "tiny", "--batch-size", 12, "--microbatches", 2, "--learning-rate", 0.01, "--epochs", 10)
-    assert "accuracy 1.0000" in run(tmp_path, "finetune_images", "--images", images, *flags)
+    assert "eval_accuracy 1\n" in run(tmp_path, "finetune_images", "--images", images, *flags)
     assert_classifies_colours(tmp_path)
 
 

@@ -153,7 +153,7 @@ def test_fit_trains_resnet_50_on_an_image_folder_that_loader_processes_read(tmp_
     command = [*HETURUN, "--grace", "300", "-w", "4", sys.executable, "train.py", *flags.split()]
     events, last = stop_and_resume(command, tmp_path, steps=5)
     reads = (tmp_path / "reads").read_text().split()
-    assert reads.count("here") == 4, "one for the size of a sample, in each run of each pipeline"
+    assert "here" not in reads
     assert reads.count("loader") >= 5 * 8
     assert heturun("export", str(last), "weights.safetensors", cwd=tmp_path).returncode == 0
 
