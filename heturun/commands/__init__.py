@@ -21,7 +21,7 @@ COMMANDS: dict[str, RegistryEntry] = {
         entry_point="heturun.commands.jobs:main", help="list or delete the snapshots of unfinished --replan jobs"
     ),
     "init": RegistryEntry(
-        entry_point="heturun.commands.init:main", help="write the training scripts, device_list.py and config/ here"
+        entry_point="heturun.commands.init:main", help="write the training scripts and their example files here"
     ),
     "doctor": RegistryEntry(
         entry_point="heturun.commands.doctor:main", help="check hosts, GPUs and network links before a job"

@@ -52,7 +52,8 @@ def warn_if_untested_for(model: Any) -> None:
     """Likewise for torch, for Accelerate if it is in use, and for peft if a module or `LayeredModel` has adapters."""
     warn_if_untested("torch", str(sys.modules["torch"].__version__))
     accelerate = sys.modules.get("accelerate")  # transformers imports it unasked
-    if accelerate is not None and getattr(accelerate.PartialState, "_shared_state", True):  # or cannot tell
+    # Its state is empty until it is used. A release without that attribute gets the warning too.
+    if accelerate is not None and getattr(accelerate.PartialState, "_shared_state", True):
         warn_if_untested("accelerate", accelerate.__version__)
     peft = sys.modules.get("peft")  # transformers may import it unasked
     if hasattr(model, "recipe") and not hasattr(model, "modules"):  # it was cut from the user's module

@@ -27,7 +27,7 @@ T = TypeVar("T")
 AnySplit = TypeVar("AnySplit")  # a `Split`, any object with its `inputs`, `targets` and `size`, or None
 
 PARTS = ("inputs", "targets")
-_OTHER_READS = ("together", "compared", "unmarked")  # the protocols of loader.py
+_OTHER_READS = ("together", "compared", "unmarked")  # the methods of loader.py's protocols that read samples
 _example_loaders: ContextVar[LoaderOptions] = ContextVar("example_loaders", default=IN_PROCESS)
 
 
@@ -49,7 +49,7 @@ def reading_examples(loaders: LoaderOptions) -> Iterator[None]:
 
 
 def read_example(read: Callable[[Samples], T], samples: Samples) -> T:
-    """Return `read(samples)`; from a loader process if they are a script's own, and `reading_examples` has any."""
+    """Return `read(samples)`; from a loader process if they are a script's own, and the job has such processes."""
     loaders = _example_loaders.get()
     if not loaders.workers or not _is_own(samples):
         return read(samples)
@@ -58,7 +58,7 @@ def read_example(read: Callable[[Samples], T], samples: Samples) -> T:
 
 
 def seeded_split(data: Split, parts: Iterable[str], loaders: LoaderOptions, *, seed: int, split: int) -> Split:
-    """Return `data` with these of its `PARTS` as `SeededSamples`. If it has loader processes, only they read those."""
+    """Return `data` with these of its `PARTS` as `SeededSamples`. If `loaders` has processes, only they read those."""
     loaders = loaders.for_data(data.inputs, seed=seed, split=split)
     startup = StartupProcess(loaders, shared=(data.inputs, data.targets))
     seeded: dict[str, Any] = {part: SeededSamples(getattr(data, part), seed, split, startup) for part in parts}
@@ -78,7 +78,9 @@ def seeded_if_random(data: AnySplit, *, seed: int, split: int) -> AnySplit | Spl
 def read_by_loaders(
     data: AnySplit, loaders: LoaderOptions, *, seed: int, split: int, hosts_may_differ: bool
 ) -> AnySplit | Split:
-    """Return a split that only loader processes read; `data` itself if there are none, or if it needs no change.
+    """Return a split whose own parts only loader processes read, and seeded if it is random.
+
+    That is `data` itself if it has no parts of a script's own classes, or if no host has loader processes.
 
     Args:
         hosts_may_differ: whether another host may have loader processes, with which the first stage reads the targets.
@@ -94,7 +96,7 @@ def read_by_loaders(
     startup = seeded.startup
     assert startup is not None
     if given.size and startup.call(_is_random, given.inputs, given.targets):
-        # As by `seeded_if_random`, so that the weights do not depend on loader processes.
+        # `seeded_if_random` shuffles by rows too. Another order would change the weights of existing scripts.
         return replace(seeded, order=None, shard_shuffle=None)
     wrapped: dict[str, Any] = {part: _UnseededSamples(getattr(given, part), startup) for part in own_parts}
     return replace(given, loader_options=seeded.loader_options, startup=startup, **wrapped)
@@ -125,7 +127,7 @@ def _generator_states() -> tuple[object, ...]:
 
 
 class _UnseededSamples:
-    """Samples that draw no random numbers, and that the start-up reads in its loader process."""
+    """Samples of which the first draws from no global generator. The start-up reads them in its loader process."""
 
     read_with_inputs = True
 

@@ -6,7 +6,7 @@
                      1 ─── 3 ─── 5
 
 All rows exchange the same values, so team mates stay bit-identical without broadcasting the result. A team computes
-what one replica would with the union of its batches. Its mean is `_mean` below, which
+what one replica would with the union of its batches. Its mean is taken in `combine` below, which
 `replicas/synchroniser_reducer.py` runs before each update.
 
 A team is lost and rejoins as a whole. In the step of a failure, one row may notice it while another completes. So
