@@ -21,7 +21,7 @@ from torch import Tensor
 from pipeline.core.agreement import Fold
 from pipeline.core.log import get_logger
 from pipeline.errors import DamagedSample, UserError
-from pipeline.loading.loader import Batch, DeviceNormalisable, Key, Locatable, MicrobatchSampler, Samples
+from pipeline.loading.loader import Batch, Key, Locatable, MicrobatchSampler, Samples, is_device_normalisable
 from pipeline.loading.own_split import read_example
 from pipeline.stage.executor import Hooks
 from pipeline.transport.protocol import Transport
@@ -65,7 +65,7 @@ class WithStandIns:
         return self.samples.place(index) if isinstance(self.samples, Locatable) else f"sample {index}"
 
     def split_normalisation(self, device: torch.device) -> tuple[WithStandIns, Callable[[Tensor], Tensor]] | None:
-        parts = self.samples.split_normalisation(device) if isinstance(self.samples, DeviceNormalisable) else None
+        parts = self.samples.split_normalisation(device) if is_device_normalisable(self.samples) else None
         if parts is None:
             return None
         raw, normalise = parts

@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import count
 from time import perf_counter
-from typing import Any, Protocol, runtime_checkable
+from typing import Any, Protocol, TypeGuard, runtime_checkable
 
 import torch
 from numpy.typing import NDArray
@@ -59,16 +59,32 @@ class Samples(Protocol):
     def __getitem__(self, key: Key, /) -> Batch: ...
 
 
-@runtime_checkable
 class BatchReadable(Protocol):
     """A data set that reads a whole micro-batch at once, faster than sample by sample."""
 
     def together(self, keys: list[tuple[int, int]], /) -> Batch: ...
 
 
+def is_batch_readable(samples: Samples) -> TypeGuard[BatchReadable]:
+    return _has_shortcut(samples, "together")
+
+
+def _has_shortcut(samples: Samples, method: str) -> bool:
+    """Return whether this method may be used in place of `__getitem__`.
+
+    It may not if a script's subclass overrides only `__getitem__`, or if its wrapper forwards the method by
+    `__getattr__`. The method would then skip the script's code.
+    """
+    for owner in (samples, *type(samples).__mro__):
+        names = getattr(owner, "__dict__", {})
+        if method in names or "__getitem__" in names:
+            return method in names
+    return False
+
+
 def read_batch(samples: Samples, keys: list[tuple[int, int]]) -> Batch:
     """Return the stacked samples of these keys, read together if the data set can do that."""
-    if isinstance(samples, BatchReadable):
+    if is_batch_readable(samples):
         return samples.together(keys)
     return tuple(map(torch.stack, zip(*(samples[key] for key in keys), strict=True)))
 
@@ -113,11 +129,22 @@ class Marked(Protocol):
 
 
 @runtime_checkable
-class DeviceNormalisable(Protocol):
+class HasSource(Protocol):
+    """Inputs or targets that are read from a user's data set."""
+
+    @property
+    def source_data(self) -> Any: ...
+
+
+class DeviceNormalisable(Samples, Protocol):
     """Images that can be read as uint8 and normalised on a device, which moves a quarter of the bytes."""
 
     def split_normalisation(self, device: torch.device, /) -> tuple[Samples, Callable[[Tensor], Tensor]] | None:
         """Return the uint8 samples and a function that normalises a batch of them on `device`; None if it cannot."""
+
+
+def is_device_normalisable(samples: Samples) -> TypeGuard[DeviceNormalisable]:
+    return _has_shortcut(samples, "split_normalisation")
 
 
 class MicrobatchSampler(Protocol):
@@ -188,7 +215,7 @@ class MicrobatchFeed:
         if workers < 0:
             raise UserError(f"{workers} loader workers; give 0 (read in the training process) or more")
         self._normalise: Callable[[Tensor], Tensor] | None = None
-        if device is not None and device.type == "cuda" and isinstance(samples, DeviceNormalisable):
+        if device is not None and device.type == "cuda" and is_device_normalisable(samples):
             samples, self._normalise = samples.split_normalisation(device) or (samples, None)
         self._samples = _BatchReader(samples, workers, targets)
         self._keys = _BatchSampler(plan, start_microbatch, stop_microbatch)
@@ -407,7 +434,7 @@ class _BatchReader:
         self._indices = multiprocessing.RawArray("q", [NO_SAMPLE] * workers) if workers else None
 
     def _reader_of(self, samples: Samples) -> Callable[[list[tuple[int, int]]], Batch]:
-        return samples.together if isinstance(samples, BatchReadable) else partial(self._one_by_one, samples)
+        return samples.together if is_batch_readable(samples) else partial(self._one_by_one, samples)
 
     def read_for_sending(self, keys: list[tuple[int, int]]) -> Any:
         on_gpu = _ReadError(UserError, SAMPLES_ON_GPU, is_bad_sample=False)
@@ -454,7 +481,7 @@ class _BatchReader:
             return (*inputs, *self._read_targets(keys), torch.tensor(len(inputs), device="cpu"))
 
     def _as_value(self, error: UserError | SampleReadError, first_key: tuple[int, int]) -> _ReadError:
-        if isinstance(self._samples, BatchReadable) and isinstance(self._samples, Locatable):  # such as BERT's shards
+        if is_batch_readable(self._samples) and isinstance(self._samples, Locatable):  # such as BERT's shards
             blame_sample(error, partial(self._place, first_key[1]), partial(self._reads_others, first_key))
         message = str(error)
         if isinstance(error, DamagedSample):

@@ -16,7 +16,17 @@ from typing import Any, Protocol, TypeVar, runtime_checkable
 import torch
 
 from pipeline.errors import UserError
-from pipeline.loading.loader import Batch, Key, Locatable, Samples, sample_of
+from pipeline.loading.loader import (
+    Batch,
+    Comparable,
+    HasSource,
+    Key,
+    Locatable,
+    Marked,
+    Samples,
+    is_batch_readable,
+    sample_of,
+)
 from pipeline.loading.loader_options import IN_PROCESS, LoaderOptions
 from pipeline.loading.seeding import SeededSamples, seeded_for_sample
 from pipeline.loading.split import Split
@@ -27,7 +37,6 @@ T = TypeVar("T")
 AnySplit = TypeVar("AnySplit")  # a `Split`, any object with its `inputs`, `targets` and `size`, or None
 
 PARTS = ("inputs", "targets")
-_OTHER_READS = ("together", "compared", "unmarked")  # the methods of loader.py's protocols that read samples
 _example_loaders: ContextVar[LoaderOptions] = ContextVar("example_loaders", default=IN_PROCESS)
 
 
@@ -60,7 +69,9 @@ def read_example(read: Callable[[Samples], T], samples: Samples) -> T:
 def seeded_split(data: Split, parts: Iterable[str], loaders: LoaderOptions, *, seed: int, split: int) -> Split:
     """Return `data` with these of its `PARTS` as `SeededSamples`. If `loaders` has processes, only they read those."""
     loaders = loaders.for_data(data.inputs, seed=seed, split=split)
-    startup = StartupProcess(loaders, shared=(data.inputs, data.targets))
+    given = [data.inputs, data.targets]
+    sources = [samples.source_data for samples in given if isinstance(samples, HasSource)]  # of whole fingerprints
+    startup = StartupProcess(loaders, shared=given + sources)
     seeded: dict[str, Any] = {part: SeededSamples(getattr(data, part), seed, split, startup) for part in parts}
     return replace(data, loader_options=loaders if loaders.workers else None, startup=startup, **seeded)
 
@@ -136,8 +147,13 @@ class _UnseededSamples:
         self._startup = startup
         if isinstance(samples, Locatable):
             self.place = samples.place
-        for name in _OTHER_READS:
-            if hasattr(samples, name):
+        other_reads = {
+            "together": is_batch_readable(samples),
+            "compared": isinstance(samples, Comparable),
+            "unmarked": isinstance(samples, Marked),
+        }
+        for name, is_offered in other_reads.items():
+            if is_offered:
                 setattr(self, name, partial(startup.call, _call_method, samples, name))
 
     def __len__(self) -> int:

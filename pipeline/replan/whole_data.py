@@ -16,7 +16,7 @@ from collections.abc import Iterator, Mapping, Sequence, Sized
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache
-from typing import Any, Protocol, runtime_checkable
+from typing import Any
 
 import numpy as np
 import torch
@@ -24,6 +24,7 @@ from torch import Tensor
 from torch.utils.data import ConcatDataset, Dataset, IterableDataset, Subset, TensorDataset
 from typing_extensions import override
 
+from pipeline.loading.loader import HasSource
 from pipeline.loading.startup_process import CannotSend, StartupProcess
 from pipeline.models.sample_walker import SampleWalker, has_path_shape, is_path
 
@@ -38,14 +39,6 @@ _MAX_WRAPPERS = 8
 _UNKNOWN = {"format": None, "is_whole": False}
 
 WholeFingerprint = dict[str, Any]  # JSON values; see `whole_fingerprint`
-
-
-@runtime_checkable
-class HasSource(Protocol):
-    """Inputs or targets that are read from a user's data set."""
-
-    @property
-    def source_data(self) -> Any: ...
 
 
 @dataclass

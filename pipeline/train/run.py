@@ -324,12 +324,17 @@ def loader_options(settings: Settings, world: World, *, is_given: bool = True) -
 def _with_own_splits_in_loaders(task: Task, settings: Settings, world: World) -> Task:
     """Return the task, wrapped so that only loader processes read samples of a script's own classes."""
     loaders = loader_options(settings, world)
-    hosts_may_differ = settings.attempt is not None
-    train = read_by_loaders(task.train, loaders, seed=settings.seed, split=TRAIN, hosts_may_differ=hosts_may_differ)
-    val = read_by_loaders(task.val, loaders, seed=settings.seed, split=VALIDATION, hosts_may_differ=hosts_may_differ)
-    if train is task.train and val is task.val:
+    wrap = partial(read_by_loaders, loaders=loaders, seed=settings.seed, hosts_may_differ=settings.attempt is not None)
+    train = wrap(task.train, split=TRAIN)
+    val = wrap(task.val, split=VALIDATION)
+    test = wrap(task.evaluation.test, split=VALIDATION)
+    named: dict[str, Any] = {}
+    for name, data in task.evaluation.named.items():
+        named[name] = val if data is task.val else wrap(data, split=VALIDATION)
+    evaluation = replace(task.evaluation, named=named, test=test)
+    if train is task.train and val is task.val and evaluation == task.evaluation:
         return task
-    return replace(task, train=train, val=val)
+    return replace(task, train=train, val=val, evaluation=evaluation)
 
 
 def use_threads(world: World) -> None:

@@ -20,6 +20,7 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from heturun import Pipeline, fit, recipes
 from pipeline.datasets import Split
+from pipeline.models import Block, LayeredModel
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import heturun
 from tests.helpers.plugins.scenarios import is_first_rank, scenario
@@ -243,6 +244,15 @@ def test_only_loader_processes_read_a_scripts_own_split(made_in, model):
         nn.functional.cross_entropy(model(features), torch.arange(8) % 3).backward()
         optimizer.step()
     torch.testing.assert_close(load_file("weights.safetensors"), dict(model.state_dict()), atol=1e-6, rtol=0)
+
+
+@scenario("2x2")
+def test_only_loader_processes_read_own_splits_that_are_named_or_tested():
+    train, first, second, test = (Split(inputs=OwnColumn(0), targets=OwnColumn(1), size=8) for _ in range(4))
+    blocks = Block("first", "first.", lambda: nn.Linear(6, 8)), Block("last", "last.", lambda: nn.Linear(8, 3))
+    model = LayeredModel("two layers", blocks, 0, 0, lambda size: (torch.zeros(size, 6),))
+    fit(model, train, val={"a": first, "b": second}, test=test, batch_size=4, epochs=1, workers=1)
+    assert not Path("read here").exists()
 
 
 class Windows:

@@ -43,7 +43,7 @@ from pipeline.core.plugins import is_plugin
 from pipeline.errors import PeerLost, UserError
 from pipeline.hetero.load import read_profile
 from pipeline.loading.damaged import WithStandIns
-from pipeline.loading.loader import Batch, BatchReadable, Samples
+from pipeline.loading.loader import read_batch
 from pipeline.loading.seeding import TRAIN, seeded_for_sample
 from pipeline.models.checksums import checksum
 from pipeline.models.quantised import prepare_for_training
@@ -300,15 +300,11 @@ def _forward_of(task: Task, count: int, *, skip_damaged: int) -> Forward:
         distances = [int(stand_ins[key][-1]) for key in keys]
         keys = [(0, (index + distance) % len(stand_ins)) for index, distance in enumerate(distances)]
 
-    def read(samples: Samples) -> Batch:
-        if isinstance(samples, BatchReadable):
-            return samples.together(keys)
-        return tuple(map(torch.stack, zip(*(samples[key] for key in keys), strict=True)))
-
+    inputs = read_batch(task.training_data.inputs, keys)
     if isinstance(task.model, CutModel):
         recipe = task.model.recipe
-        return ModuleForward(recipe.template, recipe.loss, recipe.batches, read(task.training_data.inputs))
-    return BlocksForward(task.model, task.criterion, read(task.training_data.inputs), read(task.training_data.targets))
+        return ModuleForward(recipe.template, recipe.loss, recipe.batches, inputs)
+    return BlocksForward(task.model, task.criterion, inputs, read_batch(task.training_data.targets, keys))
 
 
 def _conditions(settings: Settings, world: World) -> Conditions:

@@ -31,7 +31,6 @@ from pipeline.hetero.straggler import Straggler, make_straggler, slowed
 from pipeline.loading.damaged import DamageReports, WithStandIns
 from pipeline.loading.epochs import DataPosition, OpenSegments, Segments
 from pipeline.loading.loader import (
-    DeviceNormalisable,
     Feed,
     KeptFeeds,
     MicrobatchFeed,
@@ -631,7 +630,7 @@ def loader_workers(given: int | None, plan: RunPlan, task: Task, world: World) -
     return default_loader_workers(
         on_gpu=on_gpu,
         decodes=task.imagenet_style,
-        augments=isinstance(task.train.inputs, DeviceNormalisable),
+        augments=hasattr(task.train.inputs, "split_normalisation"),
         is_text=plan.settings.task == "bert" and isinstance(task.train.inputs, BatchSamples),
         spare_cores=int((threads_per_worker(1) - world.local_size) * share),
         stages=world.num_stages,
