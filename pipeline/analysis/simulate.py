@@ -195,20 +195,25 @@ def _memory_shortage(prediction: Prediction, limits: Sequence[float]) -> str:
 def efficiency_of(settings: Settings, placement: Placement, prediction: Prediction) -> Efficiency:
     """Return the sample efficiency of a run that `predict` has simulated."""
     accumulate = on_pipelines(settings, placement.num_pipelines).accumulate
-    return simulated_efficiency(strategy_of(settings), placement, prediction, accumulate=accumulate)
+    hetero = read_profile(settings.hetero) if settings.hetero else NO_SLOWDOWNS
+    return simulated_efficiency(strategy_of(settings), placement, prediction, accumulate=accumulate, hetero=hetero)
 
 
 def simulated_efficiency(
-    strategy: Strategy, placement: Placement, prediction: Prediction, *, accumulate: int
+    strategy: Strategy,
+    placement: Placement,
+    prediction: Prediction,
+    *,
+    accumulate: int,
+    hetero: Slowdowns = NO_SLOWDOWNS,
 ) -> Efficiency:
     """Return the sample efficiency of a strategy, given the rounds and the speeds in its simulation."""
     batches = {worker.pipeline: worker.batches for worker in prediction.workers}
-    hosts = [[device.host for device in pipeline] for pipeline in placement.pipelines]
     return estimate_efficiency(
         strategy,
         placement.depths,
         accumulate=accumulate,
-        spread=Spread.of(hosts, is_unequal=prediction.is_unequal),
+        spread=Spread.of(_hosts_by_pipeline(placement, hetero), is_unequal=prediction.is_unequal),
         round_updates=prediction.updates_per_round or 1.0,
         speeds=list(batches.values()),
     )
@@ -565,11 +570,16 @@ def _layout_fields(settings: Settings, placement: Placement, costs: StageCosts) 
     }
 
 
-def _job_rules(settings: Settings, placement: Placement, hetero: Slowdowns, *, servers: int) -> dict[str, Any]:
+def _hosts_by_pipeline(placement: Placement, hetero: Slowdowns) -> list[list[str]]:
+    """Return the host of each worker. Behind the links of --hetero, no two pipelines share a host."""
     rows = [[device.host for device in devices] for devices in placement.pipelines]
     if hetero.replica_links:
-        rows = [[f"{host} {pipeline}" for host in row] for pipeline, row in enumerate(rows)]
-    hosts = tuple(zip_longest(*rows, fillvalue=""))
+        return [[f"{host} {pipeline}" for host in row] for pipeline, row in enumerate(rows)]
+    return rows
+
+
+def _job_rules(settings: Settings, placement: Placement, hetero: Slowdowns, *, servers: int) -> dict[str, Any]:
+    hosts = tuple(zip_longest(*_hosts_by_pipeline(placement, hetero), fillvalue=""))
     job_rules = make_job_rules(settings, hosts, servers=servers, depths=placement.depths)
     rules = vars(job_rules) | {"heartbeat_timeout_s": NO_TIMEOUT_S}
     if settings.host_steps is None:

@@ -10,7 +10,7 @@ from unittest import mock
 
 import pytest
 
-from pipeline.analysis.simulate import predict, settings_of
+from pipeline.analysis.simulate import efficiency_of, predict, settings_of
 from pipeline.core.replica_link import LinkQueue
 from pipeline.errors import UserError
 from pipeline.hetero.parse import parse_profile
@@ -105,3 +105,10 @@ def test_a_simulated_step_takes_the_time_of_a_workers_bytes(layout, flags, step_
     words = f"--emulate 1,2,1 --batch-size 8 --max-steps 120 --pipeline 1f1b --hetero {LINK} {flags}"
     prediction = predict(settings_of("train_resnet.py", words.split()), grid(*layout), profile=None)
     assert 8 * layout[1] / prediction.samples_per_s == pytest.approx(step_s, rel=0.1)
+
+
+@pytest.mark.parametrize(("hetero", "is_exact"), [(LINK, False), ("link:bandwidth=1MB", True)])
+def test_int8_on_one_machine_is_exact_unless_it_acts_on_this_link(hetero, is_exact):
+    words = f"--emulate 1,2,1 --batch-size 8 --max-steps 4 --pipeline 1f1b --compressor int8 --hetero {hetero}"
+    settings = settings_of("train_resnet.py", words.split())
+    assert efficiency_of(settings, grid(2, 2), predict(settings, grid(2, 2), profile=None)).is_exact == is_exact
