@@ -112,12 +112,13 @@ def replay_throughput(
         for number, pipeline in enumerate(pipelines)
         for worker in range(workers)
     }
-    job = replace(build_job(settings, placement, costs, speed_between=speed_between), seconds_by_worker=places)
+    job = build_job(settings, placement, costs, speed_between=speed_between)
+    job = replace(job, seconds_by_worker=places, codec="", has_sent_sizes=True)  # averages were compressed already
     return predict_job(job, placement, memory_bytes=(0,) * workers).samples_per_s
 
 
 def _costs(entries: Sequence[TimedAction], worker: int, stages: int, factor: float) -> list[Costs]:
-    """Return each stage's recorded times per micro-batch; an update counts towards the backward before it."""
+    """Return each stage's recorded times per pass; an update or a trial step counts towards the pass before it."""
     seconds = scaled_costs(entries, factor)
     last = list[float]()
     by_stage = [{op: list[float]() for op in SLOWED} for _ in range(stages)]
@@ -125,7 +126,7 @@ def _costs(entries: Sequence[TimedAction], worker: int, stages: int, factor: flo
         if entry.action.op in SLOWED:
             last = by_stage[entry.action.stage_on(worker)][entry.action.op]
             last.append(seconds[entry.action])
-        elif entry.action.op is Op.UPDATE and last:
+        elif entry.action.op in (Op.UPDATE, Op.PREDICT_WEIGHTS) and last:
             last[-1] += seconds[entry.action]
     return [{op: times or [0.0] for op, times in stage.items()} for stage in by_stage]
 
@@ -148,6 +149,8 @@ def _weight_sizes(history: History, hosts: Mapping[WorkerId, str], settings: Pla
 
     The 10th percentile is used, because slower averages include waiting for other replicas.
     """
+    mixes_weights = any(entry.action.op is Op.MIX for entries in history.values() for entry in entries)
+    average = Op.MIX if mixes_weights else Op.REDUCE
     sizes = defaultdict[int, list[float]](list)
     for (pipeline, worker), entries in history.items():
         host = hosts[pipeline, worker]
@@ -155,5 +158,5 @@ def _weight_sizes(history: History, hosts: Mapping[WorkerId, str], settings: Pla
             (hosts[worker_id] for worker_id in history if worker_id[1] == worker and hosts[worker_id] != host), host
         )
         rate = link_speed(settings, None, host, other).bytes_per_s
-        sizes[worker] += [(entry.end - entry.start) * rate for entry in entries if entry.action.op is Op.MIX]
+        sizes[worker] += [(entry.end - entry.start) * rate for entry in entries if entry.action.op is average]
     return [round(sorted(sizes[worker])[len(sizes[worker]) // 10]) if sizes[worker] else 0 for worker in sorted(sizes)]

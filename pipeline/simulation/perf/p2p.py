@@ -293,5 +293,7 @@ class TimedCommunicator(TimedAveragingCommunicator):
         return Others(self.pipeline, self._run.meetings.meet(self._place, (stream, number), everybody, due, payload))
 
     def _nbytes(self, payload: Payload) -> float:
+        if self._run.job.has_sent_sizes:
+            return self._run.job.weight_bytes[self._place.stage]
         tensors = payload[1:] if self._run.streams else payload  # a header does not grow with the weights
         return sum(tensor.nbytes for tensor in tensors) * self._bytes_scale

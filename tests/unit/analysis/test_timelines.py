@@ -34,7 +34,7 @@ from pipeline.core.options.flags import from_values
 from pipeline.core.trace import Recorder, Span
 from pipeline.errors import UserError
 from pipeline.hetero.parse import parse_profile
-from pipeline.placement import Place, grid
+from pipeline.placement import Device, Place, Placement, grid
 from pipeline.report.recording import (
     Recording,
     align_clocks,
@@ -106,11 +106,10 @@ def test_replay_without_a_slowdown_matches_the_job_without_it(which: str, factor
     assert length_s(improved) == pytest.approx(length_s(job(name, shape, count)), rel=1e-3)
 
 
-def timed(words: str, layout: str) -> History:
+def timed(words: str, layout: str | Placement) -> History:
     """Simulate an emulated run, with random delays and overlapped all-reduce, and return its analysed history."""
-    stages, pipelines = map(int, layout.split("x"))
     settings = settings_of("train_resnet.py", f"--batch-size 8 --momentum 0 --max-steps 60 {words}".split())
-    placement = grid(stages, pipelines)
+    placement = grid(*map(int, layout.split("x"))) if isinstance(layout, str) else layout
     job = build_job(
         settings, placement, emulated_costs(settings, placement), speed_between=partial(link_speed, settings, None)
     )
@@ -164,6 +163,17 @@ def test_predicted_gain_of_elastic_replicas_accounts_for_regrouping_and_rebalanc
     again = partial(replay_throughput, settings, history, dict.fromkeys(history, "localhost"))
     found = gains(history, dict.fromkeys(history, "localhost"), again)["pipeline 1 as fast as the others"]
     assert found == pytest.approx(simulated("0") / simulated("slow:pipeline=1,factor=3") - 1, abs=0.03)
+
+
+@pytest.mark.parametrize("way", ["--local-sgd --local-steps 1 --compressor int8", "--sync signum"])
+def test_a_replay_does_not_compress_the_recorded_exchanges_again(way: str) -> None:
+    words = f"--emulate 100,200,20 --bandwidth 100Mbit --pipeline dp {way}"
+    placement = Placement("two hosts", ((Device("a", "cpu", 0), Device("b", "cpu", 0)),))
+    history = timed(words, placement)
+    settings = settings_of("train_resnet.py", f"--batch-size 8 --momentum 0 {words}".split())
+    replayed = replay_throughput(settings, history, {(0, 0): "a", (1, 0): "b"}, Scenario())
+    starts = [entry.start for entry in history[0, 0] if entry.action.op is Op.FORWARD]
+    assert 2 * 8 / replayed == pytest.approx(starts[11] - starts[10], rel=0.05)
 
 
 @pytest.mark.parametrize(("flags", "fits"), [("--team 3", True), ("--team 2", False), ("--min-replicas 4", False)])
