@@ -24,6 +24,8 @@ class Band(NamedTuple):
 def band_of(curves: Sequence[Curve]) -> Band:
     """Return the band at the places of the curve that ends in the middle; a curve that has ended keeps its last value.
 
+    A curve counts from its first place. Where half of the curves have diverged, there is no band.
+
     >>> band = band_of([[(1, 0.0), (3, 4.0)], [(1, 1.0), (2, 5.0)], [(1, 8.0), (5, 0.0)]])
     >>> [values.tolist() for values in band]
     [[1.0, 3.0], [0.0, 4.0], [1.0, 4.0], [8.0, 5.0]]
@@ -33,7 +35,10 @@ def band_of(curves: Sequence[Curve]) -> Band:
     places = by_end[middle][0]
     rows = np.array([np.interp(places, *curve) for curve in by_end])
     rows[middle] = by_end[middle][1]  # it may have several values at one place
-    rows[~np.isfinite(rows)] = np.nan
+    has_diverged = ~np.isfinite(rows)
+    has_begun = np.array([places >= curve[0][0] for curve in by_end])
+    rows[has_diverged | ~has_begun] = np.nan
+    rows[:, 2 * has_diverged.sum(axis=0) >= len(rows)] = np.nan
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", RuntimeWarning)  # where all have diverged
+        warnings.simplefilter("ignore", RuntimeWarning)  # where there is no band
         return Band(places, np.nanmin(rows, axis=0), np.nanmedian(rows, axis=0), np.nanmax(rows, axis=0))

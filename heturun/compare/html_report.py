@@ -11,7 +11,6 @@ from html import escape
 from typing import NamedTuple
 
 from heturun.compare.charts import DPI, METRIC_NAMES, VALIDATION, describe_target
-from heturun.compare.launcher_options import without_env_values
 from heturun.compare.notes import Notes
 from heturun.compare.results import Comparison
 from heturun.compare.scenarios import hetero_title
@@ -163,7 +162,7 @@ def _caption(name: str, section: Section) -> list[str]:
         subject += f", and training time until a validation has {describe_target(first.to_target.target, first.units)}"
     sentences = [f"{subject}."]
 
-    rounds = _rounds(section.comparison)
+    rounds = section.comparison.rounds
     repeats = f"{rounds} rounds" if first.to_target is None else f"{rounds} seeds"
     if rounds == 1:
         sentences.append("Each run was measured once.")
@@ -173,18 +172,17 @@ def _caption(name: str, section: Section) -> list[str]:
         sentences.append(f"A bar is the median of up to {repeats}.")
     else:
         sentences.append(f"A line is the median of up to {repeats}, and its band spans them.")
-    if all(result.is_complete for result in section.comparison.all_results):
+    results = section.comparison.all_results
+    if len(results) == rounds * len(section.aggregates) and all(result.is_complete for result in results):
         sentences[-1] = sentences[-1].replace("up to ", "")
     if name == "speed":
-        sentences.append(f"A factor says how many times as fast as {first.label} a run is, round by round.")
+        first_labels = {row.hetero: row.label for row in reversed(section.aggregates)}
+        base = first.label if len(set(first_labels.values())) == 1 else "the first of its scenario"
+        sentences.append(f"A factor says how many times as fast as {base} a run is, round by round.")
     if any(aggregate.figures.uncompressed for aggregate in section.aggregates):
         mark = "A hatched bar" if name in ("speed", "costs") else "A dotted line"
         sentences.append(f"{mark} is a run whose compressor did nothing.")
     return sentences
-
-
-def _rounds(comparison: Comparison) -> int:
-    return max((result.trial.round for result in comparison.all_results), default=0)
 
 
 def _data_files(names: Sequence[str]) -> str:
@@ -193,11 +191,9 @@ def _data_files(names: Sequence[str]) -> str:
 
 def _method(comparison: Comparison) -> str:
     """Return the commands that reproduce the comparison, and the versions that have run them."""
-    commands = [*comparison.typed]
     sentences = []
     if comparison.command:
-        commands = commands or [_equivalent_command(comparison)]
-        rounds = "1 round" if _rounds(comparison) == 1 else f"{_rounds(comparison)} rounds"
+        rounds = "1 round" if comparison.rounds == 1 else f"{comparison.rounds} rounds"
         length = "the whole command"
         if comparison.steps:
             length = f"{comparison.steps} measured steps after {comparison.warmup} warm-up steps"
@@ -210,23 +206,5 @@ def _method(comparison: Comparison) -> str:
         if versions := dict.fromkeys(result.version or "0.8.0 or earlier" for result in ended):
             sentences.append(f"Measured with heturun {' and '.join(versions)}.")
     sentences.append(f"This page is by heturun {VERSION}.")
-    lines = "".join(f"<pre>heturun compare {escape(shlex.join(arguments))}</pre>" for arguments in commands)
+    lines = "".join(f"<pre>heturun compare {escape(shlex.join(arguments))}</pre>" for arguments in comparison.commands)
     return f"{lines}<p>{escape(' '.join(sentences))}</p>"
-
-
-def _equivalent_command(comparison: Comparison) -> tuple[str, ...]:
-    """Return arguments that ask for the trials of a comparison whose release did not store what was typed."""
-    trials = [result.trial for result in comparison.all_results]
-    words = list(without_env_values(comparison.launcher))
-    for variant in dict.fromkeys(trial.variant for trial in trials):
-        words += ["--run", f"{variant.label}: {shlex.join(variant.options)}"]
-    for hetero in dict.fromkeys(trial.hetero for trial in trials if trial.hetero):
-        words += ["--hetero", hetero]
-    if comparison.target is not None:
-        words += ["--target", str(comparison.target)]
-    if comparison.stops_at_target:
-        words.append("--stop-at-target")
-    if comparison.steps:
-        words += ["--steps", str(comparison.steps)]
-    words += ["--warmup", str(comparison.warmup), "--rounds", str(_rounds(comparison))]
-    return (*words, "--", *comparison.command)

@@ -129,8 +129,12 @@ class RunMetrics:
         lines = list(filter(NOT_COMPRESSED.match, self.warnings))
         if not lines:
             return ""
-        only_activations = all(line.startswith("--activation-compression") for line in lines)
-        return "no activation was compressed" if only_activations else "nothing was compressed"
+        is_of_activations = [line.startswith("--activation-compression") for line in lines]
+        if all(is_of_activations):
+            return "no activation was compressed"
+        if self.settings.get("activation_compression") and not any(is_of_activations):
+            return "no gradient or weight was compressed"
+        return "nothing was compressed"
 
     def to_values(self) -> dict[str, Any]:
         """Return the metrics as results.json stores them."""

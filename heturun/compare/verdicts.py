@@ -66,9 +66,19 @@ def conclusions(aggregates: Sequence[Aggregate]) -> list[str]:
             sentences.append(f"{where}{sentence}.")
         idle = [f"{aggregate.label}: {aggregate.idle}." for aggregate in here if aggregate.idle]
         sentences += idle[:1]
-    marks = {row.label: row.figures.uncompressed for row in aggregates if row.figures.uncompressed}
-    sentences += [f"{label}: {mark}, so its figures say nothing about compression." for label, mark in marks.items()]
+    sentences += _idle_compressors(aggregates)
     return [ONE_ROUND, *sentences] if has_one_round else sentences
+
+
+def _idle_compressors(aggregates: Sequence[Aggregate]) -> list[str]:
+    """Return a sentence on each run whose compressor did nothing; it names the scenario, unless that holds in all."""
+    sentences = []
+    for row in aggregates:
+        if mark := row.figures.uncompressed:
+            holds_in_all = all(other.figures.uncompressed == mark for other in aggregates if other.label == row.label)
+            where = "" if holds_in_all else f" ({hetero_title(row.hetero)})"
+            sentences.append(f"{row.label}{where}: {mark}, so its figures say nothing about such compression.")
+    return list(dict.fromkeys(sentences))
 
 
 def _known_seconds(row: Aggregate) -> ByRound:

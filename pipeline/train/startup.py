@@ -471,7 +471,8 @@ def with_activation_compression(
     """Wrap `inner` if the option is set and the pipeline spans hosts; the world must be connected."""
     if compression is None:
         return inner
-    logger.info(_describe(compression, world.hosts_of_pipeline, edges))
+    splits_a_pipeline = len({(place.pipeline, place.host) for place in world.places}) > world.num_pipelines
+    logger.info(_describe(compression, world.hosts_of_pipeline, edges, splits_a_pipeline=splits_a_pipeline))
     if not world.remote_stages:
         return inner
     return compressed(
@@ -500,9 +501,9 @@ def compressed(
     return CompressedTransport(inner, codec, peers=peers, exact_inputs=exact_inputs)
 
 
-def _describe(compression: str, hosts: Sequence[str], edges: Collection[Edge]) -> str:
+def _describe(compression: str, hosts: Sequence[str], edges: Collection[Edge], *, splits_a_pipeline: bool) -> str:
     crossing = [hosts[source] != hosts[to] for source, to, channel in edges if channel[0] == "A"]
     flag = f"--activation-compression {compression}"
-    if not any(crossing):
-        return f"{flag} does nothing in pipeline 0, whose stages are on one host"
+    if not splits_a_pipeline and not any(crossing):
+        return f"{flag} does nothing, since each pipeline has all its stages on one host"
     return f"{flag} on the boundaries between hosts: {sum(crossing)} of {len(crossing)} in pipeline 0"

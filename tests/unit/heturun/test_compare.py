@@ -473,8 +473,11 @@ def test_each_start_up_line_on_a_compressor_that_does_nothing_marks_the_run() ->
     assert list(map(mark, idle)) == ["nothing was compressed"] * 2
     assert mark(describe_codec("int8", [1, 2], nccl=False)) == mark(describe_exact_limit(8, [8, 9])) == ""
     edges = [(0, 1, "A")]
-    assert mark(startup._describe("int8", "aa", edges)) == "no activation was compressed"
-    assert mark(startup._describe("int8", "ab", edges)) == ""
+    assert mark(startup._describe("int8", "aa", edges, splits_a_pipeline=False)) == "no activation was compressed"
+    assert mark(startup._describe("int8", "aa", edges, splits_a_pipeline=True)) == ""
+    assert mark(startup._describe("int8", "ab", edges, splits_a_pipeline=True)) == ""
+    both = RunMetrics(warnings=idle[:1], settings={"activation_compression": "int8"})
+    assert both.uncompressed == "no gradient or weight was compressed"
 
 
 def test_rounds_show_their_range() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 import re
 import shlex
 from html import unescape
@@ -11,12 +12,14 @@ from pathlib import Path
 import pytest
 
 from heturun.commands import compare
+from heturun.compare.bands import band_of
 from heturun.compare.charts import COLOURS, DARK, LIGHT, draw_charts
 from heturun.compare.metrics import Validation
 from heturun.compare.results import Comparison, Trial, plan_trials
 from heturun.compare.storage import read_comparison, save_comparison, write_report
 from heturun.compare.table import aggregate_results
 from heturun.compare.variants import Variant, parse_variants
+from heturun.compare.verdicts import conclusions
 from pipeline.core.target import Target
 from pipeline.core.version import VERSION
 from tests.unit.heturun.test_compare import SLOW, A, B, line, result
@@ -189,6 +192,32 @@ def test_an_earlier_releases_log_still_marks_a_compressor_that_did_nothing(tmp_p
     assert "b (nothing was compressed)" in visible and "between=replicas" in visible
 
 
+def test_a_compressor_that_acts_in_another_scenario_is_dismissed_only_where_it_did_nothing() -> None:
+    idle = [result(Trial(B, hetero, 1), warnings=(IDLE_LINE,)) for hetero in ("0", SLOW)]
+    (everywhere,) = conclusions(aggregate_results(idle))
+    assert everywhere.startswith("b: nothing was compressed")
+    (once,) = conclusions(aggregate_results([idle[0], result(Trial(B, SLOW, 1))]))
+    assert once.startswith("b (No stragglers): nothing was compressed")
+
+
+def test_a_caption_names_a_baseline_and_a_number_of_rounds_only_if_all_bars_have_them(tmp_path) -> None:
+    def visible(*more):
+        even = [result(Trial(variant, "0", number)) for variant in (A, B) for number in (1, 2)]
+        return text_of(write_report(tmp_path, {"": Comparison(results=(*even, *more))}).read_text())
+
+    assert re.search("median of 2 rounds.* as fast as a a run is", visible())
+    assert re.search("median of up to 2 rounds.* the first of its scenario", visible(result(Trial(B, SLOW, 1))))
+
+
+def test_a_band_shows_no_round_before_its_first_point_and_no_survivor_as_the_median() -> None:
+    late = band_of([[(1, 0.2), (4, 0.8)], [(1, 0.3), (3, 0.9)], [(5, 0.9)]])
+    assert (late.least[0], late.median[0], late.most[0]) == (0.2, 0.25, 0.3)
+    healthy = [(1, 2.0), (2, 1.0)]
+    diverged = [(1, 2.0), (2, math.nan)]
+    assert band_of([healthy, healthy, diverged]).median.tolist() == [2, 1]
+    assert band_of([healthy, diverged, diverged]).median.tolist() == pytest.approx([2, math.nan], nan_ok=True)
+
+
 def test_the_page_has_the_commands_that_were_typed_without_secrets_and_the_versions(tmp_path, page_of) -> None:
     first = ["--env", "TOKEN=secret", "--run", "a: --x", "--", "python3", "train.py"]
     measured = dataclasses.replace(result(Trial(A, "", 1)), version="7.1")
@@ -206,3 +235,6 @@ def test_results_without_a_typed_command_get_one_that_asks_for_their_trials(page
     options, _, command = compare._parse(shlex.split(f"-{shown}"))
     assert parse_variants(options.run) == [A, B, ODD] and command == comparison().command
     assert (options.hetero, options.rounds, options.steps, options.warmup) == ([SLOW], 2, 50, 5)
+    added = ("--run", "new: --y")
+    extended = comparison().typed_as(added, [Trial(Variant("new", ("--y",)), "", 1)])
+    assert extended.commands == [*comparison().commands, added]
