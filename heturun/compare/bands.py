@@ -11,6 +11,8 @@ from numpy.typing import NDArray
 
 from heturun.compare.metrics import Curve
 
+JITTER = 0.8  # rounds reach their first point at slightly different times
+
 
 class Band(NamedTuple):
     """The least, the median and the greatest value of some curves at each place."""
@@ -24,7 +26,7 @@ class Band(NamedTuple):
 def band_of(curves: Sequence[Curve]) -> Band:
     """Return the band at the places of the curve that ends in the middle; a curve that has ended keeps its last value.
 
-    A curve counts from its first place. Where half of the curves have diverged, there is no band.
+    A curve counts from about its first place. Where half of the curves have diverged, there is no band.
 
     >>> band = band_of([[(1, 0.0), (3, 4.0)], [(1, 1.0), (2, 5.0)], [(1, 8.0), (5, 0.0)]])
     >>> [values.tolist() for values in band]
@@ -36,7 +38,7 @@ def band_of(curves: Sequence[Curve]) -> Band:
     rows = np.array([np.interp(places, *curve) for curve in by_end])
     rows[middle] = by_end[middle][1]  # it may have several values at one place
     has_diverged = ~np.isfinite(rows)
-    has_begun = np.array([places >= curve[0][0] for curve in by_end])
+    has_begun = np.array([places >= JITTER * curve[0][0] for curve in by_end])
     rows[has_diverged | ~has_begun] = np.nan
     rows[:, 2 * has_diverged.sum(axis=0) >= len(rows)] = np.nan
     with warnings.catch_warnings():

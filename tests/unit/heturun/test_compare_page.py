@@ -212,6 +212,7 @@ def test_a_caption_names_a_baseline_and_a_number_of_rounds_only_if_all_bars_have
 def test_a_band_shows_no_round_before_its_first_point_and_no_survivor_as_the_median() -> None:
     late = band_of([[(1, 0.2), (4, 0.8)], [(1, 0.3), (3, 0.9)], [(5, 0.9)]])
     assert (late.least[0], late.median[0], late.most[0]) == (0.2, 0.25, 0.3)
+    assert band_of([[(10, 0.7)], [(10.1, 0.72)], [(10.2, 0.9)]]).most.tolist() == [0.9]
     healthy = [(1, 2.0), (2, 1.0)]
     diverged = [(1, 2.0), (2, math.nan)]
     assert band_of([healthy, healthy, diverged]).median.tolist() == [2, 1]
