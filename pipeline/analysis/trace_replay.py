@@ -16,7 +16,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from statistics import median
+from statistics import fmean, median
 
 from pipeline.analysis import trace_report
 from pipeline.analysis.simulate import build_job, link_speed
@@ -97,7 +97,8 @@ def replay_throughput(
     stages = workers * settings.num_stages_per_worker
     speed_between = partial(link_speed, settings, None)
     activation_bytes = _activation_sizes(history, hosts, settings, stages)
-    weight_bytes = _weight_sizes(history, hosts, settings)
+    exchange_s = _exchange_times(history)
+    weight_bytes = _weight_sizes(exchange_s, hosts, settings)
     blocks = [
         BlockCost(
             f"stage {stage}", 0.0, 0.0, activation_bytes[stage], weight_bytes[stage % workers] if stage < workers else 0
@@ -113,7 +114,7 @@ def replay_throughput(
         for worker in range(workers)
     }
     job = build_job(settings, placement, costs, speed_between=speed_between)
-    job = replace(job, seconds_by_worker=places, codec="", has_sent_sizes=True)  # averages were compressed already
+    job = replace(job, seconds_by_worker=places, exchange_s=exchange_s)
     return predict_job(job, placement, memory_bytes=(0,) * workers).samples_per_s
 
 
@@ -144,19 +145,29 @@ def _activation_sizes(
     return [round(median(sizes[stage])) if sizes[stage] else 0 for stage in range(stages)]
 
 
-def _weight_sizes(history: History, hosts: Mapping[WorkerId, str], settings: PlacementConfig) -> list[int]:
-    """Return, per worker, the weight size at which a simulated average takes the recorded time.
+def _exchange_times(history: History) -> tuple[float, ...]:
+    """Return, per worker, the recorded time of an exchange of weights, or else of gradients.
 
-    The 10th percentile is used, because slower averages include waiting for other replicas.
+    That is the 10th percentile in the slowest pipeline, which seldom waits for others, or goes on without them.
     """
     mixes_weights = any(entry.action.op is Op.MIX for entries in history.values() for entry in entries)
-    average = Op.MIX if mixes_weights else Op.REDUCE
-    sizes = defaultdict[int, list[float]](list)
-    for (pipeline, worker), entries in history.items():
-        host = hosts[pipeline, worker]
-        other = next(
-            (hosts[worker_id] for worker_id in history if worker_id[1] == worker and hosts[worker_id] != host), host
-        )
-        rate = link_speed(settings, None, host, other).bytes_per_s
-        sizes[worker] += [(entry.end - entry.start) * rate for entry in entries if entry.action.op is average]
-    return [round(sorted(sizes[worker])[len(sizes[worker]) // 10]) if sizes[worker] else 0 for worker in sorted(sizes)]
+    exchange = Op.MIX if mixes_weights else Op.REDUCE
+    slowest, _ = max(history, key=lambda worker_id: _mean_pass_s(history[worker_id]))
+    times = []
+    for worker_id in sorted(worker_id for worker_id in history if worker_id[0] == slowest):
+        seconds = sorted(entry.end - entry.start for entry in history[worker_id] if entry.action.op is exchange)
+        times.append(seconds[len(seconds) // 10] if seconds else 0.0)
+    return tuple(times)
+
+
+def _mean_pass_s(entries: Sequence[TimedAction]) -> float:
+    return fmean([entry.cost_s for entry in entries if entry.action.op in SLOWED] or [0.0])
+
+
+def _weight_sizes(exchange_s: Sequence[float], hosts: Mapping[WorkerId, str], settings: PlacementConfig) -> list[int]:
+    """Return, per worker, the size of a message that takes that time, as to a parameter server."""
+    sizes = []
+    for worker, seconds in enumerate(exchange_s):
+        replica_hosts = sorted({host for (_, other), host in hosts.items() if other == worker})
+        sizes.append(round(seconds * link_speed(settings, None, replica_hosts[0], replica_hosts[-1]).bytes_per_s))
+    return sizes

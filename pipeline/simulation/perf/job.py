@@ -45,7 +45,7 @@ class TimedJob(VirtualJob):
         activation_bytes: of each stage's output for one micro-batch.
         remote_activation_bytes: the same between two hosts, where it may be compressed; empty if it is not.
         weight_bytes: of each section's weights. Equal pipelines have one section per worker.
-        has_sent_sizes: whether `weight_bytes` are those of an exchange's payload, however it is compressed.
+        exchange_s: for each section, the recorded time of an exchange among replicas; else the links decide it.
         gradients: those of each section's blocks; by default, a section is one block.
         backend: that of a static all-reduce.
         codec: how all-reduce rounds gradients between hosts, or elastic replicas their weights.
@@ -75,7 +75,7 @@ class TimedJob(VirtualJob):
     hosts: tuple[tuple[str, ...], ...]
     activation_bytes: tuple[int, ...]
     weight_bytes: tuple[int, ...]
-    has_sent_sizes: bool = False
+    exchange_s: tuple[float, ...] = ()
     gradients: tuple[tuple[BlockGradients, ...], ...] = ()
     backend: Backend = "gloo"
     codec: str = ""

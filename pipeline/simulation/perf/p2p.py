@@ -159,6 +159,7 @@ class TimedNetwork(Protocol):
     """The parts of a timed simulation (`run.TimedRun`) that its communicators use."""
 
     job: TimedJob
+    engine: Engine
     links: VirtualNetwork
     network: HostLinks
     meetings: Collectives
@@ -245,16 +246,22 @@ class TimedAveragingCommunicator(VirtualCommunicator):
         followed: bool = False,
         exact_share: float = 1.0,
     ) -> None:
+        name = (round, part, members[0])  # in one round, each position in the teams has its own average
         nbytes = x.nbytes * self._bytes_scale
+        job = self._run.job
+        if job.exchange_s:
+            share = nbytes / max(1, job.vectors * job.weight_bytes[self._place.stage])
+            seconds = share * job.exchange_s[self._place.stage]
+            self._run.meetings.meet(self._place, name, members, lambda hosts: self._run.engine.now + seconds)
+            return
         due = partial(
             self._run.network.mean_due,
             nbytes=nbytes,
             followed=followed,
             combines=self.combines,
-            codec=self._run.job.codec,
+            codec=job.codec,
             exact_share=exact_share,
         )
-        name = (round, part, members[0])  # in one round, each position in the teams has its own average
         self._run.meetings.meet(self._place, name, members, due)
 
 
@@ -280,9 +287,13 @@ class TimedCommunicator(TimedAveragingCommunicator):
             return super().exchange(payloads, stream, number, generations=generations)
         has_one_payload = not self._run.gossips and self._run.job.team == 1
         if has_one_payload and len(payloads) == len(self.hosts) - 1:
-            return self._gather(payloads, stream, number)
-        nbytes = {peer: self._nbytes(payload) for peer, payload in payloads.items()}
-        return self._run.exchanges.meet(self._place, stream, number, payloads, nbytes)
+            received = self._gather(payloads, stream, number)
+        else:
+            nbytes = {peer: self._nbytes(payload) for peer, payload in payloads.items()}
+            received = self._run.exchanges.meet(self._place, stream, number, payloads, nbytes)
+        if self._run.job.exchange_s:
+            self._run.engine.sleep(self._run.job.exchange_s[self._place.stage])
+        return received
 
     def _gather(self, payloads: Mapping[Peer, Payload], stream: str, number: int) -> Mapping[Peer, Payload | None]:
         """All-gather one payload among all replicas."""
@@ -293,7 +304,7 @@ class TimedCommunicator(TimedAveragingCommunicator):
         return Others(self.pipeline, self._run.meetings.meet(self._place, (stream, number), everybody, due, payload))
 
     def _nbytes(self, payload: Payload) -> float:
-        if self._run.job.has_sent_sizes:
-            return self._run.job.weight_bytes[self._place.stage]
+        if self._run.job.exchange_s:
+            return 0
         tensors = payload[1:] if self._run.streams else payload  # a header does not grow with the weights
         return sum(tensor.nbytes for tensor in tensors) * self._bytes_scale

@@ -165,15 +165,30 @@ def test_predicted_gain_of_elastic_replicas_accounts_for_regrouping_and_rebalanc
     assert found == pytest.approx(simulated("0") / simulated("slow:pipeline=1,factor=3") - 1, abs=0.03)
 
 
-@pytest.mark.parametrize("way", ["--local-sgd --local-steps 1 --compressor int8", "--sync signum"])
-def test_a_replay_does_not_compress_the_recorded_exchanges_again(way: str) -> None:
-    words = f"--emulate 100,200,20 --bandwidth 100Mbit --pipeline dp {way}"
-    placement = Placement("two hosts", ((Device("a", "cpu", 0), Device("b", "cpu", 0)),))
-    history = timed(words, placement)
+@pytest.mark.parametrize("names", ["ab", "aabb", "aaaa"])
+@pytest.mark.parametrize(
+    "way", ["--local-sgd --local-steps 1 --compressor int8", "--sync signum", "--sync deep_squeeze --compressor int8"]
+)
+def test_a_replayed_exchange_takes_its_recorded_time(way: str, names: str) -> None:
+    words = f"--emulate 10,20,200 --bandwidth 1Gbit --pipeline dp {way}"
+    devices = tuple(Device(name, "cpu", number) for number, name in enumerate(names))
+    history = timed(f"{words} --max-steps 12", Placement("hosts", (devices,)))
     settings = settings_of("train_resnet.py", f"--batch-size 8 --momentum 0 {words}".split())
-    replayed = replay_throughput(settings, history, {(0, 0): "a", (1, 0): "b"}, Scenario())
+    hosts = {(pipeline, 0): name for pipeline, name in enumerate(names)}
+    replayed = replay_throughput(settings, history, hosts, Scenario(), updates=40)
     starts = [entry.start for entry in history[0, 0] if entry.action.op is Op.FORWARD]
-    assert 2 * 8 / replayed == pytest.approx(starts[11] - starts[10], rel=0.05)
+    assert len(names) * 8 / replayed == pytest.approx(starts[6] - starts[5], rel=0.05)
+
+
+def test_a_replay_does_not_take_a_round_without_partners_for_an_exchange() -> None:
+    words = "--emulate 100,200,20 --bandwidth 500Mbit --pipeline dp --preduce"
+    placement = Placement("hosts", ((Device("a", "cpu", 0), Device("b", "cpu", 0)),))
+    history = timed(f"{words} --hetero slow:pipeline=1,factor=3", placement)
+    settings = settings_of("train_resnet.py", f"--batch-size 8 --momentum 0 --max-steps 60 {words}".split())
+    hosts = {(0, 0): "a", (1, 0): "b"}
+    as_fast = Scenario(factors=factors_to_match_peers(history, [(1, 0)]))
+    replayed = replay_throughput(settings, history, hosts, as_fast, updates=60)
+    assert replayed == pytest.approx(predict(settings, placement, profile=None).samples_per_s, rel=0.05)
 
 
 @pytest.mark.parametrize(("flags", "fits"), [("--team 3", True), ("--team 2", False), ("--min-replicas 4", False)])
