@@ -148,7 +148,7 @@ def _activation_sizes(
 def _exchange_times(history: History) -> tuple[float, ...]:
     """Return, per worker, the recorded time of an exchange of weights, or else of gradients.
 
-    That is the 10th percentile in the slowest pipeline, which seldom waits for others, or goes on without them.
+    That is the 10th percentile in the slowest pipeline, which seldom waits for a partner and seldom lacks one.
     """
     mixes_weights = any(entry.action.op is Op.MIX for entries in history.values() for entry in entries)
     exchange = Op.MIX if mixes_weights else Op.REDUCE

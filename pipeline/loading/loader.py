@@ -66,19 +66,20 @@ class BatchReadable(Protocol):
 
 
 def is_batch_readable(samples: Samples) -> TypeGuard[BatchReadable]:
-    return _has_shortcut(samples, "together")
+    return "together" in getattr(samples, "__dict__", {}) or has_shortcut(samples, "together")
 
 
-def _has_shortcut(samples: Samples, method: str) -> bool:
-    """Return whether this method may be used in place of `__getitem__`.
+def has_shortcut(data: object, method: str) -> bool:
+    """Return whether the class of a data set has this method, and it may be used in place of `__getitem__`.
 
     It may not if a script's subclass overrides only `__getitem__`, or if its wrapper forwards the method by
     `__getattr__`. The method would then skip the script's code.
     """
-    for owner in (samples, *type(samples).__mro__):
-        names = getattr(owner, "__dict__", {})
-        if method in names or "__getitem__" in names:
-            return method in names
+    for base in type(data).__mro__:
+        if callable(vars(base).get(method)):
+            return True
+        if "__getitem__" in vars(base):
+            return False
     return False
 
 
@@ -144,7 +145,7 @@ class DeviceNormalisable(Samples, Protocol):
 
 
 def is_device_normalisable(samples: Samples) -> TypeGuard[DeviceNormalisable]:
-    return _has_shortcut(samples, "split_normalisation")
+    return has_shortcut(samples, "split_normalisation")
 
 
 class MicrobatchSampler(Protocol):

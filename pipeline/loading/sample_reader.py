@@ -22,6 +22,7 @@ from torch.utils.data import Dataset, Subset
 from pipeline.core.log import get_logger
 from pipeline.core.stateless_rng import draw
 from pipeline.errors import UserError
+from pipeline.loading.loader import has_shortcut
 from pipeline.loading.read_once import NO_SAMPLE, note_sample
 from pipeline.loading.seeding import seeded_for_sample
 from pipeline.loading.user_data import has_batched_transform, is_only_stored
@@ -145,12 +146,7 @@ def has_only_getitems(data: Any) -> bool:
 def _has_getitems(data: Any) -> bool:
     """Return whether a data set has a `__getitems__` that may stand for its `__getitem__`."""
     data = _without_subsets(data)
-    for base in type(data).__mro__:
-        if callable(vars(base).get("__getitems__")):
-            return not has_batched_transform(data)
-        if "__getitem__" in vars(base):  # an inherited `__getitems__` does not know of it
-            return False
-    return False
+    return has_shortcut(data, "__getitems__") and not has_batched_transform(data)
 
 
 def _is_same(one: Any, other: Any) -> bool:

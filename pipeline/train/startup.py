@@ -504,6 +504,6 @@ def compressed(
 def _describe(compression: str, hosts: Sequence[str], edges: Collection[Edge], *, splits_a_pipeline: bool) -> str:
     crossing = [hosts[source] != hosts[to] for source, to, channel in edges if channel[0] == "A"]
     flag = f"--activation-compression {compression}"
-    if not splits_a_pipeline and not any(crossing):
+    if not splits_a_pipeline:
         return f"{flag} does nothing, since each pipeline has all its stages on one host"
     return f"{flag} on the boundaries between hosts: {sum(crossing)} of {len(crossing)} in pipeline 0"
