@@ -7,7 +7,7 @@ of S stages. On a machine without CUDA, a gpu falls back to the CPU.
 For pipelines of unequal depth, import `pipelines` and write `pipelines([gpu(0)], [gpu(1), gpu(2), gpu(3)])`.
 """
 
-from pipeline.placement import cpu, gpu, rcpu, rgpu
+from heturun import cpu, gpu, rcpu, rgpu
 
 # The default: four pipelines of four stages, on the two hosts of config/w0_w1.yml.
 pipe_4_4 = [

@@ -29,24 +29,33 @@ if TYPE_CHECKING:
     from pipeline.hf_trainer.trainer import Seq2SeqTrainer as Seq2SeqTrainer
     from pipeline.hf_trainer.trainer import Trainer as Trainer
     from pipeline.hf_trainer.trainer import adapt_trainer as adapt_trainer
+    from pipeline.placement import cpu, gpu, pipelines, rcpu, rgpu
+    from pipeline.sync.protocol import BaseSynchroniser
     from pipeline.train.evaluation.evaluator import EvalPrediction, PredictionOutput
 
-# Without the Trainer classes, which need accelerate.
+# The Trainer classes are left out, since they need accelerate.
 __all__ = [
+    "BaseSynchroniser",
     "EvalPrediction",
     "Pipeline",
     "PredictionOutput",
     "Result",
     "__version__",
+    "cpu",
     "cut",
     "fit",
+    "gpu",
+    "pipelines",
     "quantize",
+    "rcpu",
     "recipe_task",
+    "rgpu",
     "run_recipe",
 ]
 _find_export = exports(
     __name__,
     {
+        "BaseSynchroniser": "pipeline.sync.protocol",
         "EvalPrediction": "pipeline.train.evaluation.evaluator",
         "Pipeline": "pipeline.api.loop",
         "PredictionOutput": "pipeline.train.evaluation.evaluator",
@@ -54,23 +63,28 @@ _find_export = exports(
         "Seq2SeqTrainer": "pipeline.hf_trainer.trainer",
         "Trainer": "pipeline.hf_trainer.trainer",
         "adapt_trainer": "pipeline.hf_trainer.trainer",
+        "cpu": "pipeline.placement",
         "cut": "pipeline.frontend.cut",
         "fit": "pipeline.api.fit",
+        "gpu": "pipeline.placement",
+        "pipelines": "pipeline.placement",
         "quantize": "pipeline.api.quantize",
+        "rcpu": "pipeline.placement",
         "recipe_task": "pipeline.api.recipe",
+        "rgpu": "pipeline.placement",
         "run_recipe": "pipeline.api.recipe",
     },
 )
 
 
 def __getattr__(name: str) -> Any:
-    # Not imported above, since a worker that has imported it is taken for a DDP program.
+    # `heturun.ddp` is loaded only on demand, since a worker that has imported it is taken for a DDP program.
     return import_module("heturun.ddp") if name == "ddp" else _find_export(name)
 
 
 _is_srun_task = os.environ.get("SLURM_STEP_NUM_TASKS", "1") != "1"
 _is_worker = _is_srun_task or os.environ.keys() & {"RANK", "OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID"}
-_is_split = SPLIT_ENTRY in sys.orig_argv  # its program sees no job
+_is_split = SPLIT_ENTRY in sys.orig_argv  # a program under --split must not see that it is part of a job
 if _is_worker and not _is_split and DDP_ENTRY not in sys.orig_argv:
     from pipeline.cluster.early_device import is_importing_hook, select_gpu_early
 
