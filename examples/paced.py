@@ -10,6 +10,7 @@ cores, and a step takes about as long on any machine.
 from __future__ import annotations
 
 import time
+import warnings
 from collections.abc import Callable
 
 from torch import Tensor, nn
@@ -44,6 +45,8 @@ def hidden_layer(in_features: int, out_features: int = WIDTH) -> nn.Module:
 
 def perceptron(num_classes: int) -> list[Callable[[], nn.Module]]:
     """Return two equally slow blocks for images of 8 x 8 pixels, with 0.5 and 0.4 MB of weights."""
+    # A comparison's page lists the warnings of its jobs.
+    warnings.warn("the devices are CPUs that sleep in place of GPUs", stacklevel=1)
     return [
         lambda: Paced(nn.Flatten(), hidden_layer(INPUTS), hidden_layer(WIDTH)),
         lambda: Paced(hidden_layer(WIDTH), nn.Linear(WIDTH, num_classes)),

@@ -35,7 +35,8 @@ MOST_METRICS = 8  # that get a chart; the CSV has all
 SMOOTHED_FROM = 20  # points of a training loss
 LOG_SCALE_FROM = 10  # the ratio between the traffic of two runs
 DPI = 200
-VALIDATION = "validation-"  # followed by a metric, the name of its chart
+VALIDATION = "validation-"  # a chart of a metric is named by this prefix and the metric
+TIME_TO_TARGET = "time-to-target"  # name of a chart
 X_MARGIN = 1.35  # x-axis length relative to the longest bar, to leave space for its label
 MOST_COLUMNS = 3  # of scenarios; further ones go below
 
@@ -57,12 +58,14 @@ class Bars(NamedTuple):
     Attributes:
         values: gives a variant's figure in each round, or their median; infinity is a missed target.
         ratio: gives its ratio to the first variant, if that is shown.
+        as_dots: whether to draw dots on an axis that need not start at 0, for figures that differ little.
     """
 
     name: str
     unit: Unit
     values: Callable[[Aggregate], Sequence[float]]
     ratio: Callable[[Aggregate], float | None] = lambda aggregate: None
+    as_dots: bool = False
 
 
 class Axis(NamedTuple):
@@ -123,17 +126,20 @@ def _bar_charts(first: Aggregate) -> dict[str, list[Bars]]:
     """Return the rows of each bar chart, by name."""
     units = first.units
     speed = [Bars("throughput", Unit("samples/s", 1), attrgetter("speeds"), attrgetter("speed_up"))]
+    to_target = []
     if first.to_target is not None:
         target = first.to_target.target
+        metric = METRIC_NAMES.get(target.metric, target.metric)
+        speed.append(Bars(f"final {metric}", units.of_metric(target.metric), _final_values, as_dots=True))
         goal = describe_target(target, units)
-        speed.append(Bars(f"time to {goal}", units.time, _seconds_to_target, attrgetter("to_target.times_sooner")))
+        to_target.append(Bars(f"time to {goal}", units.time, _seconds_to_target, attrgetter("to_target.times_sooner")))
     costs = [
         Bars("idle", SHARE_OF_TIME, partial(_figure, "bubble")),
         Bars("sync wait", SHARE_OF_TIME, partial(_figure, "waited")),
         Bars(TRAFFIC.name, units.traffic, partial(_figure, "replica_bytes")),
         Bars("peak memory", units.memory, partial(_figure, "peak_bytes")),
     ]
-    return {"speed": speed, "costs": costs}
+    return {"speed": speed, TIME_TO_TARGET: to_target, "costs": costs}
 
 
 def describe_target(target: Target, units: Units) -> str:
@@ -144,6 +150,11 @@ def describe_target(target: Target, units: Units) -> str:
 
 def _seconds_to_target(aggregate: Aggregate) -> list[float]:
     return [] if aggregate.to_target is None else list(aggregate.to_target.seconds.values())
+
+
+def _final_values(aggregate: Aggregate) -> list[float]:
+    """Return the target's metric at the end of each round; NaN where the run has diverged."""
+    return [] if aggregate.to_target is None else aggregate.to_target.final_values
 
 
 def _figure(name: str, aggregate: Aggregate) -> list[float]:
@@ -206,14 +217,14 @@ def draw_bars(aggregates: Sequence[Aggregate], rows: Sequence[Bars], theme: Them
     with _panels(len(grid), columns, size=size, theme=theme) as (figure, panels):
         for (bars, row), across in zip(grid, panels, strict=True):
             values = [value for aggregate in aggregates for value in bars.values(aggregate)]
-            longest = max(filter(math.isfinite, values), default=0.0)
+            limits = _x_limits([value / bars.unit.size for value in values if math.isfinite(value)], bars)
             for here, axes in zip(row, across, strict=False):
                 for aggregate in here:
                     place = list(colours).index(aggregate.label)
-                    _draw_bar(axes, aggregate, bars, place=place, colour=colours[aggregate.label])
+                    _draw_bar(axes, aggregate, bars, place=place, colour=colours[aggregate.label], left=limits[0])
                 axes.set_yticks(range(len(colours)), [fill(label, 28) for label in colours])
                 axes.set_ylim(len(colours) - 0.5, -0.5)
-                axes.set_xlim(0, X_MARGIN * longest / bars.unit.size or 1.0)
+                axes.set_xlim(*limits)
                 axes.set_xlabel(bars.unit.after(bars.name))
                 if bars is rows[0]:
                     _set_title(axes, here[0].hetero)
@@ -221,20 +232,33 @@ def draw_bars(aggregates: Sequence[Aggregate], rows: Sequence[Bars], theme: Them
         return _saved(figure, file_format)
 
 
-def _draw_bar(axes: Any, aggregate: Aggregate, bars: Bars, *, place: int, colour: str) -> None:
+def _x_limits(values: Sequence[float], bars: Bars) -> tuple[float, float]:
+    """Return the ends of an x-axis that holds these finite values and their labels."""
+    right = max(values, default=0.0)
+    left = 0.0
+    if bars.as_dots and values:
+        spread = right - min(values) or abs(right) or 1.0
+        left = min(values) - (X_MARGIN - 1) * spread
+    return left, left + (X_MARGIN * (right - left) or 1.0)
+
+
+def _draw_bar(axes: Any, aggregate: Aggregate, bars: Bars, *, place: int, colour: str, left: float) -> None:
     values = [value / bars.unit.size for value in bars.values(aggregate)]
     reached = list(filter(math.isfinite, values))
-    end = 0.0
-    if values and median(values) < math.inf:
+    end = left
+    if values and not any(map(math.isnan, values)) and median(values) < math.inf:
         end = max(reached)
         style: dict[str, Any] = {"color": colour, "alpha": 0.4 if aggregate.figures.is_unfinished else 1.0}
         if aggregate.figures.uncompressed:
             style |= {"fill": False, "hatch": "////"}
-        axes.barh(place, median(values), height=0.7, **style)
+        if bars.as_dots:
+            axes.plot(median(values), place, "o", color=colour, zorder=3)
+        else:
+            axes.barh(place, median(values), height=0.7, **style)
         if len(reached) > 1:
             axes.plot([min(reached), end], [place, place], "|-", color=axes.title.get_color(), linewidth=1)
     label = _bar_label(aggregate, values, bars.ratio(aggregate))
-    axes.annotate(label, (end, place), (4, 0), textcoords="offset points", va="center", fontsize=8, linespacing=0.9)
+    axes.annotate(label, (end, place), (6, 0), textcoords="offset points", va="center", fontsize=8, linespacing=0.9)
 
 
 def _bar_label(aggregate: Aggregate, values: Sequence[float], ratio: float | None) -> str:
@@ -243,6 +267,8 @@ def _bar_label(aggregate: Aggregate, values: Sequence[float], ratio: float | Non
         if aggregate.why:
             return "diverged" if DIVERGED in aggregate.why else "failed"
         return "unfinished" if is_unfinished else MISSING
+    if diverged := sum(map(math.isnan, values)):
+        return "diverged" if diverged == len(values) else f"diverged in {diverged} of {len(values)}"
     parts = []
     length = median(values)
     if length < math.inf:

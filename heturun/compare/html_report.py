@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from html import escape
 from typing import NamedTuple
 
-from heturun.compare.charts import DPI, METRIC_NAMES, VALIDATION, describe_target
+from heturun.compare.charts import DPI, METRIC_NAMES, TIME_TO_TARGET, VALIDATION, describe_target
 from heturun.compare.notes import Notes
 from heturun.compare.results import Comparison
 from heturun.compare.scenarios import hetero_title
@@ -40,7 +40,8 @@ img { display: block; max-width: 100%; height: auto; }
 figcaption, .legend { max-width: 76rem; margin-top: .5rem; color: var(--faint); font-size: .85rem; }
 pre { white-space: pre-wrap; overflow-wrap: anywhere; font-size: .85rem; }
 """
-PIXELS_PER_INCH = 110  # of a chart on the page
+PIXELS_PER_INCH = 110  # size of a chart on the page
+COMPARED_BARS = ("speed", TIME_TO_TARGET)  # the charts whose bars have ranges and factors
 SUBJECTS = {
     "speed": "Throughput after the warm-up",
     "target": "The target's metric against training time; the dashed line is the target",
@@ -82,7 +83,7 @@ def page(sections: Sequence[Section]) -> str:
 def _section(section: Section) -> str:
     notes = section.notes
     aggregates = section.aggregates
-    names = ["speed", "target", *(name for name in section.charts if name.startswith(VALIDATION))]
+    names = ["speed", TIME_TO_TARGET, "target", *(name for name in section.charts if name.startswith(VALIDATION))]
     drawn = [name for name in (*names, "losses", "traffic", "costs") if name in section.charts]
     figures = defaultdict(str, {name: _figure(number, name, section) for number, name in enumerate(drawn, 1)})
     parts = [
@@ -92,7 +93,7 @@ def _section(section: Section) -> str:
         *(f'<p class="conclusion">{escape(sentence)}</p>' for sentence in notes.conclusions),
         *(f"<p>{escape(sentence)}</p>" for sentence in (*notes.setups, *notes.caveats)),
         *(_list(heading, lines) for heading, lines in notes.lists.items()),
-        _part("Time to the target", _table(aggregates, TARGET_COLUMNS), figures["target"]),
+        _part("Time to the target", _table(aggregates, TARGET_COLUMNS), figures[TIME_TO_TARGET], figures["target"]),
         _part("The whole runs", _table(aggregates, RUN_COLUMNS)),
         _part("Validation", *(figures[name] for name in drawn if name.startswith(VALIDATION))),
         _part("Training loss", figures["losses"], figures["traffic"]),
@@ -156,18 +157,22 @@ def _caption(name: str, section: Section) -> list[str]:
     first = section.aggregates[0]
     metric = name.removeprefix(VALIDATION)
     subject = SUBJECTS.get(name)
-    if subject is None:
+    has_final_values = any(row.to_target and row.to_target.final_values for row in section.aggregates)
+    if name == TIME_TO_TARGET and first.to_target is not None:
+        subject = f"Training time until a validation has {describe_target(first.to_target.target, first.units)}"
+    elif subject is None:
         subject = f"Validation {METRIC_NAMES.get(metric, metric)} against training time, epochs and data sent"
-    elif name == "speed" and first.to_target is not None:
-        subject += f", and training time until a validation has {describe_target(first.to_target.target, first.units)}"
+    elif name == "speed" and has_final_values:
+        subject += ", and the target's metric at the last validation"
     sentences = [f"{subject}."]
 
     rounds = section.comparison.rounds
     repeats = f"{rounds} rounds" if first.to_target is None else f"{rounds} seeds"
     if rounds == 1:
         sentences.append("Each run was measured once.")
-    elif name == "speed":
-        sentences.append(f"A bar is the median of up to {repeats}, and its line spans them.")
+    elif name in COMPARED_BARS:
+        mark = "A bar or dot" if name == "speed" and has_final_values else "A bar"
+        sentences.append(f"{mark} is the median of up to {repeats}, and its line spans them.")
     elif name == "costs":
         sentences.append(f"A bar is the median of up to {repeats}.")
     else:
@@ -175,12 +180,14 @@ def _caption(name: str, section: Section) -> list[str]:
     results = section.comparison.all_results
     if len(results) == rounds * len(section.aggregates) and all(result.is_complete for result in results):
         sentences[-1] = sentences[-1].replace("up to ", "")
-    if name == "speed":
+    if name in COMPARED_BARS:
         first_labels = {row.hetero: row.label for row in reversed(section.aggregates)}
         base = first.label if len(set(first_labels.values())) == 1 else "the first of its scenario"
         sentences.append(f"A factor says how many times as fast as {base} a run is, round by round.")
+    if name == TIME_TO_TARGET:
+        sentences.append("A run has no factor if the validations are too rare to tell which of the two was sooner.")
     if any(aggregate.figures.uncompressed for aggregate in section.aggregates):
-        mark = "A hatched bar" if name in ("speed", "costs") else "A dotted line"
+        mark = "A hatched bar" if name in (*COMPARED_BARS, "costs") else "A dotted line"
         sentences.append(f"{mark} is a run whose compressor did nothing.")
     return sentences
 

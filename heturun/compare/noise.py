@@ -3,18 +3,42 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from itertools import combinations
+from itertools import permutations
 from math import comb, inf, log, sqrt
 from statistics import mean, median, stdev
+from typing import NamedTuple
 
 import numpy as np
 
 from heturun.compare.metrics import Curve
 
 ByRound = Mapping[int, float]
-LEAST_ROUNDS = 2  # one shows nothing of the noise
-RISK = 0.05  # of naming a winner among equal runs
-LEAST_LEAD = 1.05  # a smaller one may come from the order of the trials, which is the same in every round
+LEAST_ROUNDS = 2  # a single round shows nothing of the noise
+RISK = 0.05  # probability of naming a winner among equal runs
+LEAST_LEAD = 1.05  # a smaller lead may come from the order of the trials, which is the same in every round
+
+
+class Times(NamedTuple):
+    """A run's time in each round, which is known to lie above `earliest` and at most at `latest`.
+
+    A target is met at some time between two validations. A time per sample is exact, so both bounds are equal.
+    Both are infinite in a round that has missed the target.
+    """
+
+    earliest: ByRound
+    latest: ByRound
+
+    def is_before(self, other: Times) -> bool:
+        """Return whether this run's interval ends before the other's begins, in most of the rounds that both have.
+
+        >>> early, late = Times({1: 0}, {1: 4}), Times({1: 5}, {1: 10})
+        >>> early.is_before(late), late.is_before(early), early.is_before(Times({1: 3}, {1: 10}))
+        (True, False, False)
+        """
+        numbers = self.latest.keys() & other.latest.keys()
+        reached = [number for number in numbers if self.latest[number] < inf]
+        ahead = [number for number in reached if self.latest[number] <= other.earliest[number]]
+        return 2 * len(ahead) > len(numbers)
 
 
 def margin_of_mean(values: Sequence[float]) -> float:
@@ -28,19 +52,26 @@ def _quantile(degrees_of_freedom: int, risk: float) -> float:
     return float(stdtrit(degrees_of_freedom, 1 - risk / 2))
 
 
-def leaders(seconds: Mapping[str, ByRound]) -> list[str]:
+def leaders(times: Mapping[str, Times]) -> list[str]:
     """Return the winner alone, or else the runs that may be the quickest, given their times per sample or to a target.
 
-    A winner beats every other run in a paired t-test on the logarithms. Without one, any pair of runs could drop one
-    from the list, so the pairs share the risk (Bonferroni). One pair's few rounds are too weak for so small a risk, so
-    that second test takes its noise from all runs.
+    A winner's intervals lie before those of every other run, and it beats each in a paired t-test on the logarithms of
+    the times. Without a winner, any pair of runs could drop one from the list, so the pairs share the risk
+    (Bonferroni). One pair's few rounds are too weak for so small a risk, so that second test takes its noise from all
+    runs.
 
-    >>> leaders({"a": {1: 10, 2: 21}, "b": {1: 30, 2: 60}}), leaders({"a": {1: 10, 2: 10}, "b": {1: 11, 2: 19}})
-    (['a'], ['a', 'b'])
+    >>> quick = Times({1: 5, 2: 10}, {1: 10, 2: 21})
+    >>> leaders({"a": quick, "b": Times({1: 20, 2: 40}, {1: 30, 2: 60})})
+    ['a']
+    >>> leaders({"a": quick, "b": Times({1: 0, 2: 0}, {1: 30, 2: 60})})
+    ['a', 'b']
     """
+    seconds = {label: run_times.latest for label, run_times in times.items()}
     best = quickest(seconds)
     beaten = {}
     for label in seconds:
+        if not times[best].is_before(times[label]):
+            continue
         leads = _leads(seconds[best], seconds[label])
         if len(leads) >= LEAST_ROUNDS and mean(leads) > max(log(LEAST_LEAD), margin_of_mean(leads)):
             beaten[label] = leads
@@ -60,17 +91,20 @@ def quickest(seconds: Mapping[str, ByRound]) -> str:
     return min(seconds, key=lambda label: median(seconds[label].values()))
 
 
-def are_level(seconds: Sequence[ByRound]) -> bool:
+def are_level(times: Sequence[Times]) -> bool:
     """Return whether the confidence interval of every pair's ratio is so narrow that neither has the least lead.
 
+    That must hold wherever the times lie within their bounds.
+
     >>> steady = {1: 100, 2: 101, 3: 100}
-    >>> are_level([steady, {1: 101, 2: 101, 3: 100}]), are_level([steady, {1: 90, 2: 101, 3: 110}])
+    >>> exact, coarse = Times(steady, steady), Times({1: 50, 2: 50, 3: 50}, steady)
+    >>> are_level([exact, exact]), are_level([exact, coarse])
     (True, False)
     """
-    if any(inf in rounds.values() for rounds in seconds):
+    if any(inf in run_times.latest.values() for run_times in times):
         return False
-    for first, second in combinations(seconds, 2):
-        leads = _leads(first, second)
+    for first, second in permutations(times, 2):
+        leads = _leads(first.earliest, second.latest)
         if len(leads) < LEAST_ROUNDS or abs(mean(leads)) + margin_of_mean(leads) > log(LEAST_LEAD):
             return False
     return True

@@ -27,7 +27,8 @@ class Notes(NamedTuple):
         if comparison.command and has_one_round and ONE_ROUND in sentences:
             sentences[sentences.index(ONE_ROUND)] += " Repeat the command with --rounds 3."
         if comparison.command and any(UNRANKED in sentence for sentence in sentences):
-            sentences.append("More --rounds may settle the order of those that cannot be ranked.")
+            remedy = "More --rounds" if comparison.target is None else "More --rounds, or a smaller --eval-steps,"
+            sentences.append(f"{remedy} may settle the order of the runs that cannot be ranked.")
         lists = {"Differences in the settings": differences(comparison), "Warnings": warning_lines(comparison)}
         return cls(partial_notice(comparison), sentences, describe_setups(comparison), caveats(aggregates), lists)
 

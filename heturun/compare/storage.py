@@ -2,8 +2,8 @@
 
 OUT/results.json    all metrics; an interrupted comparison resumes from it
     index.html      the self-contained report
-    table.md, target.png, speed.png, validation-METRIC.png, losses.png, traffic.png, costs.png; a PDF of each chart
-    validation.csv, losses.csv
+    speed.png, time-to-target.png, target.png, validation-METRIC.png, losses.png, traffic.png, costs.png, and their PDFs
+    table.md, validation.csv, losses.csv
     profiles/       the measurements of the blocks that the trials share
     trials/001 ...  each trial's log.txt, metrics.jsonl, summary.json and tensorboard/; checkpoint/ until it ends
 """

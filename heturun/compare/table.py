@@ -296,7 +296,16 @@ TARGET_COLUMNS = (
         TIME,
     ),
     _target_column(
-        "sooner", "the first run's time over this one's with the same seed: the median of these ratios", _sooner
+        "previous validation",
+        "training time until the validation before that one, or 0; the run has met the target between the two",
+        lambda runs, unit: _cost(runs.times.earliest, unit),
+        TIME,
+    ),
+    _target_column(
+        "sooner",
+        "the first run's time over this one's with the same seed: the median of these ratios, "
+        "given only if the two runs' intervals between those validations are apart in most rounds",
+        _sooner,
     ),
     _target_column(
         "samples to target",

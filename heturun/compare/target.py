@@ -10,7 +10,7 @@ from statistics import mean, median
 from typing import NamedTuple
 
 from heturun.compare.metrics import Validation, value_at_samples
-from heturun.compare.noise import ByRound, margin_of_mean
+from heturun.compare.noise import ByRound, Times, margin_of_mean
 from heturun.compare.results import Outcome, Result
 from pipeline.core.config.base import FIT
 from pipeline.core.target import FRACTIONS, Target
@@ -74,10 +74,22 @@ class TargetRuns:
         return self.costs(_seconds)
 
     @property
+    def times(self) -> Times:
+        """The times of the two validations between which each round has met the target."""
+        return self._times_of(self.runs)
+
+    @property
     def times_sooner(self) -> float | None:
-        """The median ratio of the baseline's time to this variant's; None if either has missed the target."""
-        own_s = self.seconds
-        baseline_s = self._costs_of(self.baseline, _seconds)
+        """The median ratio of the baseline's time to this variant's.
+
+        It is None if either has missed the target, or if their validations are too rare to tell which was sooner.
+        """
+        own = self.times
+        baseline = self._times_of(self.baseline)
+        if not own.is_before(baseline) and not baseline.is_before(own):
+            return None
+        own_s = own.latest
+        baseline_s = baseline.latest
         ratios = []
         for number in own_s.keys() & baseline_s.keys():
             if math.inf in (own_s[number], baseline_s[number]) or not own_s[number]:
@@ -121,6 +133,15 @@ class TargetRuns:
         if result.has_diverged or not result.figures.validations:
             return math.nan
         return self.target.value_in(result.figures.validations[-1].metrics)
+
+    def _times_of(self, runs: Mapping[int, Result]) -> Times:
+        latest = self._costs_of(runs, _seconds)
+        earliest = {}
+        for number, met_s in latest.items():
+            validations = runs[number].figures.validations
+            earlier_s = [validation.seconds for validation in validations if validation.seconds < met_s]
+            earliest[number] = math.inf if met_s == math.inf else max(earlier_s, default=0.0)
+        return Times(earliest, latest)
 
     def _costs_of(self, runs: Mapping[int, Result], cost: Callable[[Validation], float]) -> ByRound:
         costs = {}

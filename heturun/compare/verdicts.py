@@ -10,7 +10,16 @@ from statistics import median
 
 from heturun.compare.differences import describe_groups, listed
 from heturun.compare.metrics import RunMetrics
-from heturun.compare.noise import LEAST_LEAD, LEAST_ROUNDS, ByRound, are_level, is_clearly_lower_loss, leaders, quickest
+from heturun.compare.noise import (
+    LEAST_LEAD,
+    LEAST_ROUNDS,
+    ByRound,
+    Times,
+    are_level,
+    is_clearly_lower_loss,
+    leaders,
+    quickest,
+)
 from heturun.compare.results import UNKNOWN, Comparison, Outcome, Result
 from heturun.compare.scenarios import hetero_title
 from heturun.compare.table import Aggregate
@@ -49,16 +58,16 @@ def conclusions(aggregates: Sequence[Aggregate]) -> list[str]:
     has_one_round = False
     for hetero in dict.fromkeys(aggregate.hetero for aggregate in aggregates):
         here = [aggregate for aggregate in aggregates if aggregate.hetero == hetero]
-        seconds = {row.label: _known_seconds(row) for row in here if _known_seconds(row)}
-        can_rank = all(len(rounds) >= LEAST_ROUNDS for rounds in seconds.values())
-        has_one_round |= not can_rank and len(seconds) > 1
+        times = {row.label: _known_times(row) for row in here if _known_times(row).latest}
+        can_rank = all(len(run_times.latest) >= LEAST_ROUNDS for run_times in times.values())
+        has_one_round |= not can_rank and len(times) > 1
         sentence = ""
-        if seconds and here[0].to_target is not None:
+        if times and here[0].to_target is not None:
             describe = _first_at_target if can_rank else _times_to_target
-            sentence = describe(here[0].units.target(here[0].to_target.target), seconds, here[0].units)
-        elif can_rank and len(seconds) > 1:
-            sentence = _fastest(here, seconds)
-        unknown = [row.label for row in here if row.label not in seconds]
+            sentence = describe(here[0].units.target(here[0].to_target.target), times, here[0].units)
+        elif can_rank and len(times) > 1:
+            sentence = _fastest(here, times)
+        unknown = [row.label for row in here if row.label not in times]
         if sentence and unknown:
             sentence += f"; there is no result for {listed(unknown)}"
         if sentence:
@@ -81,13 +90,18 @@ def _idle_compressors(aggregates: Sequence[Aggregate]) -> list[str]:
     return list(dict.fromkeys(sentences))
 
 
-def _known_seconds(row: Aggregate) -> ByRound:
+def _known_times(row: Aggregate) -> Times:
     """Return what ranks a run: its times to the target, or else per sample."""
     if row.to_target is not None:
-        return row.to_target.seconds
+        return row.to_target.times
     if row.figures.is_unfinished:
-        return {}
-    return {number: 1 / speed for number, speed in row.speed_by_round.items() if speed}
+        return Times({}, {})
+    per_sample_s = {number: 1 / speed for number, speed in row.speed_by_round.items() if speed}
+    return Times(per_sample_s, per_sample_s)
+
+
+def _latest(times: Mapping[str, Times]) -> dict[str, ByRound]:
+    return {label: run_times.latest for label, run_times in times.items()}
 
 
 def caveats(aggregates: Sequence[Aggregate]) -> list[str]:
@@ -137,8 +151,9 @@ def _with_misses(label: str, seconds: ByRound) -> str:
     return f"{label} in {list(seconds.values()).count(math.inf)} of {len(seconds)} rounds"
 
 
-def _times_to_target(target: str, seconds: Mapping[str, ByRound], units: Units) -> str:
+def _times_to_target(target: str, times: Mapping[str, Times], units: Units) -> str:
     """State each variant's time to the target without ranking them."""
+    seconds = _latest(times)
     medians = _reaching(seconds)
     missing = [_with_misses(label, seconds[label]) for label in seconds if label not in medians]
     if not medians:
@@ -150,19 +165,20 @@ def _times_to_target(target: str, seconds: Mapping[str, ByRound], units: Units) 
     return sentence
 
 
-def _first_at_target(target: str, seconds: Mapping[str, ByRound], units: Units) -> str:
+def _first_at_target(target: str, times: Mapping[str, Times], units: Units) -> str:
     """Say which variant's time to the target is the shortest."""
+    seconds = _latest(times)
     medians = _reaching(seconds)
     if not medians:
         return f"no variant reaches {target} in most of its rounds"
-    reaching = {label: seconds[label] for label in medians}
+    reaching = {label: times[label] for label in medians}
     first = leaders(reaching)
     soonest = units.duration(min(medians.values()))
     if len(medians) == 1:
         sentence = f"{first[0]} reaches {target} after {soonest}"
     elif len(first) == 1:
         sentence = f"{first[0]} reaches {target} first, after {soonest}"
-    elif are_level([seconds[label] for label in first]):
+    elif are_level([times[label] for label in first]):
         sentence = f"{listed(first)} reach {target} equally soon, {WITHIN}, after {soonest}"
     else:
         span = units.duration(*(medians[label] for label in first))
@@ -174,33 +190,33 @@ def _first_at_target(target: str, seconds: Mapping[str, ByRound], units: Units) 
     return sentence
 
 
-def _behind_leaders(seconds: Mapping[str, ByRound], first: Sequence[str]) -> str:
+def _behind_leaders(times: Mapping[str, Times], first: Sequence[str]) -> str:
     """Return a clause on the runs that are clearly slower, if there is no single winner to say that of."""
-    slower = [label for label in seconds if label not in first]
+    slower = [label for label in times if label not in first]
     if len(first) == 1 or not slower:
         return ""
     verb = "is" if len(slower) == 1 else "are"
-    return f"; {listed(slower)} {verb} slower than {quickest(seconds)}"
+    return f"; {listed(slower)} {verb} slower than {quickest(_latest(times))}"
 
 
-def _fastest(aggregates: Sequence[Aggregate], seconds: Mapping[str, ByRound]) -> str:
+def _fastest(aggregates: Sequence[Aggregate], times: Mapping[str, Times]) -> str:
     """Say which variants have the highest throughput, and which the lowest loss at equal time."""
-    fastest = leaders(seconds)
+    fastest = leaders(times)
     baseline = aggregates[0].label
     speed_up = max(row.speed_up or 0.0 for row in aggregates if row.label in fastest)
-    beats_baseline = speed_up and baseline in seconds and baseline not in fastest
+    beats_baseline = speed_up and baseline in times and baseline not in fastest
     if len(fastest) > 1:
         sentence = f"{listed(fastest)} {UNRANKED} by speed"
-        if are_level([seconds[label] for label in fastest]):
+        if are_level([times[label] for label in fastest]):
             sentence = f"{listed(fastest)} are equally fast, {WITHIN}"
         if beats_baseline:
             sentence += f", and have up to {speed_up:.2f}x the speed of {baseline}"
-        sentence += _behind_leaders(seconds, fastest)
+        sentence += _behind_leaders(times, fastest)
     elif beats_baseline:
         sentence = f"{fastest[0]} trains {speed_up:.2f}x as fast as {baseline}"
     else:
         sentence = f"{fastest[0]} is the fastest"
-    return "; ".join(filter(None, [sentence, _lowest_loss([row for row in aggregates if row.label in seconds])]))
+    return "; ".join(filter(None, [sentence, _lowest_loss([row for row in aggregates if row.label in times])]))
 
 
 def _lowest_loss(aggregates: Sequence[Aggregate]) -> str:

@@ -143,13 +143,24 @@ def test_seeds_are_a_median_in_a_band_and_the_first_figure_has_their_ranges(axes
     assert sorted({y for x, y in corners if x == pytest.approx(200 / 60)}) == pytest.approx([20, 90])
     assert panel.get_title("left") == "Pipeline 1 is 5 times slower"
 
-    speed, time = charts["speed"]
+    speed, final = charts["speed"]
+    assert final.get_xlabel() == "final accuracy (%)"
+    dot, spread = final.lines[:2]
+    assert [*dot.get_xdata(), *spread.get_xdata()] == pytest.approx([90, 80, 90])
+    assert 0 < final.get_xlim()[0] < 30 and final.get_xlim()[1] > 100
+
+    (time,) = charts["time-to-target"]
     assert time.get_xlabel() == "time to accuracy ≥ 75 % (min)"
     assert [bar.get_width() for bar in time.patches] == pytest.approx([200 / 60])
     assert time.lines[0].get_xdata() == pytest.approx([100 / 60, 300 / 60])
-    assert [text.get_text() for text in time.texts] == ["3.33   1.00x", "missed in 2 of 3\nnothing was compressed"]
+    assert [text.get_text() for text in time.texts] == ["3.33", "missed in 2 of 3\nnothing was compressed"]
     assert [bool(bar.get_hatch()) for bar in speed.patches] == [False, True]
     assert (of_a.get_linestyle(), of_b.get_linestyle()) == ("-", ":")
+
+
+def test_a_diverged_round_is_named_in_place_of_a_final_value(axes_of) -> None:
+    _, final = axes_of([*SEEDS, seed(B, 1, (0.5, math.nan)), seed(B, 2, (0.5, 0.9))])["speed"]
+    assert [text.get_text() for text in final.texts] == ["90", "diverged in 1 of 2"]
 
 
 def test_many_scenarios_go_into_rows(axes_of) -> None:
@@ -177,7 +188,7 @@ def test_the_notes_leave_out_what_is_equal_or_obvious(page_of) -> None:
     results += [*run("AD-PSGD", "adpsgd", (30, 12)), *run("partial reduce", "preduce", (9, 35))]
     results += run("local SGD", "local_sgd", (35, 9))
     visible = page_of(Comparison(command=("train",), results=tuple(results), target=Target.parse("loss=1")))
-    assert "after a median of 20 to 22 s, but cannot be ranked. More --rounds may" in visible
+    assert "after a median of 20 to 22 s, but cannot be ranked. More --rounds, or a smaller" in visible
     assert "staleness: replicas that drift apart between averages for AD-PSGD, partial reduce, local SGD." in visible
     assert "synchroniser: allreduce for mine --compressor: int8 for mine; not given for the others" in visible
 

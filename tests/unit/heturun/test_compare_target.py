@@ -90,20 +90,21 @@ def run(*options, flags=()):
 def test_each_variant_gets_its_costs_to_the_target_and_a_miss_shows(launches, capsys):
     assert run("--target", "acc=90%") == 0
     printed = capsys.readouterr().out
-    plain, quick, lossy = (line.split(" | ")[1:8] for line in printed.splitlines()[2:5])
+    plain, quick, lossy = (line.split(" | ")[1:9] for line in printed.splitlines()[2:5])
     assert plain == [
         "3 of 3",
         "20 (10 to 30)",
-        "1.00x",
+        "10 (0 to 20)",
+        "n/a",
         "160 (80 to 240)",
         "40 (20 to 60)",
         "91 (90 to 95)",
         "n/a",
     ]
-    assert quick[1:3] == ["5 (5 to 7.5)", "4.00x"]
-    assert quick[6] == "+2 ± 2.5"  # of 1, 2 and 3 points
-    assert lossy[:3] == ["1 of 3", "missed (1 to missed)", "n/a"]
-    assert lossy[5:] == ["nan", "n/a"]
+    assert quick[1:4] == ["5 (5 to 7.5)", "2.5 (2.5 to 5)", "4.00x"]
+    assert quick[7] == "+2 ± 2.5"  # of 1, 2 and 3 points
+    assert lossy[:4] == ["1 of 3", "missed (1 to missed)", "missed (0 to missed)", "n/a"]
+    assert lossy[6:] == ["nan", "n/a"]
     assert "quick reaches acc >= 90 % first, after 5 s; it is missed by lossy in 2 of 3 rounds." in printed
     assert Path("out/target.png").read_bytes().startswith(b"\x89PNG")
     assert not any("--max-steps" in flags for flags in launches)
@@ -249,10 +250,48 @@ def verdicts(times, noise, target, comparisons=600):
         results = []
         for trial in trials:
             seconds = times[int(trial.variant.label[3:])] * generator.gauss(1, noise)
-            figures = RunMetrics(samples_per_s=1 / seconds, validations=(Validation(seconds, 1, 0, {"acc": 1.0}),))
+            validations = (Validation(0.999 * seconds, 1, 0, {"acc": 0.0}), Validation(seconds, 2, 0, {"acc": 1.0}))
+            figures = RunMetrics(samples_per_s=1 / seconds, validations=validations)
             results.append(Result(trial=trial, figures=figures))
         (sentence,) = conclusions(aggregate_results(results, target))
         yield sentence
+
+
+def ranking(**intervals):
+    """Return the verdict and the last run's factor, if each round meets the target between these two validations."""
+    results = []
+    for label, rounds in intervals.items():
+        for number, (before_s, met_s) in enumerate(rounds, 1):
+            validations = [Validation(before_s, 1, 0, {"acc": 0.0})] if before_s else []
+            figures = RunMetrics(validations=(*validations, Validation(met_s, 2, 0, {"acc": 1.0})))
+            results.append(Result(trial=Trial(Variant(label, ()), "", number), figures=figures))
+    rows = aggregate_results(results, Target.parse("acc=90%"))
+    (sentence,) = conclusions(rows)
+    return sentence, rows[-1].to_target.times_sooner
+
+
+@pytest.mark.parametrize(
+    ("slow", "factor"),
+    [
+        ([(0, 20)] * 3, None),  # the first interval begins at 0
+        ([(9, 20)] * 3, None),
+        ([(11, 20), (9, 20), (9, 20)], None),
+        ([(11, 20), (11, 20), (9, 20)], 2),
+        ([(11, 20)] * 3, 2),
+    ],
+)
+def test_a_factor_and_a_winner_need_intervals_that_are_apart_in_most_rounds(slow, factor):
+    quick = [(5, 10)] * 3
+    sentence, times_sooner = ranking(slow=slow, quick=quick)
+    assert times_sooner == factor
+    assert sentence.startswith("quick reaches acc >= 90 % first") == bool(factor)
+    assert ("cannot be ranked" in sentence) == (not factor)
+    assert ranking(quick=quick, slow=slow)[1] == (factor and 1 / factor)
+
+
+def test_runs_that_meet_the_target_at_the_same_rare_validation_are_not_called_equal():
+    assert "cannot be ranked" in ranking(a=[(5, 10)] * 3, b=[(5, 10)] * 3)[0]
+    assert "equally soon" in ranking(a=[(9.9, 10)] * 3, b=[(9.9, 10)] * 3)[0]
 
 
 def share_with_a_winner(times, noise, target):
