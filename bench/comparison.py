@@ -1,7 +1,7 @@
 """Which setting reaches a model soonest, on 16 simulated GPUs.
 
     python bench/comparison.py          the recommended flags for each situation, and then the whole matrix
-    python bench/comparison.py readme   only the recommended flags, some of which the README shows
+    python bench/comparison.py readme   only the recommended flags
     python bench/comparison.py cards    the presets' jobs on several cards and links, with and without the host's work
 
 Every figure of the first two is the result of a `heturun simulate` command, which is printed to stderr. Its flags are
@@ -70,7 +70,7 @@ class Situation:
 
     Attributes:
         hetero: the slowdowns that come and go, as the value of --hetero. Lasting ones are in the cluster file.
-        without_slow: stock PyTorch's layout without the GPUs that stay slow, if there are any.
+        without_slow: the baseline's layout without the GPUs that stay slow, if there are any.
     """
 
     job: str
@@ -91,7 +91,7 @@ class Situation:
 
     @property
     def stock(self) -> dict[str, str]:
-        """What stock PyTorch offers here, and the flags with which heturun does the same."""
+        """The candidates for the baseline, and the flags that simulate each."""
         if self.job == LARGE:
             stock = {}
             for schedule in ("1f1b", "zb-h1", "zb-v"):
@@ -141,7 +141,7 @@ SITUATIONS = {
 
 
 class Row(NamedTuple):
-    """The flags to use in a situation. Their progress, stock PyTorch's and partial reduce's are in per cent."""
+    """The flags to use in a situation. Their progress, the baseline's and partial reduce's are in per cent."""
 
     situation: str
     flags: str
@@ -192,14 +192,14 @@ def jobs_of(row: Row) -> list[Job]:
 
 
 def best_stock(situation: Situation, results: Results) -> tuple[str, float]:
-    """Return stock PyTorch's best and its progress; it is taken to waste no sample. Of equals, the plainest."""
+    """Return the best baseline, or the plainest of equals, and its progress. It is taken to waste no sample."""
     by_name = {name: results[situation, flags] for name, flags in situation.stock.items()}
     speeds = {name: result.speed for name, result in by_name.items() if result.fits}
     return max(speeds.items(), key=lambda entry: round(entry[1]))
 
 
 def recommended_table(results: Results) -> Iterator[list[str]]:
-    yield ["situation", "flags to add", "progress", "stock PyTorch's best", "PipeDream with `--preduce`"]
+    yield ["situation", "flags to add", "progress", "baseline", "PipeDream with `--preduce`"]
     for row in recommended_rows():
         situation = SITUATIONS[row.situation]
         ours = results[situation, row.flags]
@@ -225,7 +225,7 @@ def _fitting(situation: Situation, results: Results) -> dict[str, Result]:
 
 
 def situation_table(results: Results) -> Iterator[list[str]]:
-    yield ["", "situation", "cluster file", "profile", "stock PyTorch's best"]
+    yield ["", "situation", "cluster file", "profile", "baseline"]
     for letter, (name, situation) in zip(ascii_uppercase, SITUATIONS.items(), strict=False):
         slowdowns = f" (`--hetero {situation.hetero}`)" if situation.hetero else ""
         stock, _ = best_stock(situation, results)
@@ -262,7 +262,7 @@ def draw(results: Results, path: Path) -> None:
         panel.set_title(title.replace(", ", "\n", 1), fontsize=9)
         panel.set_yticks(range(len(names)), names, fontsize=8)
         panel.set(xlim=(0, 100), ylim=(len(names) - 0.4, -0.6))
-    legend = "Grey: speed. Blue: progress, where it is known. Orange: stock PyTorch's best."
+    legend = "Grey: speed. Blue: progress, where it is known. Orange: the baseline."
     figure.supxlabel(f"% of {GPUS} GPUs that never communicate. {legend}")
     figure.savefig(path, dpi=90)
 
@@ -330,7 +330,7 @@ def main() -> None:
         results = dict(zip(jobs, pool.starmap(simulated, jobs, chunksize=1), strict=True))
 
     print(f"Simulated speed times estimated sample efficiency, in % of {GPUS} GPUs that never communicate.")
-    print("Stock PyTorch leaves out FSDP and DDP's PowerSGD hook. Both sides leave out data loading.")
+    print("The baseline leaves out FSDP and DDP's PowerSGD hook. Both sides leave out data loading.")
     print("†: heturun's flushed pipelines under all-reduce. ?: the sample efficiency is not measured.")
     print_table(recommended_table(results), text_columns=2)
     if options.table == "readme":

@@ -1,4 +1,4 @@
-"""Every row of recommended flags, in the benchmarks and the README, gives its figures and trains."""
+"""Every row of recommended flags in the benchmarks gives its figures and trains, and the README repeats them truly."""
 
 import json
 import math
@@ -32,31 +32,20 @@ def table_rows(page):
     return page[page.index("| situation | flags to add |") :].partition("\n\n")[0].splitlines()[2:]
 
 
-def test_the_benchmark_reads_every_row_and_has_the_readmes_base_commands():
+def test_the_benchmark_reads_every_row_and_the_page_has_their_base_commands():
     assert len(ROWS) == len(table_rows(BENCHMARKS)) > 0
-    assert all(SITUATIONS[row.situation].job in README for row in ROWS)
+    assert all(SITUATIONS[row.situation].job in BENCHMARKS for row in ROWS)
 
 
-def test_the_readmes_rows_are_those_of_the_benchmarks():
-    rows = table_rows(README)
-    assert rows and all(row.count("|") == 5 and f"\n{row}" in BENCHMARKS for row in rows)
-
-
-def test_the_readmes_first_screen_has_the_figures_of_the_benchmarks():
-    first_screen = " ".join(README.partition("\n## ")[0].split())
-
-    def median_in(heading, setting):
-        section = BENCHMARKS.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
-        return re.search(rf"^\| {re.escape(setting)} \|.*? (\d+) \(\d+ to \d+\) \|", section, re.MULTILINE)[1]
-
-    (slow_host,) = (row for row in ROWS if row.situation == "ResNet-50, one host at half speed")
-    slow_link = "A slow link, beside DDP"
-    moving = "A moving straggler, beside DDP"
-    assert re.findall(r"(\d+) %[^%]*? (\d+) %", first_screen) == [
-        (str(slow_host.progress), str(slow_host.stock)),
-        (median_in(slow_link, "`--compressor int8`"), median_in(slow_link, "DDP with its bf16 hook")),
-        (median_in(moving, "`--preduce`"), median_in(moving, "DDP")),
-    ]
+def test_the_readmes_factors_are_those_of_the_benchmarks():
+    moving = BENCHMARKS.partition("\n## A moving straggler, beside DDP\n")[2]
+    expected = {"--preduce": float(re.search(r"Partial reduce is thus ([\d.]+)", moving)[1])}
+    simulated = {"--replan": "ResNet-50, one host at half speed", "--compressor int8": "BERT-base, equal GPUs"}
+    for flags, situation in simulated.items():
+        (row,) = (row for row in ROWS if row.situation == situation and row.flags.endswith(flags))
+        expected[flags] = row.progress / row.stock
+    shown = dict(re.findall(r"\| `(.*)` \| ([\d.]+)x \|", README))
+    assert shown == {flags: f"{factor:.1f}" for flags, factor in expected.items()}
 
 
 def test_stock_pytorch_may_leave_out_what_stays_slow_in_every_situation():
