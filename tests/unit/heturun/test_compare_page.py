@@ -173,7 +173,7 @@ def test_tables_have_the_units_of_the_charts_and_say_what_their_columns_mean(pag
     visible = page_of(Comparison(results=tuple(SEEDS), target=Target.parse("acc=75%")))
     assert "time to target (min)" in visible and "3.33 (1.67 to 5)" in visible and "after 3.33 min" in visible
     assert "sent to target (kB)" in visible and "final value (%)" in visible and "90 (80 to 90)" in visible
-    assert visible.index("90 (80 to 90)") < visible.index("the first run's time over") < visible.index("The whole runs")
+    assert visible.index("90 (80 to 90)") < visible.index("between the two") < visible.index("The whole runs")
 
 
 def test_the_notes_leave_out_what_is_equal_or_obvious(page_of) -> None:
