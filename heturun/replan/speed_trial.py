@@ -1,9 +1,12 @@
-"""Judges an optional relaunch by measured speed, which covers any error of the cost model. It is pure.
+"""Judge an optional relaunch by its measured speed, which catches any error of the cost model. Does no I/O.
 
-As in the planner, each layout's speed counts times its sample efficiency: "slower" means less progress.
+As in the planner, layouts are compared by progress: speed times sample efficiency.
 
-relaunch ──► slower than before? ──► go back, and distrust predictions for the hosts that it added
-                                        └──► slower still, so the layout was not to blame? ──► return, for good
+1. After a relaunch, the new layout is on trial against the old one, the baseline.
+2. If the new layout is slower, the job goes back to the old one. Later predictions are lowered for the hosts that the
+   new layout added, or for that layout if it added none.
+3. If the old layout is now slower still, the new one was not the cause. The job returns to the new layout, the
+   predictions are restored, and the trial ends.
 """
 
 from __future__ import annotations
@@ -17,10 +20,10 @@ from heturun.replan.replanner import Launch, Replanner
 from pipeline.placement import Device
 from pipeline.replan.workload import Layout
 
-SLOWER = 0.93  # of the earlier progress; a smaller loss may be noise
-LEAST_READINGS = 5
-LEAST_TRUST = 0.001
-TRIAL_S = 600.0  # of training, after which a layout has passed
+SLOWER = 0.93  # a layout fails below this share of the baseline's progress; a smaller loss may be noise
+LEAST_READINGS = 5  # readings per pipeline that a measured speed needs
+LEAST_TRUST = 0.001  # smallest factor by which a predicted speed is corrected
+TRIAL_S = 600.0  # seconds of training after which a layout has passed its trial
 
 
 class Reading(NamedTuple):
@@ -35,14 +38,14 @@ class SpeedMeter:
     """The recent readings of one attempt, by pipeline.
 
     Attributes:
-        window_s: how long a speed is measured for.
+        window_s: the seconds of training over which a speed is measured.
     """
 
     window_s: float
     readings: Mapping[int, tuple[Reading, ...]] = field(default_factory=dict)
 
     def read(self, newest: Mapping[int, Reading]) -> SpeedMeter:
-        """Return the meter with the newest reading of each live pipeline. It starts afresh if these have changed."""
+        """Return the meter with each live pipeline's newest reading. It starts afresh if the set of them changes."""
         if newest.keys() != self.readings.keys():
             return replace(self, readings={pipeline: (reading,) for pipeline, reading in newest.items()})
         readings = {}
@@ -55,10 +58,11 @@ class SpeedMeter:
 
     @property
     def trial_s(self) -> float:
+        """The seconds of training that a trial lasts."""
         return max(TRIAL_S, 2 * self.window_s)
 
     def spans(self, seconds: float) -> bool:
-        """Return whether every pipeline has enough readings over that time."""
+        """Return whether every pipeline has enough readings, and they cover at least `seconds`."""
         return bool(self.readings) and all(
             len(series) >= LEAST_READINGS and series[-1].seconds - series[0].seconds >= seconds
             for series in self.readings.values()
@@ -69,7 +73,10 @@ class SpeedMeter:
         return sum(_speed(_last(series, self.window_s)) for series in self.readings.values())
 
     def better_half(self) -> float:
-        """Return the speed in the faster half of the readings, so that no warm-up or single stall decides."""
+        """Return the speed in the first or second half of the readings, whichever is higher.
+
+        Thus neither a warm-up nor a single stall decides a trial.
+        """
         early = 0.0
         late = 0.0
         for series in self.readings.values():
@@ -80,7 +87,7 @@ class SpeedMeter:
 
 
 def _last(series: tuple[Reading, ...], seconds: float) -> tuple[Reading, ...]:
-    """Return the shortest end of a series that spans `seconds` and has enough readings."""
+    """Return the fewest latest readings that cover `seconds` and number at least `LEAST_READINGS`."""
     first = 0
     while len(series) - first > LEAST_READINGS and series[-1].seconds - series[first + 1].seconds >= seconds:
         first += 1
@@ -96,7 +103,8 @@ class Baseline(NamedTuple):
     """A layout that the job has left, and its measured speed.
 
     Attributes:
-        promised: the progress that the planner's predicted gain would give; None if the job has gone back from it.
+        promised: the progress that the planner predicts for the layout that replaced this one. It is None if the job
+            left this layout because it had failed its trial.
     """
 
     launch: Launch
@@ -114,9 +122,9 @@ class SpeedTrials:
     """Immutable state of the trials, over all attempts.
 
     Attributes:
-        baseline: what the running layout must match; None if it is not on trial.
-        slower_hosts: for each host that has made the job slower, that layout's measured over its promised progress.
-        slower_layouts: the same for layouts that had added no host.
+        baseline: the layout whose progress the running one must match; None if the running layout is not on trial.
+        slower_hosts: host -> measured progress over promised progress, of the layout that added it and was slower.
+        slower_layouts: layout -> the same ratio, for slower layouts that added no host.
     """
 
     baseline: Baseline | None = None
@@ -129,21 +137,21 @@ class SpeedTrials:
         return min(self.slower_layouts.get(launch.layout, 1.0), *factors)
 
     def better(self, *launches: Launch | None) -> Launch | None:
-        """Return the first of these layouts with the highest corrected progress."""
+        """Return the layout with the highest corrected progress; of equal ones, the first."""
         known = [launch for launch in launches if launch is not None]
         return max(known, key=lambda launch: self.trust(launch) * launch.progress, default=None)
 
     def expected(self, proposed: Launch, running: Launch) -> float:
-        """Return the corrected progress of `proposed`, for comparison with the predicted one of `running`."""
+        """Return the corrected progress of `proposed`, on the scale of the predicted progress of `running`."""
         return proposed.progress * self.trust(proposed) / self.trust(running)
 
     def begun(self, running: Launch, meter: SpeedMeter, *, gain: float) -> SpeedTrials:
-        """Return the state once the job leaves `running` for a layout with `gain` times its predicted progress."""
+        """Return the state after the job leaves `running` for a layout that promises `gain` times its progress."""
         speed = meter.recent()
         progress = speed * running.efficiency
         before = None if meter.spans(meter.window_s) else self.baseline
         if before is not None and before.promised is not None and progress < before.progress:
-            # `running` has not been judged yet, and must not lower the bar.
+            # `running` is slower than its own baseline and has not been judged yet, so that baseline stays.
             return replace(self, baseline=before._replace(promised=before.promised * gain))
         return replace(self, baseline=Baseline(running, speed, progress * gain))
 
@@ -167,7 +175,7 @@ class SpeedTrials:
         return replace(trials, baseline=Baseline(running, speed, None)), baseline
 
     def _rated(self, tried: Launch, before: Launch, factor: float) -> SpeedTrials:
-        """Correct all later predictions for what `tried` has changed."""
+        """Return the state with `factor` for the hosts that `tried` added to `before`, or else for its layout."""
         added = set(tried.placement.hosts) - set(before.placement.hosts)
         if added:
             return replace(self, slower_hosts={**self.slower_hosts, **dict.fromkeys(added, factor)})
@@ -182,7 +190,10 @@ def corrected_proposer(
     without: Collection[Device],
     afresh: bool = False,
 ) -> Callable[[], Launch | None]:
-    """Return `Replanner.proposer`, but for a call that also plans without the hosts that have made the job slower."""
+    """Return a function that proposes a layout, as `Replanner.proposer` does.
+
+    The function also plans without the hosts that have made the job slower, and returns the better of both layouts.
+    """
     with_all = replanner.proposer(hosts, afresh=afresh, without=without)
     others = [member for member in hosts if member.name not in trials.slower_hosts]
     if len(others) in (0, len(hosts)):

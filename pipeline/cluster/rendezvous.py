@@ -42,11 +42,12 @@ from pipeline.core.startup import listen_to_progress
 from pipeline.errors import PeerLost, UntrustedMessage, UserError
 
 STORE_KEY = "store"
-_EXCHANGE_BYTES = 4096
-_PAUSE_S = 1e-3
-_PROBE_S = 1.0
-_EARLY_TIMEOUT_S = 10.0  # of a connection to the store that only reports progress
-_served: dict[tuple[str, int], Store] = {}  # by MASTER_ADDR and MASTER_PORT, until a rendezvous takes it
+_EXCHANGE_BYTES = 4096  # size of each rank's buffer in `exchange`
+_PAUSE_S = 1e-3  # pause between two polls of an MPI request
+_PROBE_S = 1.0  # timeout of the connection that tests whether the store is listening
+_EARLY_TIMEOUT_S = 10.0  # timeout of the early connection to the store, which only reports start-up progress
+# (MASTER_ADDR, MASTER_PORT) -> a store that is already being served, and that the next rendezvous will use
+_served: dict[tuple[str, int], Store] = {}
 
 
 _STDERR = 2
@@ -70,9 +71,11 @@ class LauncherConnection(Protocol):
 
 
 class Rendezvous(NamedTuple):
-    """Result of the rendezvous. Keep a reference while the store is in use: C++ holds none to Python objects.
+    """The result of the rendezvous. Keep a reference while the store is in use: C++ holds none to Python objects.
 
-    `address` is this process's advertised address. `key` is the job's key; if None, the store is unauthenticated.
+    Attributes:
+        address: the address at which other ranks reach this process.
+        key: the job's key; if it is None, the store is unauthenticated.
     """
 
     store: Store
@@ -87,7 +90,7 @@ def open_store(
     """Connect to the job's store (rank 0 serves it) and set the interface variables for Gloo and NCCL.
 
     Args:
-        run: distinguishes the published address from those of the same processes' earlier runs.
+        run: a suffix for the published key, so that a second run in the same processes does not read an old address.
 
     Raises:
         PeerLost: rank 0, which `rank_zero` describes, did not appear in time.
@@ -123,13 +126,16 @@ def _open_store(
 
 
 def keep_serving(me: RankInfo, rendezvous: Rendezvous) -> None:
-    """Leave the store at MASTER_PORT to this process's next run, whose ranks may connect before this one has let go."""
+    """Keep the store at MASTER_PORT open for this process's next run.
+
+    Other ranks may connect for their next run before rank 0 has ended the present one.
+    """
     if me.store_address is not None and me.rank == 0 and not me.external_store:
         _served[me.store_address] = rendezvous.unsigned
 
 
 def adopt_store(me: RankInfo, store: Store) -> None:
-    """Use the store of a process group that is about to end for the rendezvous, if it is served at MASTER_PORT.
+    """Reuse the store of a process group that is about to be destroyed, if rank 0 serves it at MASTER_PORT.
 
     Faster ranks may have connected to it already, and would lose their connection to a store that is replaced.
     """
@@ -153,7 +159,7 @@ def share_progress(me: RankInfo, control: LauncherConnection | None) -> None:
 
 
 def stop_sharing_progress() -> None:
-    """Let go of the job's store, so that rank 0's port becomes free."""
+    """Drop the progress board's reference to the job's store, so that rank 0's port becomes free."""
     with BOARD.opening:
         BOARD.reach = lambda: None
         if isinstance(BOARD.values, StoreValues):
@@ -161,7 +167,10 @@ def stop_sharing_progress() -> None:
 
 
 def open_early(me: RankInfo) -> StoreValues | None:
-    """Connect to the store at MASTER_ADDR:MASTER_PORT, or serve it on rank 0; None if it is not there yet."""
+    """Open the store at MASTER_ADDR:MASTER_PORT before the rendezvous, to share start-up progress.
+
+    Rank 0 serves the store. The result is None if the job has no fixed address, or if the store is not listening yet.
+    """
     if (place := me.store_address) is None:
         return None
     here = networks()
@@ -209,10 +218,10 @@ def listening_address(agreed: str, address: str, here: Networks, *, one_host: bo
 
     Args:
         agreed: MASTER_ADDR. It may resolve locally to the loopback (Debian's 127.0.1.1), or belong to a proxy.
-        address: this process's advertised address, the fallback in those cases.
+        address: this process's advertised address, which is used if `agreed` gives no suitable local address.
     """
     resolved: list[str] = []
-    with suppress(OSError):  # it may still resolve on the other hosts
+    with suppress(OSError):  # the name may still resolve on the other hosts
         resolved = [str(entry[4][0]) for entry in socket.getaddrinfo(agreed, None, type=socket.SOCK_STREAM)]
     loopback = {candidate: ipaddress.ip_address(candidate.partition("%")[0]).is_loopback for candidate in resolved}
     mine = [candidate for candidate in resolved if loopback[candidate] or here.owner(candidate) is not None]
@@ -225,7 +234,11 @@ def listening_address(agreed: str, address: str, here: Networks, *, one_host: bo
 def _published_store(
     control: LauncherConnection, name: str, address: str, *, serves: bool, timeout_s: float, who: str
 ) -> Store:
-    """Serve or connect to a store whose address is published through the launcher. `who` describes its owner."""
+    """Serve or connect to a store whose address is published through the launcher.
+
+    Args:
+        who: the process that serves the store, as error messages name it.
+    """
     try:
         if serves:
             store, place = _serve(address, timeout_s)
@@ -238,7 +251,7 @@ def _published_store(
         raise PeerLost(f"the launcher went away: {error}") from error
     except TimeoutError as error:
         raise PeerLost(f"waited {timeout_s:g} s for {who} to publish its address") from error
-    weakref.finalize(store, lease.close)  # a clone of the store connects again
+    weakref.finalize(store, lease.close)  # the lease lives as long as the store, since a clone reconnects
     return store
 
 
@@ -254,7 +267,9 @@ def _lookup(control: LauncherConnection, name: str, deadline: ProgressDeadline) 
 def pipeline_store(
     control: LauncherConnection, address: str, here: Networks, *, name: str, serves: bool, timeout_s: float
 ) -> Store:
-    """Return one pipeline's store, served by its first stage, and set the interface variables. Keep a reference to it.
+    """Return a pipeline's own store, which its first stage serves, and set the interface variables for Gloo and NCCL.
+
+    The caller must keep a reference to the store while it is in use.
 
     Raises:
         PeerLost: the first stage did not publish its address in time.
@@ -305,7 +320,7 @@ def _serve(address: str, timeout_s: float, *, port: int = 0) -> tuple[Store, tup
     listener = socket.socket(family, socket.SOCK_STREAM)
     try:
         if port:
-            # a previous job may have left it in TIME_WAIT
+            # A previous job may have left the port in TIME_WAIT.
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         listener.bind((address, port))
         listener.listen(1024)

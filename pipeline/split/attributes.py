@@ -1,11 +1,15 @@
-"""Keep the Python state of the stages' models equal: modes, attributes, hooks, and whatever else their code names.
+"""Keep the Python state of the model equal on all stages: modes, attributes, hooks, and variables that its code reads.
 
-Before each call and each backward, the program's stage sends what has changed since the last one. After a forward, a
-serving stage sends what its layers have changed. Plain values and tensors travel, and a function that all stages have
-had from the start is named. Any other object arrives as an `Unavailable`, so it is refused only if it is used. So does
-the value of an environment variable, which may be a secret.
+Under --split, the user's program runs on the last stage, and the other stages serve it. Before each call and each
+backward pass, the program's stage sends what has changed since the previous one. After a forward pass, a serving stage
+sends what its layers have changed.
 
-Refusing the change itself would refuse most programs, which keep changing objects that no forward reads.
+A *holder* is a dict, list, variable or other container in which such state is stored. Plain values and tensors are
+sent by value. A function that all stages have had from the start is sent by name. Any other object arrives as an
+`Unavailable`, which raises an error only if it is used. The value of an environment variable also arrives as an
+`Unavailable`, because it may be a secret.
+
+Refusing the change itself would refuse most programs, which keep changing objects that no forward pass reads.
 """
 
 from __future__ import annotations
@@ -41,25 +45,29 @@ from pipeline.split.code_search import CodeSearch, function_of, without_our_wrap
 from pipeline.split.link import NotSendable, encode, not_sendable
 from pipeline.split.refusal import Unavailable, refusal
 
-Changes = Mapping[str, tuple[str, Any]]  # as `PythonState.changes` gives them
-MAX_TENSORS = 64  # in a list that is sent whole; a longer one is a log, which would be sent again at every step
-LARGE_BYTES = 16 << 20  # a larger array is data, and its values are not compared
+# entry's name -> (holder's name, key in the holder), from `PythonState.changes`
+Changes = Mapping[str, tuple[str, Any]]
+MAX_TENSORS = 64  # most tensors in a list that is sent; a longer list is a log, and would be resent at every step
+LARGE_BYTES = 16 << 20  # a larger array counts as data, and its values are not checked for changes
 ENVIRONMENT = "os.environ"
 GLOBAL_HOOKS = ("_global_forward_pre_hooks", "_global_forward_hooks", "_global_backward_hooks")
-_OF_OPTIONS = ("argparse", "omegaconf", "ml_collections")
+_OF_OPTIONS = ("argparse", "omegaconf", "ml_collections")  # packages whose objects hold a program's options
 _NOT_FOR_A_FORWARD = re.compile(r"_state_dict_\w*hooks$")
 _HOOK_TABLE = re.compile(r"_hooks(_with_kwargs|_always_called)?$")
 
 
 def is_hook_table(holder_name: str) -> bool:
+    """Return whether a holder is one of the dicts in which torch stores hooks."""
     return _HOOK_TABLE.search(HolderKey.parse(holder_name).name) is not None
 
 
 class ReachableWithOptions(Reachable):
-    """Also looks into what a forward only reads and a program may change: its options, and its own Python modules.
+    """A `Reachable` that also looks into the program's option objects and its own Python modules.
+
+    A forward pass only reads these, but the program may change them between two calls.
 
     Attributes:
-        functions: those that it has met, by `_function_name`.
+        functions: every function that the search has found, by `_function_name`.
     """
 
     def __init__(self, model: nn.Module, code: Mapping[str, Any]) -> None:
@@ -68,16 +76,17 @@ class ReachableWithOptions(Reachable):
 
     @override
     def _visit(self, name: str, value: Any) -> Iterator[tuple[str, Any]]:
-        value = without_our_wrappers(value)  # which only the program has
+        value = without_our_wrappers(value)  # only the program's stage has heturun's wrappers
         if type(value) is FunctionType:
             self.functions.setdefault(_function_name(value), value)
-        elif issubclass(type(value), type):  # its properties, and the static methods of an autograd.Function
+        elif issubclass(type(value), type):  # visit a class's properties, and an autograd.Function's static methods
             for base in filter(is_users_class, value.__mro__):
                 members = {key: member for key, member in vars(base).items() if type(member) is not FunctionType}
                 yield from ((key, function_of(member)) for key, member in members.items())
         elif type(value) is ModuleType and (file := vars(value).get("__file__")) and is_users_file(file):
             self._hold(name, vars(value))
-        elif type(value) is weakref.ref and isinstance(value(), nn.Module):  # as from an adapter to its network
+        # such as an adapter's reference to its network
+        elif type(value) is weakref.ref and isinstance(value(), nn.Module):
             yield name, value()
         elif type(value).__module__.partition(".")[0] in _OF_OPTIONS and hasattr(value, "__dict__"):
             self._data.add(id(value))
@@ -85,14 +94,14 @@ class ReachableWithOptions(Reachable):
 
 
 class Attributes:
-    """The containers that a model's code can reach, and their contents when they were last agreed on.
+    """The holders that a model's code can reach, and their contents when the stages last agreed on them.
 
     Attributes:
-        holders: by a name that is the same on all stages.
-        tensors, arrays: id -> (name, object) of all that they hold.
+        holders: name -> holder. A holder has the same name on all stages.
+        tensors, arrays: id -> (name, object), for every tensor and numpy array in the holders.
         of_libraries: the holders that are attributes of libraries' objects.
-        of_process: the holders that are no state of the model: the environment, and the globals of libraries.
-        agreed: the contents of the holders.
+        of_process: the holders that belong to the process and not to the model: the environment and libraries' globals.
+        agreed: the holders' contents at the last agreement.
     """
 
     def __init__(self, model: nn.Module) -> None:
@@ -103,12 +112,13 @@ class Attributes:
         search = CodeSearch(model, reachable.functions.values(), set(map(id, reachable.holders.values())))
         self._functions = reachable.functions | {_function_name(checkpoint): checkpoint}
         self.of_libraries = search.data
-        self._roots |= search.data | reachable.functions  # what a function refers to stays watched while it is unused
+        # keep watching what a function refers to, even while it is unused
+        self._roots |= search.data | reachable.functions
         self.of_process: dict[str, Any] = search.code | {ENVIRONMENT: vars(os.environ)["_data"]}
         self.look()
 
     def look(self) -> None:
-        """Find the holders and tensors again, and take their contents as agreed on."""
+        """Search for holders and tensors again, and record their present contents as agreed."""
         reachable = ReachableWithOptions(self._model, self._roots)
         self.tensors = reachable.tensors
         self.arrays = reachable.arrays
@@ -123,6 +133,7 @@ class Attributes:
         self.agreed = PythonState(self.holders)
 
     def changes(self) -> Changes:
+        """Return the entries that differ from the agreed contents, including arrays that were changed in place."""
         changes = self.agreed.changes()
         for array, before in self._arrays:
             if _checksum(array) != before:
@@ -134,7 +145,7 @@ class Attributes:
         return [name for name in self.holders if name not in self.of_process]
 
     def places_of(self, wanted: object) -> dict[str, tuple[str, Any]]:
-        """Return the entries that hold an object, as if they had changed."""
+        """Return every entry that holds the object `wanted`, in the form of `changes`."""
         places: dict[str, tuple[str, Any]] = {}
         for name, holder in self.holders.items():
             contents = contents_of(holder)
@@ -145,7 +156,7 @@ class Attributes:
         return places
 
     def accept(self, changes: Changes) -> bool:
-        """Take the present contents as agreed on; return whether they include new containers or tensors."""
+        """Record the present contents as agreed; return whether non-scalar changes have required a new search."""
         if all(self._is_scalar(*place) for place in changes.values()):
             if changes:
                 self.agreed = PythonState(self.holders)
@@ -160,7 +171,7 @@ class Attributes:
 
     @contextmanager
     def undone(self, changes: Changes) -> Iterator[None]:
-        """Run the body with the contents that were agreed on."""
+        """Undo these changes while the body runs, and then apply them again."""
         present = PythonState({name: self.holders[name] for name, _ in changes.values()})
         self.agreed.restore(changes.values())
         try:
@@ -170,7 +181,7 @@ class Attributes:
 
     @contextmanager
     def libraries_restored(self) -> Iterator[None]:
-        """Context for trial forwards, whose `Probe` does not look into the objects of libraries."""
+        """Restore the attributes of libraries' objects after a trial forward pass, whose `Probe` does not see them."""
         before = PythonState(self.of_libraries)
         try:
             yield
@@ -179,7 +190,7 @@ class Attributes:
 
     @contextmanager
     def state_restored(self) -> Iterator[None]:
-        """Context after which the model's state is as before."""
+        """Restore the model's Python state after the body has run."""
         before = PythonState({name: self.holders[name] for name in self.names_of_state()})
         try:
             yield
@@ -192,7 +203,7 @@ class Attributes:
         return holder.get(key) if isinstance(holder, dict) else contents_of(holder)
 
     def plain_values(self) -> Changes:
-        """Return all numbers, strings and arrays, which unseeded programs may have drawn differently on each stage."""
+        """Return the entries with numbers, strings or small arrays, which an unseeded program may draw per stage."""
         entries: dict[str, tuple[str, Any]] = {}
         for name, holder in self.holders.items():
             contents = contents_of(holder)
@@ -204,7 +215,11 @@ class Attributes:
         return entries
 
     def pack(self, changes: Changes, on_tensor: Callable[[Tensor], Node], reason: str) -> Node:
-        """Describe changes. `reason` says why an object is unavailable, with {name} for its name."""
+        """Encode changes for another stage.
+
+        Args:
+            reason: the message for an object that cannot be sent; {name} stands for the object's name.
+        """
         entries = []
         values: list[Node] = []
         indices: dict[int, int] = {}  # an object that is assigned in several places stays one object
@@ -221,7 +236,7 @@ class Attributes:
             is_entry = isinstance(holder, dict)
             if not is_entry or id(value) not in indices:
                 why = reason.format(name=_shown(name, holder_name, key))
-                # Nothing checks what a backward hook records.
+                # A backward hook is never sent, because nothing checks what it records.
                 on_object = not_sendable if "_backward_" in holder_name else self._function_node
                 if holder_name == ENVIRONMENT:
                     values.append(["unavailable", why])
@@ -233,7 +248,7 @@ class Attributes:
         return [entries, values]
 
     def _function_node(self, value: Any) -> Node:
-        """Describe a function that every stage has, or a `partial` of one with plain arguments."""
+        """Encode by name a function that every stage has, or a `partial` of such a function with plain arguments."""
         if type(value) is partial:
             return ["partial", encode([value.func, value.args, value.keywords], not_sendable, self._function_node)]
         if type(value) is not FunctionType or _function_name(value) not in self._functions:
@@ -245,7 +260,7 @@ class Attributes:
         return ["function", _function_name(value)]
 
     def unpack(self, packed: Node, on_tensor: Callable[[Node], Tensor], *, skip: Collection[str] = ()) -> Changes:
-        """Make the changes that `pack` has described, except those with a name in `skip`; return them."""
+        """Apply the changes that `pack` has encoded, except those with a name in `skip`; return the applied ones."""
         entries, nodes = packed
 
         def on_leaf(node: Node) -> Any:
@@ -261,7 +276,7 @@ class Attributes:
         for name, holder_name, key_node, index in entries:
             key = decode(key_node, on_leaf)
             holder = self.holders.get(holder_name)
-            if holder is None or name in skip:  # the former lies within an unavailable object
+            if holder is None or name in skip:  # a holder is missing if it is inside an object that was not sent
                 continue
             changes[name] = holder_name, key
             if index is None:
@@ -298,6 +313,8 @@ def _is_plain(value: Any) -> bool:
 def _described(
     value: Any, on_tensor: Callable[[Tensor], Node], on_object: Callable[[Any], Node], reason: str, *, is_entry: bool
 ) -> Node:
+    """Encode a value, or else an "unavailable" node; a whole list that cannot be sent gets one node per element."""
+
     def tensor_without_graph(tensor: Tensor) -> Node:
         if tensor.requires_grad and not isinstance(tensor, nn.Parameter):
             raise NotSendable
@@ -313,6 +330,7 @@ def _described(
 
 
 def _shown(name: str, holder_name: str, key: Any) -> str:
+    """Return an entry's name as error messages give it."""
     if holder_name == ENVIRONMENT:
         return f"the environment variable {os.fsdecode(key)}"
     if is_hook_table(holder_name):

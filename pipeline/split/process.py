@@ -1,4 +1,11 @@
-"""A worker's process under `heturun --split`. Does not import torch, since the program may set its variables first."""
+"""A worker's process under `heturun --split`.
+
+The last stage runs the user's program, which must not notice that it is part of a distributed job. Every other stage
+serves it. A serving stage either receives the model from the program, or builds the model by running the start of the
+program again in a child process.
+
+Does not import torch, since the program may set torch's environment variables first.
+"""
 
 from __future__ import annotations
 
@@ -49,8 +56,8 @@ if TYPE_CHECKING:
 logger = get_logger(__name__)
 
 ANSWER_TIMEOUT_S = 300.0
-HIDDEN_JOB = "HETURUN_SPLIT_JOB"
-_OF_THE_JOB = re.compile(  # by which libraries recognise a distributed job
+HIDDEN_JOB = "HETURUN_SPLIT_JOB"  # variable that stores the job's variables while they are hidden from the program
+_OF_THE_JOB = re.compile(  # the variables by which libraries recognise a distributed job
     r"(LOCAL_|GROUP_|NODE_|ROLE_)?(RANK|WORLD_SIZE)|MASTER_(ADDR|PORT)|TORCHELASTIC_.*|OMPI_COMM_WORLD_.*|PMIX?_.*"
     r"|MPI_LOCAL.*|SLURM_(PROCID|LOCALID|NODEID|NTASKS.*|NPROCS|STEP_NUM_TASKS)|HETURUN_(CONTROL|PLACEMENT)"
 )
@@ -75,7 +82,7 @@ def run_split(name: str, arguments: Sequence[str], run: Callable[[], None], foll
 
 
 def partition_in(environment: Mapping[str, str]) -> str | None:
-    """Return the value of --partition in HETURUN_ARGS, the only one of heturun's options that applies."""
+    """Return the value of --partition in HETURUN_ARGS. Any other option there is refused, since none applies."""
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     parser.add_argument("--partition", nargs="?")
     flags, others = parser.parse_known_args(arguments_in(environment, USER_ARGS))
@@ -88,12 +95,12 @@ def partition_in(environment: Mapping[str, str]) -> str | None:
 
 
 class _Worker:
-    """One stage's process, and its `Peers`."""
+    """Runs one stage in this process, and implements `Peers` for it."""
 
     def __init__(self, name: str, follower: Follower) -> None:
         self._name = name
         self._follower = follower
-        for key in MPI_VARIABLES:  # the stages need no MPI world, whose end would wait for all of them
+        for key in MPI_VARIABLES:  # the stages do not use MPI, and finalising it would wait for all of them
             os.environ.pop(key, None)
         os.environ.update(json.loads(os.environ.get(HIDDEN_JOB, "{}")))
         self._job_variables = {key: value for key, value in os.environ.items() if _OF_THE_JOB.fullmatch(key)}
@@ -101,7 +108,8 @@ class _Worker:
         self._partition = partition_in(os.environ)
         self._program: Program | None = None
         self._repeat = Repeat.of_this_process()
-        self._show_output: Callable[[], None] = lambda: None  # of a serving stage, which hides that of its start
+        # ends the hiding of a serving stage's output during its start
+        self._show_output: Callable[[], None] = lambda: None
         self._typed_answers: list[str] = []
         self._timeout_s = float(os.environ.get("HETURUN_TIMEOUT") or ANSWER_TIMEOUT_S)
         self._key = bytes.fromhex(os.environ.get("HETURUN_KEY", "")) if "HETURUN_CONTROL" in os.environ else b""
@@ -109,6 +117,7 @@ class _Worker:
         self.host = self._me.host
 
     def run(self, run: Callable[[], None], *, shows_help: bool) -> None:
+        """Play this process's role: run the program, repeat its start, or wait for its model."""
         if self.is_program:
             self._run_program(run, shows_help=shows_help)
             return
@@ -148,7 +157,10 @@ class _Worker:
                 )
 
     def _wait_for_model(self) -> None:
-        """Serve the model that the program sends, however long its start takes."""
+        """Wait for the program's model and serve it, however long the program takes to start.
+
+        If this stage must repeat the program's start after all, the process replaces itself with a fresh one.
+        """
         started_at = _start_time()
         environment = dict(os.environ)
         directory = os.getcwd()
@@ -163,7 +175,7 @@ class _Worker:
             raise PeerLost(f"--split: stage {self._me.rank} cannot reach the program at {address}: {error}") from error
         keep_to_own_gpu(self._me)
         with (
-            suppress(PeerLost),  # the program says why it ends
+            suppress(PeerLost),  # the program's stage reports the error
             self._job_hidden(),
             serving_process.without_output() as self._show_output,
         ):
@@ -172,12 +184,13 @@ class _Worker:
             when_imported("torch", _compile_nothing)
             typed_answers = import_module("pipeline.split.program").receive_and_serve(line, self, _leave)
             environment[TO_REPEAT] = json.dumps([typed_answers, started_at])
-        if TO_REPEAT in environment:  # this process has a part of the program's patches, and may have a GPU's memory
+        if TO_REPEAT in environment:  # this process has some of the program's patches, and may hold GPU memory
             os.chdir(directory)
             os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], environment)
 
     def _run_start_again(self, run: Callable[[], None], repeat: Repeat) -> None:
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)  # a pool ends its workers with it
+        """Run the program on a serving stage to build the model, with its recorded input and in a private directory."""
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)  # multiprocessing pools end their workers with SIGTERM
         keep_to_own_gpu(self._me)
         serving_process.silence_trackers()
         sys.stdin = io.StringIO("".join(f"{answer}\n" for answer in repeat.typed_answers))
@@ -185,7 +198,7 @@ class _Worker:
         with self._job_hidden(), writing_privately(repeat.root, hidden_since=repeat.hidden_since):
             try:
                 self._run_patched(run, shows_help=False)
-            except Exception:  # the parent reports it, unless its next attempt succeeds
+            except Exception:  # the parent process reports the error, unless its next attempt succeeds
                 traceback.print_exc()
                 raise SystemExit(ERROR_STATUS) from None
 
@@ -203,6 +216,7 @@ class _Worker:
                 raise
 
     def _input(self, stock: Callable[[], str], prompt: object = "") -> str:
+        """Replace `input`, and record the answers before training for the stages that repeat the program's start."""
         sys.stdout.write(f"{prompt}\n")  # the launcher shows only whole lines
         sys.stdout.flush()
         answer = stock()
@@ -215,7 +229,11 @@ class _Worker:
 
     @contextmanager
     def _job_hidden(self) -> Iterator[None]:
-        """Hide the job's variables in one of ours, for children; an error brings them back, to be reported."""
+        """Hide the job's environment variables from the program.
+
+        They are stored in `HIDDEN_JOB`, where child processes find them. An exception restores them, so that it can be
+        reported to the launcher.
+        """
         for key in self._job_variables:
             del os.environ[key]
         os.environ[HIDDEN_JOB] = json.dumps(self._job_variables)
@@ -233,7 +251,8 @@ class _Worker:
         defer_moves_for_split()
         stack = ExitStack()
         stack.enter_context(program.patched())
-        atexit.register(_close, stack, os.getpid())  # after the program's threads and exit handlers, which may save
+        # runs after the program's threads and exit handlers, which may save
+        atexit.register(_close, stack, os.getpid())
 
         def adapt_generation(module: Any) -> None:
             generate = program.without_cache(module.GenerationMixin.generate)
@@ -244,6 +263,7 @@ class _Worker:
 
     @contextmanager
     def _job_visible(self) -> Iterator[None]:
+        """Restore the job's environment variables while heturun's own code needs them."""
         programs_values = {key: os.environ[key] for key in self._job_variables if key in os.environ}
         os.environ.update(self._job_variables)
         try:
@@ -285,7 +305,7 @@ class _Worker:
             world = join_world(f"{me.size}x1", timeout_s=MAX_TIMEOUT_S, directory=Path())
             world.open_store(world.control)
             group = world.standalone_group(world.store_of_pipeline("split"), me.rank, me.size)
-        self._world = world  # which keeps the store alive
+        self._world = world  # this reference keeps the store alive
         if not self.is_program:
             timeout_s = MAX_TIMEOUT_S  # the program may do anything between two calls; its end closes the connection
             _ignore_signals()
@@ -295,20 +315,21 @@ class _Worker:
 
 
 def _start_time() -> float:
-    """Return when this process was started, and with it the program."""
+    """Return the time at which this process started, which is about when the program's process did."""
     ticks = int(Path("/proc/self/stat").read_text().rpartition(")")[2].split()[19])
     age_s = time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")
     return time.time() - age_s
 
 
 def _ignore_signals() -> None:
-    """Stay, since the program may want to save on a signal."""
-    with suppress(ValueError):  # in a thread
+    """Keep a serving stage alive through signals, since the program's signal handler may want to save the model."""
+    with suppress(ValueError):  # only the main thread can set a handler
         for number in PROGRAMS_SIGNALS:
             signal.signal(number, signal.SIG_IGN)
 
 
 def _compile_nothing(torch: Any) -> None:
+    """Make `torch.compile` run eagerly, since each stage runs only a part of the forward pass."""
     compile_function = torch.compile
 
     def compile_eagerly(*args: Any, **kwargs: Any) -> Any:
@@ -321,10 +342,10 @@ def _compile_nothing(torch: Any) -> None:
 
 
 def _seed_alike(lineage: str) -> None:
-    """Let an unseeded program draw the same on every stage, in case they must repeat its start.
+    """Seed the generators equally on all stages, so that a repeated start of an unseeded program draws the same values.
 
     Args:
-        lineage: as `Follower.lineage`; each of the program's children draws other numbers.
+        lineage: as `Follower.lineage`. It gives each child process of the program another seed.
     """
     if SPLIT_SEED not in os.environ:
         return
@@ -332,7 +353,7 @@ def _seed_alike(lineage: str) -> None:
     process = os.getpid()
 
     def seed_unless_forked(set_seed: Callable[[int], object]) -> None:
-        if os.getpid() == process:  # forks that import the library themselves draw different numbers
+        if os.getpid() == process:  # a forked process that imports the library itself keeps its own random seed
             set_seed(seed)
 
     random.seed(seed)
@@ -359,13 +380,14 @@ def _close(stack: ExitStack, process: int) -> None:
 
 
 def _leave(link: Link) -> NoReturn:
-    """End without unwinding the program, whose handlers might save the part of the model that this stage has."""
+    """Exit without unwinding the program, whose handlers might save this stage's incomplete copy of the model."""
     with suppress(PeerLost):
         link.flush()
     os._exit(0)
 
 
 def _refuse_other_parallelism() -> None:
+    """Make process groups, DDP and `torch.multiprocessing.spawn` raise an error that names the alternative."""
     for_ddp = "give --ddp in place of --split"
 
     def refuse(what: str, alternative: str, *args: Any, **kwargs: Any) -> NoReturn:

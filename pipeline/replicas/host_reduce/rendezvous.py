@@ -1,10 +1,10 @@
 """How the ranks of a job agree on which replicas all-reduce through shared memory, and which share a host.
 
-    gather   who replicates which stage on which host, and is willing
-    gather   the handles of the segments and pipes, or why one could not be created
-    gather   why one could not be attached
+    1. gather   each rank's stage and host, and whether it may use shared memory
+    2. gather   the handles of the segments and pipes that the ranks have created
+    3. gather   the errors of the ranks that could not create or attach them
 
-Every rank decides from the same gathered values. The replicas of a stage use shared memory all together or not at all.
+Every rank decides from the same gathered values. Either all replicas of a stage use shared memory, or none does.
 """
 
 from __future__ import annotations
@@ -24,14 +24,20 @@ from pipeline.replicas.host_reduce.signals import Member, create_pipe, open_pipe
 from pipeline.replicas.int8_mean import GlooInt8Mean, HostGroups, largest_quantised
 from pipeline.transport.shared_memory import Handle, SharedMemoryUnavailable, attach, create, log_fallback
 
-if TYPE_CHECKING:  # it imports `cryptography`, which the hook for DDP does not need
+if TYPE_CHECKING:  # `World` imports `cryptography`, which the hook for DDP does not need
     from pipeline.cluster.world import World
 
 Hosts = list[list[int]]  # the ranks of a stage's replicas, host by host
 
 
 class Offer(NamedTuple):
-    """What a rank says first. Ranks with equal `stage` average together; `buckets` identifies their layout."""
+    """A rank's message in the first gather.
+
+    Attributes:
+        stage: ranks with an equal number average together.
+        willing: whether the rank may use shared memory.
+        buckets: the number of buckets and their total bytes, which must be equal on all replicas.
+    """
 
     stage: int
     host: str
@@ -40,7 +46,7 @@ class Offer(NamedTuple):
 
 
 def sharing_stages(offers: Sequence[Offer]) -> dict[int, Hosts]:
-    """Return the stages whose replicas are all willing and alike, and of which some host has several."""
+    """Return the stages that use shared memory: all replicas are willing, have equal buckets, and two share a host."""
     stages: dict[int, dict[str, list[int]]] = {}
     first: dict[int, Offer] = {}
     refused = set()
@@ -62,7 +68,7 @@ class HostRendezvous:
     Attributes:
         stage: the same number on the ranks that average together.
         gather: all-gathers a JSON value over the job, in rank order.
-        new_group: creates a group of some ranks, with a backend; all ranks call it.
+        new_group: creates a process group of some ranks, with a backend; all ranks must call it.
         enabled: whether this rank may use shared memory.
     """
 
@@ -81,7 +87,7 @@ class HostRendezvous:
             with world.waiting("setting up shared memory", range(world.size)):
                 return gather_values(value, world.job_group)
 
-        # The hosts of a cluster file stay apart, even on one machine.
+        # Different hosts of a cluster file count as different, even if they are one machine.
         host = f"{world.replica_host(world.rank)} {socket.gethostname()}"
         return HostRendezvous(world.rank, stage, host, gather, world.group, enabled)
 
@@ -123,7 +129,7 @@ class HostRendezvous:
         )  # fmt: skip
 
     def _share(self, local: Sequence[int], nbytes: int, members: dict[int, Member]) -> dict[int, str]:
-        """Fill `members` with the `local` ranks, as far as that works; return the problems of all ranks by rank."""
+        """Map the shared memory of the `local` ranks into `members`; return the error of every rank that has failed."""
         address = None
         problem = ""
         try:
@@ -145,7 +151,10 @@ class HostRendezvous:
         return {rank: reason for rank, reason in enumerate(self.gather(problem)) if reason}
 
     def host_groups(self, *, is_wanted: bool, nccl: bool) -> HostGroups | None:
-        """Return the groups of an exchange on a thread or a side stream, if this rank wants them. All ranks call it."""
+        """Create the process groups inside and between hosts, for an exchange on a thread or a side stream.
+
+        All ranks must call it. A rank that passes `is_wanted=False` joins no group, and gets None.
+        """
         stages: dict[tuple[int, bool], dict[str, list[int]]] = {}
         offers = self.gather([self.stage, self.host, is_wanted, nccl])
         for rank, (stage, host, wants_groups, has_nccl) in enumerate(offers):
@@ -156,7 +165,7 @@ class HostRendezvous:
         for (stage, has_nccl), ranks_by_host in stages.items():
             hosts = list(ranks_by_host.values())
             sizes = [len(ranks) for ranks in hosts]
-            # A reduce-scatter needs equal hosts, and Gloo's sends as much as an all-reduce.
+            # A reduce-scatter needs hosts of equal size. Gloo's reduce-scatter sends as much as an all-reduce.
             owners = sizes[0] if has_nccl and len(set(sizes)) == 1 else 1
             backend = "nccl" if has_nccl else "gloo"
             inside = self._own_group([ranks for ranks in hosts if len(ranks) > 1], backend)
