@@ -312,7 +312,8 @@ def _parse(argv: Sequence[str], parser: OneLineParser, *, task: str) -> Settings
         has_typed_model = "model" in merged.values and "model" not in merged.from_preset
         if task == "bert" and values["init"] and values["bert_config"] is None and not has_typed_model:
             values["bert_config"] = config_beside_weights(values["init"], values["model"])
-        settings = Settings(task=task, **values)
+        typed = sorted(merged.values.keys() - merged.from_preset)
+        settings = Settings(task=task, typed=tuple(typed), **values)
         for entry in merged.dropped:
             if entry.layer.preset is None:
                 logger.info(f"{USER_ARGS}: {entry.note}")

@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import Any
 
 from pipeline.core.config.optimizer import OPTIMIZERS
-from pipeline.core.options.flags import Flag, option
+from pipeline.core.options.flags import OFF_IS_A_CHOICE, Flag, option
 from pipeline.core.options.flags import as_typed as as_typed
 from pipeline.core.options.presets import SWITCH_VALUES, Preset, read_preset
 from pipeline.core.registry import nearest
@@ -78,7 +78,8 @@ def with_choice(settings: Settings, options: Mapping[str, Any]) -> Settings:
     choice = {name: getattr(settings, name) for name in (*SYNC_FIELDS, "pipeline")}
     defaults = {name: FLAGS_BY_FIELD[name].default for name in (*adaptable, *choice)}
     layers = [Layer(adaptable, settings.preset), Layer(choice), Layer(options)]
-    return merge(layers, lambda merged: replace(settings, **(defaults | merged.values)))
+    typed = tuple(sorted({*settings.typed, *options}))
+    return merge(layers, lambda merged: replace(settings, typed=typed, **(defaults | merged.values)))
 
 
 def _depends_on_choice(flag: Flag) -> bool:
@@ -179,7 +180,7 @@ def _rate_batch(settings: Settings, values: Mapping[str, Any]) -> int | None:
 
 
 def preset_values(preset: Preset, task: str) -> dict[str, Any]:
-    """Return field -> value of a preset, without the switches that it leaves off."""
+    """Return field -> value of a preset, without the switches that it leaves off, unless off is a choice."""
     known: dict[str, Flag] = {}
     for flag in FLAGS:
         if flag.applies_to(task):
@@ -196,7 +197,7 @@ def preset_values(preset: Preset, task: str) -> dict[str, Any]:
             flag = known[name]
             if not _sets_switch(flag, text):
                 values[flag.field] = _converted(flag, text, task)
-            elif SWITCH_VALUES[text.lower()]:
+            elif SWITCH_VALUES[text.lower()] or flag.field in OFF_IS_A_CHOICE:
                 values[flag.field] = _switch_value(flag, text)
     except UserError as error:
         raise UserError(f"--preset {preset.name}: {error}") from None

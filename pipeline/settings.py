@@ -80,6 +80,10 @@ class Settings(  # fields, and so the groups of --help, come in the reverse orde
                 f"--eval-steps with --validate-every {self.validate_every}: both say when to validate; give one"
             )
 
+    def is_chosen(self, field: str) -> bool:
+        """Return whether the user or a preset has given an option, so that its value is not merely the default."""
+        return field in self.typed or field in self.from_preset
+
     @property
     def logs_steps(self) -> bool:
         """Whether the run prints the lines of --log-style steps."""
@@ -149,7 +153,7 @@ def fit_settings(given: Mapping[str, Any]) -> Settings:
     values = {**FIT_DEFAULTS, "steps_set_length": "max_steps" in given and "epochs" not in given, **given}
     is_adamw = values["optimizer"] in ("adamw", "adamw8bit", "muon")
     of_optimizer: dict[str, Any] = {"weight_decay": 0.01, "adam_eps": 1e-8} if is_adamw else {"weight_decay": 0.0}
-    return Settings(task=FIT, **{**of_optimizer, **values})
+    return Settings(task=FIT, typed=tuple(sorted(given)), **{**of_optimizer, **values})
 
 
 def default_settings(task: str) -> Settings:

@@ -39,7 +39,7 @@ TOTALS = ("trained_s", "trained_samples", "attempt")  # in every record
 NOT_METRICS = ("epoch", "trained_epochs", "update", "samples", "format", *TOTALS)
 # What the record of the settings has besides those that affect the training.
 NOT_SETTINGS = (
-    *("event", "batches", "from_preset", "preset_unsuited", "preset_notes", "resume", *TOTALS, *SYNC_FIELDS),
+    *("event", "batches", "typed", "from_preset", "preset_unsuited", "preset_notes", "resume", *TOTALS, *SYNC_FIELDS),
     *("out", "runs", "name", "metrics", "checkpoint", "export", "trace", "no_plots", "log_level", "log_style"),
 )
 # The figures that results.json has had since its format 3.

@@ -147,6 +147,8 @@ ADDED_SETTINGS: Mapping[str, Any] = MappingProxyType(
         "log_style": "sdpipe",
         # Absent from release b7731d82 as well.
         "flushes_each_batch": False,
+        # Absent from release da5cbc89 as well.
+        "typed": [],
     }
 )
 

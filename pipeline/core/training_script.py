@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from pipeline.core.config.base import FIT
-from pipeline.core.options.flags import option
+from pipeline.core.options.flags import OFF_IS_A_CHOICE, negation, option
 from pipeline.core.plugins import parse_file
 from pipeline.core.python_command import EXECUTABLE, TRAINER_ENTRY, module_of
 from pipeline.errors import UserError
@@ -217,6 +217,8 @@ def read_api_call(path: Path) -> ApiCall:
             continue
         if name == "**":
             unknown.append(name)
+        elif name in OFF_IS_A_CHOICE and value is False:
+            keywords[name] = [negation(name)]
         elif name not in NOT_OPTIONS and value is not None and value is not False:
             text = ",".join(map(str, value)) if isinstance(value, tuple | list) else str(value)
             keywords[name] = [option(name)] if value is True else [option(name), text]

@@ -16,7 +16,7 @@ import torch
 from pipeline.cli import GivenOptionsParser, only_rank_zero_warns, preferring_accumulate, values_of_run
 from pipeline.core.extra_arguments import ADDED_ARGS, USER_ARGS, arguments_in
 from pipeline.core.log import set_log_level
-from pipeline.core.options.flags import Flag, option
+from pipeline.core.options.flags import OFF_IS_A_CHOICE, Flag, negation, option
 from pipeline.core.registry import nearest
 from pipeline.errors import UserError
 from pipeline.frontend.trainer_names import advice_for
@@ -145,6 +145,8 @@ def _as_words(name: str, value: Any) -> list[str]:
     has_on_and_off = isinstance(flag.choices, tuple) and "on" in flag.choices and "off" in flag.choices
     if has_on_and_off and isinstance(value, bool):
         value = "on" if value else "off"
+    if value is False and name in OFF_IS_A_CHOICE:
+        return [negation(name)]
     if value is None or (takes_no_value and value is False):
         return []
     if takes_no_value and value is True:

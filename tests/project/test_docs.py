@@ -162,7 +162,7 @@ def test_no_example_has_a_setting_that_warns_of_its_sample_efficiency() -> None:
 
 NOT_COMPARED = {  # where data and results are, who runs where, and what is printed
     "data", "placement", "workers", "seed", "top_k", "runs", "out", "metrics", "checkpoint", "keep", "trace_steps",
-    "disp_batches", "kvstore",
+    "disp_batches", "kvstore", "typed",
 }  # fmt: skip
 
 

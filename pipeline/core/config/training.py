@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from typing_extensions import override
@@ -77,6 +77,7 @@ class TrainingConfig(Config):
         nominal_batch_sizes: --batch-size for each pipeline, if the sum has since been divided anew, by a number of
             micro-batches per pipeline or in a relaunch. The samples and the learning rate of each update follow these.
         every_sample: whether the last batch of an epoch is trained however short it is, as in `heturun.fit`.
+        typed: the fields that the user has given as flags or keyword arguments, even if with their default values.
         from_preset: the fields that have their values from --preset.
         preset_unsuited: its fields that were dropped because they do not suit the other options.
         preset_notes: what was dropped and why, and which of its values are doubtful in this command.
@@ -89,6 +90,7 @@ class TrainingConfig(Config):
         metavar="NAME|FILE",
         tasks=TASKS,
     )
+    typed: tuple[str, ...] = field(default=(), compare=False)
     from_preset: tuple[str, ...] = ()
     preset_unsuited: tuple[str, ...] = ()
     preset_notes: tuple[str, ...] = ()

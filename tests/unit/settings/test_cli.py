@@ -87,7 +87,7 @@ def test_command_line_from_the_sdpipe_paper_parses() -> None:
 def test_every_field_has_an_option_and_every_option_a_field() -> None:
     fields = set(Settings.__dataclass_fields__) - {"task", "batch_sizes", "every_sample"}  # derived
     fields -= {"microbatch_counts", "nominal_batch_sizes", "nominal_microbatches", "flushes_each_batch", "attempt"}
-    fields -= {"from_preset", "preset_unsuited", "preset_notes", "rate_batch"}
+    fields -= {"typed", "from_preset", "preset_unsuited", "preset_notes", "rate_batch"}
     assert {flag.field for flags in GROUPS.values() for flag in flags} == fields
 
 

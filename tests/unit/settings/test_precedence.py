@@ -11,7 +11,7 @@ from pipeline.analysis.scaling import with_sync
 from pipeline.analysis.simulate import settings_of
 from pipeline.analysis.trial_flags import command_for_trial
 from pipeline.cli import parse_bert, parse_resnet
-from pipeline.core.options.flags import option
+from pipeline.core.options.flags import as_typed, option
 from pipeline.core.training_script import find_training_script
 from pipeline.errors import UserError
 from pipeline.frontend.job import _check_started_for
@@ -32,7 +32,10 @@ def outside_the_checkout(tmp_path, monkeypatch):
 
 
 def words_of(options):
-    return [option(name) if value is True else f"{option(name)}={value}" for name, value in options.items()]
+    return [
+        as_typed(name, value) if isinstance(value, bool) else f"{option(name)}={value}"
+        for name, value in options.items()
+    ]
 
 
 def over_preset(options, flags, parse=parse_resnet):
@@ -113,6 +116,19 @@ def test_a_flag_displaces_the_same_options_of_every_source(options, flags, expec
 def test_a_conflict_that_no_later_flag_has_caused_is_refused(keywords, flags, message):
     with pytest.raises(UserError, match=message):
         resolve_options(keywords, flags.split())
+
+
+@pytest.mark.parametrize("source", SOURCES)
+@pytest.mark.parametrize("sync", ["preduce", "allreduce", "adpsgd"])
+def test_every_source_can_choose_blocking_rounds_under_every_synchroniser(source, sync):
+    assert not source({"sync": sync}, []).is_chosen("overlap_sync")
+    assert source({"sync": sync}, ["--no-overlap-sync"]).is_chosen("overlap_sync")
+    assert source({"sync": sync, "overlap_sync": False}, []).is_chosen("overlap_sync")
+
+
+def test_a_typed_default_counts_as_typed_and_a_presets_value_does_not():
+    settings = over_preset({"epochs": 3, "seed": 4}, ["--seed", "0", "--no-compile"])
+    assert (settings.typed, settings.from_preset) == (("compile", "preset", "seed"), ("epochs",))
 
 
 def test_a_displaced_keyword_gets_a_line_and_does_not_contradict_the_launcher():
