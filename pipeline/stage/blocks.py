@@ -31,7 +31,7 @@ class StageOptions:
         decay_norm_and_bias: whether weight decay applies to one-dimensional parameters.
         max_norm: the gradient norm to clip to.
         predicts_weights: whether the stage's program asks for predicted weights (`weight_prediction.py`).
-        tries_step: whether it predicts them by a trial step, if its optimiser allows that.
+        trial_obstacle: why the schedule or the synchroniser rules out a trial step for that, if one does.
         batch_share: this pipeline's batch over the mean one, if the loss is normalised by the mean one's counts.
     """
 
@@ -48,7 +48,7 @@ class StageOptions:
     decay_norm_and_bias: bool = True
     max_norm: float | None = None
     predicts_weights: bool = False
-    tries_step: bool = False
+    trial_obstacle: str | None = None
     batch_share: float = 1.0
 
 

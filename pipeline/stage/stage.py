@@ -43,7 +43,7 @@ from pipeline.stage.optim.bound import BoundOptimizer, OptimizerBinder
 from pipeline.stage.optim.float32_step import ParameterUpdate, step_in_float32, steps_in_float32
 from pipeline.stage.optim.loss_scaler import LossScaler
 from pipeline.stage.optim.state import reset, state_keys
-from pipeline.stage.optim.trial_step import can_try
+from pipeline.stage.optim.trial_step import optimizer_obstacle
 from pipeline.stage.recompute import ForwardState, recomputed_blocks, recomputed_units
 from pipeline.stage.rng import GENERATOR_LOCK, SeededCaller, generators_of
 from pipeline.stage.split_backward import backward_inputs
@@ -160,7 +160,9 @@ class Stage:
             self.optimizer = self.user_optimizer.optimizer
         else:
             self._build_optimizer(optimizer)
-        self._predictor = self._choose_predictor()
+        lent_slots = {self.weights.slot_of[name] for name in self._borrowers}
+        self._last_step = LastStep(self.weights, lent=lent_slots)
+        self._trial_step = self._make_trial_step(lent_slots)
         self._backwards = 0  # since the last update
         self._clip_factor = 1.0  # of the last update
         self.held_memory = HeldMemory(device)
@@ -199,13 +201,8 @@ class Stage:
         self._leaves_of: dict[int, list[list[nn.Parameter]]] = {}
         self._register_version(self.weights.newest)
 
-    def _choose_predictor(self) -> LastStep | TrialStep | None:
+    def _make_trial_step(self, lent: Collection[int]) -> TrialStep:
         options = self.options
-        if not options.predicts_weights:
-            return None
-        lent = {self.weights.slot_of[name] for name in self._borrowers}
-        if not options.tries_step or (self.user_optimizer is not None and not can_try(self.optimizer)):
-            return LastStep(self.weights, lent=lent)
         return TrialStep(
             self.weights,
             self.optimizer,
@@ -467,25 +464,31 @@ class Stage:
         """Make forwards use the present weights from now on, even after an update."""
         self.weights.keep()
 
+    @property
+    def last_step_reason(self) -> str | None:
+        """Why the stage now predicts by its last step instead of a trial step, if it does. Hooks may come and go."""
+        if not self.options.predicts_weights:
+            return None
+        is_built_in = self.user_optimizer is None
+        return self.options.trial_obstacle or optimizer_obstacle(self.optimizer, is_built_in=is_built_in)
+
     def predict_weights(self, learning_rate: Callable[[], float]) -> None:
         """Make forwards use a prediction of the pending update's result, until `drop_weights`.
 
         If any gradient is back, the batches in flight must be the rest of that update. Only then is its rate asked for.
         """
-        predictor = self._predictor
-        if isinstance(predictor, LastStep):
-            predictor.predict()
-        elif predictor is not None and self._backwards:
+        if self.last_step_reason is not None:
+            self._last_step.predict()
+        elif self.options.predicts_weights and self._backwards:
             share_back = self._backwards / (self._backwards + len(self.in_flight))
             to_mean = 1 / (share_back * self.options.batch_share * self.scaler.scale)
-            predictor.predict(learning_rate(), to_mean=to_mean, clip_factor=self._clip_factor)
+            self._trial_step.predict(learning_rate(), to_mean=to_mean, clip_factor=self._clip_factor)
 
     def drop_weights(self) -> None:
         """Make forwards use the newest weights again; under prediction, this precedes every update."""
         self.weights.drop()
         self._backwards = 0
-        if isinstance(self._predictor, LastStep):
-            self._predictor.forget()
+        self._last_step.forget()
 
     def gradient_squares(self) -> Tensor:
         """Return the squared norm of each owned parameter's accumulated gradient, unscaled: (slots,) float64.
@@ -546,7 +549,7 @@ class Stage:
         self._check_still_frozen()
         self.complete_gradients()
         self.make_writable()
-        with self._predictor.recording() if isinstance(self._predictor, LastStep) else nullcontext():
+        with nullcontext() if self.last_step_reason is None else self._last_step.recording():
             if self.user_optimizer is None:
                 self._step_built_in(learning_rate)
             else:  # it may draw random numbers, which must be the same on all replicas

@@ -8,7 +8,8 @@ has one of two rules:
 
 The first is like SAPipe's (Chen et al., NeurIPS 2022). It takes the pipeline's own gradients, and sends nothing. The
 second is from Kosson et al. (MLSys 2021); its difference is the optimiser's step alone, without what a synchroniser has
-added since. It serves where no gradient is back in time, or where the optimiser's step cannot be tried.
+added since. It serves where no gradient is back in time, or where the optimiser's step cannot be tried, as under a
+step hook. A step is recorded only while that rule holds, so the first prediction after a late hook is w(t).
 
 Weights that two workers share are not predicted, so that they equal their copies.
 """
@@ -17,6 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
+from math import inf
 from typing import Any
 
 import torch
@@ -24,7 +26,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from pipeline.stage.optim.trial_step import TrialParameter, trial_step
-from pipeline.stage.weights import Weights
+from pipeline.stage.weights import Version, Weights
 
 
 class LastStep:
@@ -45,7 +47,7 @@ class LastStep:
         step = {dtype: flat.neg() for dtype, flat in self._weights.newest.flats.items()}
         yield
         for dtype, flat in self._weights.newest.flats.items():
-            step[dtype].add_(flat)
+            step[dtype].add_(flat).nan_to_num_(0.0, 0.0, 0.0)  # an infinite weight, as in a learnt mask, has not moved
         for slot in self._lent:
             slot.view(step).zero_()
         self._step = step
@@ -96,7 +98,7 @@ class TrialStep:
 
     @torch.no_grad()
     def predict(self, learning_rate: float, *, to_mean: float, clip_factor: float) -> None:
-        """Make forwards use the predicted weights. After an overflow, those are the newest.
+        """Make forwards use the predicted weights. If the trial is not finite, those are the newest.
 
         Args:
             to_mean: the factor that makes the gradients so far an estimate of the whole update's, unscaled.
@@ -116,17 +118,33 @@ class TrialStep:
                 parameters.append(TrialParameter(group, name, predicted.leaves[slot], gradient, states[slot]))
         if not parameters:
             return
-        if self._max_norm is None and not self._may_overflow:
-            trial_step(self._optimizer, parameters, to_mean)
-            return
 
-        norms = torch._foreach_norm([parameter.gradient for parameter in parameters], 2, dtype=torch.float64)
-        norm = torch.linalg.vector_norm(torch.stack(norms)) * to_mean
         factor: float | Tensor = to_mean
-        if self._max_norm is not None:
-            factor = (self._max_norm / (norm + 1e-6)).clamp(max=clip_factor) * to_mean
+        norm = None
+        if self._max_norm is not None or self._may_overflow:
+            norms = torch._foreach_norm([parameter.gradient for parameter in parameters], 2, dtype=torch.float64)
+            norm = torch.linalg.vector_norm(torch.stack(norms)) * to_mean
+            if self._max_norm is not None:
+                factor = (self._max_norm / (norm + 1e-6)).clamp(max=clip_factor) * to_mean
         trial_step(self._optimizer, parameters, factor)
-        if self._may_overflow:
-            is_finite = norm.isfinite()
-            for dtype, flat in predicted.flats.items():
-                torch.where(is_finite, flat, newest.flats[dtype], out=flat)
+
+        is_finite = _stays_finite(newest, predicted)
+        if norm is not None:  # an optimiser that takes signs makes finite weights of an overflow
+            is_finite &= norm < inf
+        for dtype, flat in predicted.flats.items():
+            torch.where(is_finite, flat, newest.flats[dtype], out=flat)
+
+
+def _stays_finite(before: Version, after: Version) -> Tensor:
+    """Return, on the device, whether a step has brought no NaN and no new infinity; a learnt mask has its own."""
+    extremes = _extremes(after)
+    return ((extremes.abs() < inf) | (extremes == _extremes(before))).all()
+
+
+def _extremes(version: Version) -> Tensor:
+    """Return the least and the greatest weight of each dtype, or NaN. Unlike `isfinite`, this copies no weights."""
+    extremes: list[Tensor] = []
+    for flat in version.flats.values():
+        values = torch.view_as_real(flat) if flat.is_complex() else flat
+        extremes += values.aminmax() if values.numel() else [values.sum()]
+    return torch.stack(extremes)

@@ -1,4 +1,4 @@
-"""What a run says of its devices and its partition before the first step.
+"""What a run says of its devices, its partition and its weight prediction before the first step.
 
 Dry runs, and the scripts with SDPipe's lines, print the tables behind a balanced partition. Other runs print a line per
 stage, and the tables go to a file. Nothing is measured for these lines, which would delay the first step.
@@ -7,19 +7,20 @@ stage, and the tables go to a file. Nothing is measured for these lines, which w
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from pipeline.core.config.base import TASKS
 from pipeline.core.io.atomic_write import atomic_replace
-from pipeline.core.io.formatting import human_bytes, noun_for
+from pipeline.core.io.formatting import human_bytes, noun_for, numbered
 from pipeline.core.log import get_logger
 from pipeline.errors import Fenced, UserError
 from pipeline.models.partition import stage_ranges
 from pipeline.replicas.collectives import Collectives
 from pipeline.schedules.staleness import gradient_age
+from pipeline.stage.stage import Stage
 from pipeline.sync.factory import staleness_bound
 from pipeline.train.plan import RunPlan
 from pipeline.train.profiling.device_survey import RankDevice, rank_device
@@ -58,14 +59,16 @@ def report_devices(
     plan: RunPlan, memory: MemoryModel, collectives: Collectives, *, profile: ProfileCache, heading: str
 ) -> None:
     """Log each device with its layers and memory, and write the tables under `heading`. All ranks call it."""
-    devices = _gather_devices(collectives)
+    world = collectives.world
+    rows = _gather(collectives, rank_device(world, world.device))
+    devices = {rank: RankDevice(*values) for rank, values in rows.items()}
     if not devices:
         return
     block_names = [block.name for block in memory.task.model.blocks]
     memory_by_rank = known_memory(plan, memory, profile=profile)
     workers = []
     for rank, device in devices.items():
-        place = collectives.world.places[rank]
+        place = world.places[rank]
         ranges = stage_ranges(plan.partitions[place.pipeline])
         held_stages = plan.spec_of(place.pipeline).stages_of(place.stage).values()
         layers = describe_layers(block_names, [ranges[stage] for stage in held_stages])
@@ -81,15 +84,44 @@ def report_devices(
         _write_tables(path, [heading, "\n".join(lines), *profile.tables])
 
 
-def _gather_devices(collectives: Collectives) -> dict[int, RankDevice]:
-    """Return the live ranks' devices on the lowest of them, and {} on the others."""
+def report_prediction(stage: Stage, collectives: Collectives) -> None:
+    """Log which stages predict their weights without a trial step, and why. All ranks call it."""
+    reasons = {}
+    for rank, (predicts, reason) in _gather(
+        collectives, [stage.options.predicts_weights, stage.last_step_reason]
+    ).items():
+        if predicts:
+            place = collectives.world.places[rank]
+            reasons[place.stage, place.pipeline] = reason
+    if reasons:
+        logger.info(prediction_line(reasons))
+
+
+def prediction_line(reasons: Mapping[tuple[int, int], str | None]) -> str:
+    """Return that line, given by (stage, pipeline) why each predicting worker makes no trial step, or None."""
+    by_stage = defaultdict[int, set[str | None]](set)
+    for (stage, _), reason in reasons.items():
+        by_stage[stage].add(reason)
+
+    names_by_reason = defaultdict[str, list[str]](list)
+    for (stage, pipeline), reason in sorted(reasons.items()):
+        name = str(stage) if len(by_stage[stage]) == 1 else f"{stage} of pipeline {pipeline}"
+        if reason is not None and name not in names_by_reason[reason]:
+            names_by_reason[reason].append(name)
+    if not names_by_reason:
+        return "--predict-weights: every stage makes a trial step, except the last, which needs no prediction"
+    clauses = [f"on {numbered('stage', names)}, since {reason}" for reason, names in names_by_reason.items()]
+    return f"--predict-weights: the optimiser's last step replaces the trial step {'; '.join(clauses)}"
+
+
+def _gather(collectives: Collectives, values: Iterable[Any]) -> dict[int, list[Any]]:
+    """Return the live ranks' values on the lowest of them, by rank, and {} on the others."""
     if collectives.joined_late:
         return {}
-    world = collectives.world
     rows = None
     with suppress(Fenced):  # a pipeline that was declared lost finds out again in the training loop
-        rows = collectives.gather_to_zero([world.rank, *rank_device(world, world.device)])
-    return {rank: RankDevice(*values) for rank, *values in rows or ()}
+        rows = collectives.gather_to_zero([collectives.world.rank, *values])
+    return {rank: row for rank, *row in rows or ()}
 
 
 def describe_layers(names: Sequence[str], ranges: Iterable[tuple[int, int]]) -> str:

@@ -82,7 +82,7 @@ from pipeline.train.run_hooks import RunHooks
 from pipeline.train.saving.checkpoint_manager import broadcast_resume_state
 from pipeline.train.saving.user_optimizer import check_synchroniser
 from pipeline.train.script_exit import finalise_script_at_exit
-from pipeline.train.start_report import report_devices
+from pipeline.train.start_report import report_devices, report_prediction
 from pipeline.transport import Edge, choose_transport, device_waiter, needs_launch_order
 from pipeline.transport.compressed import CompressedTransport
 from pipeline.transport.device_wait import DeviceWaiter
@@ -187,6 +187,8 @@ def open_worker(
         )
     worker = kind(plan, task, collectives, transport, slowdowns)
     worker.checkpoints.use_snapshots(snapshots)
+    if trains and plan.settings.predict_weights:
+        report_prediction(worker.stage, collectives)
     if world.uses_duplex and world.pipeline == 0:
         warn_of_cudnn_batch_norm((block for _, block in worker.stage.modules), f"stage {world.stage}")
     if world.device.type == "cpu":

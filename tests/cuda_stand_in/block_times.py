@@ -6,11 +6,11 @@ from dataclasses import replace
 from functools import partial
 
 from torch import Tensor, nn
-from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils._pytree import tree_leaves
 
 from pipeline.models.layered import Block, LayeredModel
 from pipeline.models.profile_file import BlockCost, Profile
+from pipeline.stage.stage import Stage
 from tests.cuda_stand_in.runtime import occupy
 
 
@@ -46,9 +46,12 @@ def time_optimizers(profile: Profile) -> None:
     largest = max(profile.costs, key=lambda cost: cost.update_s)
     seconds_per_byte = largest.update_s / largest.parameter_bytes
 
-    def after_step(optimizer, _args, _kwargs) -> None:
-        weights = [weight for group in optimizer.param_groups for weight in group["params"] if weight.is_cuda]
+    update = Stage.update
+
+    def timed_update(stage: Stage, learning_rate: float) -> None:
+        update(stage, learning_rate)
+        weights = [weight for group in stage.optimizer.param_groups for weight in group["params"] if weight.is_cuda]
         if weights:
             occupy(seconds_per_byte * sum(weight.nbytes for weight in weights))
 
-    register_optimizer_step_post_hook(after_step)
+    Stage.update = timed_update  # a step hook would turn off the trial step

@@ -10,6 +10,11 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import heturun
 from pipeline.errors import UserError
+from pipeline.models.criterion import Classification
+from pipeline.models.layered import Block, LayeredModel
+from pipeline.stage.build import make_stage
+from pipeline.stage.optim.factory import make_optimizer
+from pipeline.stage.stage import StageOptions
 from tests import simulated_gpu
 from tests.conftest import thorough
 from tests.unit.api.test_structured_batches import OPTIONS, detection
@@ -80,3 +85,27 @@ def test_a_wrong_label_on_a_gpu_is_named_before_anything_is_saved(tmp_path):
     (error,) = simulated_gpu.run_ranks(1, classify_rank, "1x1", 7, tmp_path, timeout_s=240, preload=PRELOAD)
     assert "the label 7 is out of range: the model has 3 outputs" in error
     assert not list(tmp_path.glob("saved/step-*"))
+
+
+def predict_on_the_device():
+    """Return for a finite gradient and for a NaN whether the weights were predicted, and the host's waits."""
+    results = []
+    for gradient in (1.0, torch.nan):
+        model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
+        blocks = tuple(Block(str(n), f"{n}.", lambda layer=layer: layer) for n, layer in enumerate(model))
+        layered = LayeredModel("two", blocks, 0, 0, lambda batch: (torch.zeros(batch, 4),))
+        optimizer = make_optimizer("adamw", learning_rate=0.1)
+        options = {"device": torch.device("cuda", 0), "options": StageOptions(predicts_weights=True)}
+        stage = make_stage(layered, (1, 1), 0, optimizer, seed=0, criterion=Classification(), **options)
+        stage.forward(0, (torch.ones(2, 4),))
+        stage.backward(0, (torch.full((2, 4), gradient, device="cuda"),))
+        before = simulated_gpu.counters.waits.copy()
+        stage.predict_weights(lambda: 0.1)
+        waits = dict(simulated_gpu.counters.waits - before)
+        results.append((not torch.equal(stage.weights.hold().leaves[0], stage.weights.newest.leaves[0]), waits))
+    return results
+
+
+@thorough
+def test_a_trial_step_is_tested_for_finite_values_without_a_host_wait():
+    assert simulated_gpu.run(predict_on_the_device) == [(True, {}), (False, {})]

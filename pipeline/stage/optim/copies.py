@@ -22,11 +22,16 @@ from pipeline.models.tensor_access import without_hooks
 SCHEDULER_MARK = "_wrapped_by_lr_sched"  # on the `step` that a scheduler has put on an optimiser object
 
 
-def without_global_hooks() -> AbstractContextManager[None]:
-    """Return a context in which a copy can step without running the hooks that all optimisers share."""
+def global_hook_tables() -> list[dict[int, Any]]:
+    """Return torch's tables of the hooks that run before and after the step of every optimiser."""
     module = sys.modules["torch.optim.optimizer"]
     names = patches.GLOBAL_OPTIMIZER_HOOKS.attributes
-    return without_hooks([patches.GLOBAL_OPTIMIZER_HOOKS.original(module, name) for name in names])
+    return [patches.GLOBAL_OPTIMIZER_HOOKS.original(module, name) for name in names]
+
+
+def without_global_hooks() -> AbstractContextManager[None]:
+    """Return a context in which a copy can step without running the hooks that all optimisers share."""
+    return without_hooks(global_hook_tables())
 
 
 def copy_optimizer(

@@ -18,11 +18,13 @@ from torch.optim import Optimizer
 
 from pipeline.stage.optim.adamw8bit import BLOCK
 from pipeline.stage.optim.base import step_without_hooks
+from pipeline.stage.optim.copies import global_hook_tables
 from pipeline.stage.optim.float32_step import SLICES_PER_BUCKET, needs_whole, part_of, slice_size
 from pipeline.stage.optim.rounding import DROPPED_BITS
 
 # torch's optimisers that treat every weight by itself, and keep all that a step changes in `state`
 ELEMENTWISE = ("SGD", "Adam", "AdamW", "Adamax", "NAdam", "RAdam", "RMSprop", "Adagrad", "Adadelta")
+OBSERVERS = ("pipeline.", "torch.profiler.")  # packages whose step hooks change no gradient, weight or state
 MIN_BUCKETS = 4  # so that copies of a bucket's gradients and up to three moments take no more than one of the weights
 MIN_BUCKET_SIZE = 64 * BLOCK  # elements; smaller ones would cost calls, and save no memory that matters
 
@@ -41,9 +43,30 @@ class TrialParameter(NamedTuple):
     state: dict[str, Any]
 
 
-def can_try(optimizer: Optimizer) -> bool:
-    """Whether a user's optimiser is safe for `trial_step`. Any other class may keep state elsewhere, or communicate."""
-    return any(type(optimizer) is getattr(torch.optim, name) for name in ELEMENTWISE)
+def optimizer_obstacle(optimizer: Optimizer, *, is_built_in: bool) -> str | None:
+    """Return why `trial_step` cannot stand for this optimiser's step at present; None if it can.
+
+    An unknown class may keep state elsewhere, or communicate. A hook may mend gradients or clamp weights, and so is
+    part of the update rule; but it may also count or save, so it must not run in a trial.
+    """
+    kind = type(optimizer)
+    if not is_built_in and not any(kind is getattr(torch.optim, name) for name in ELEMENTWISE):
+        return f"{kind.__name__} may keep state that a copy would miss"
+    tables = [optimizer._optimizer_step_pre_hooks, optimizer._optimizer_step_post_hooks, *global_hook_tables()]
+    for table in tables:
+        for hook in list(table.values()):  # another thread may register one
+            if not f"{getattr(hook, '__module__', None)}.".startswith(OBSERVERS):
+                return "the optimiser has a step hook"
+    if _has_replaced_step(optimizer):
+        return "the optimiser's step has been replaced"
+    return None
+
+
+def _has_replaced_step(optimizer: Optimizer) -> bool:
+    """Whether the object has a `step` other than its class's, which a scheduler wraps and `copy_optimizer` binds."""
+    step = optimizer.step
+    inner = [getattr(step, name, None) for name in ("__func__", "__wrapped__", "func")]
+    return type(optimizer).step not in inner
 
 
 @torch.no_grad()

@@ -480,7 +480,7 @@ class Worker(ABC):
             decay_norm_and_bias=not settings.no_decay_norm_bias,
             max_norm=settings.clip_grad_norm,
             predicts_weights=spec.predicts_weights_on(self.world.stage),
-            tries_step=has_gradients_to_predict(self.world.stage, spec) and not _changes_gradients(settings),
+            trial_obstacle=_trial_obstacle(self.plan, self.world.stage),
             batch_share=sizes[self.world.pipeline] / fmean(sizes) if settings.synchroniser == ALLREDUCE else 1.0,
         )
         stage = make_stage(
@@ -637,6 +637,15 @@ def loader_workers(given: int | None, plan: RunPlan, task: Task, world: World) -
         microbatches=plan.steps.batches_per_epoch * plan.microbatches,
         busy_cores=busy_cores,
     )
+
+
+def _trial_obstacle(plan: RunPlan, worker: int) -> str | None:
+    """Return why a worker that predicts weights cannot do so by a trial step, whatever its optimiser."""
+    if not has_gradients_to_predict(worker, plan.spec):
+        return f"more batches are in flight than --accumulate {plan.spec.accumulate}"
+    if _changes_gradients(plan.settings):
+        return "the synchroniser changes the gradients"
+    return None
 
 
 def _changes_gradients(settings: Settings) -> bool:

@@ -1,13 +1,16 @@
 """A stage's trial step: it gives what the real step would, and leaves no trace."""
 
 import copy
-from functools import partial
+from functools import partial, wraps
+from math import inf, nan
+from types import MethodType
 
 import pytest
 import torch
 from torch import nn
-from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
+from pipeline.api.ddp_steps import StepWatch
 from pipeline.models.criterion import Classification
 from pipeline.models.layered import Block, LayeredModel
 from pipeline.models.memory_tracker import LiveBytes
@@ -27,12 +30,12 @@ def layers(dtype=torch.float32):
     return nn.Sequential(nn.Sequential(nn.Linear(300, 130), nn.Tanh(), nn.Linear(130, 5)), nn.Linear(5, 5)).to(dtype)
 
 
-def first_stage(model, optimizer, *, tries_step=True, **options):
+def first_stage(model, optimizer, **options):
     blocks = tuple(Block(str(n), f"{n}.", lambda n=n: model[n]) for n in range(2))
     layered = LayeredModel("two", blocks, 0, 0, lambda batch: (torch.zeros(batch, 300),))
     if isinstance(optimizer, str):
         optimizer = make_optimizer(optimizer, learning_rate=1.0, weight_decay=0.1)
-    options = StageOptions(predicts_weights=True, tries_step=tries_step, decay_norm_and_bias=False, **options)
+    options = StageOptions(predicts_weights=True, decay_norm_and_bias=False, **options)
     return make_stage(layered, (1, 1), 0, optimizer, seed=0, criterion=Classification(), options=options)
 
 
@@ -90,15 +93,10 @@ def assert_predicts(stage, tolerance=1e-3):
 
 
 @pytest.mark.parametrize("name", BUILT_IN)
-def test_a_built_in_optimiser_predicts_its_step_and_calls_no_hook(name):
+def test_a_built_in_optimiser_predicts_its_step(name):
     if name == "adamw8bit":
         pytest.importorskip("bitsandbytes")
-    stage = first_stage(layers(), name)
-    assert_predicts(stage)
-
-    begin_update(stage)
-    with register_optimizer_step_post_hook(lambda *_: pytest.fail("a hook saw the trial")):
-        stage.predict_weights(lambda: RATE)
+    assert_predicts(first_stage(layers(), name))
 
 
 def test_16_bit_weights_are_predicted_within_their_rounding():
@@ -106,15 +104,80 @@ def test_16_bit_weights_are_predicted_within_their_rounding():
 
 
 @pytest.mark.parametrize("name", ELEMENTWISE)
-def test_a_users_optimiser_predicts_with_its_groups_rates_and_its_hooks_see_only_real_steps(name):
+def test_a_users_optimiser_predicts_with_its_groups_rates(name):
     model = layers()
     groups = [{"params": model[0][0].parameters(), "lr": 0.02}, {"params": [model[0][2].weight]}]
     optimizer = getattr(torch.optim, name)(groups, lr=0.005)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1)
-    steps = []
-    optimizer.register_step_pre_hook(lambda *_: steps.append(1))
     assert_predicts(first_stage(model, UserOptimizer(model, optimizer, scheduler)))
-    assert len(steps) == 2
+
+
+def assert_repeats_last_step(stage):
+    """Make an update, and predict the next one."""
+    initial = seen_by_forwards(stage)
+    update(stage)
+    updated = seen_by_forwards(stage)
+    begin_update(stage)
+    stage.predict_weights(partial(pytest.fail, "no rate is needed"))
+    torch.testing.assert_close(seen_by_forwards(stage), updated + (updated - initial).nan_to_num())
+
+
+def wrap_step(optimizer, hook):
+    step = optimizer.step
+    optimizer.step = wraps(step)(lambda: (hook(), step()))
+
+
+def bind_step(optimizer, hook):
+    """Replace the step before a scheduler wraps it."""
+    optimizer.step = MethodType(lambda own: (hook(), type(own).step(own)), optimizer)
+    torch.optim.lr_scheduler.StepLR(optimizer, 1)
+
+
+@pytest.mark.parametrize(
+    "register",
+    [
+        torch.optim.Optimizer.register_step_pre_hook,
+        torch.optim.Optimizer.register_step_post_hook,
+        lambda _, hook: register_optimizer_step_pre_hook(hook),
+        lambda _, hook: register_optimizer_step_post_hook(hook),
+        wrap_step,
+        bind_step,
+    ],
+    ids=["pre", "post", "global_pre", "global_post", "wrapped", "bound"],
+)
+def test_an_optimiser_with_a_hook_repeats_its_last_step(request, register):
+    model = layers()
+    optimizer = torch.optim.AdamW(model.parameters())
+    calls = []
+    if handle := register(optimizer, lambda *_: calls.append(1)):
+        request.addfinalizer(handle.remove)
+    assert_repeats_last_step(first_stage(model, UserOptimizer(model, optimizer)))
+    assert calls == [1]
+
+
+def test_the_rule_follows_a_hook_that_comes_and_goes():
+    stage = first_stage(layers(), "adamw")
+    update(stage)
+    before = seen_by_forwards(stage)
+    begin_update(stage)
+    with register_optimizer_step_post_hook(lambda *_: None):
+        stage.predict_weights(lambda: RATE)
+        assert torch.equal(seen_by_forwards(stage), before)  # no step has been recorded
+        update(stage, back=1)
+        assert_repeats_last_step(stage)
+        update(stage, back=1)
+    assert_predicts(stage)
+
+
+def test_the_hooks_of_heturun_and_of_the_profiler_leave_the_trial_step_and_do_not_see_it():
+    steps = StepWatch()
+    with (
+        register_optimizer_step_pre_hook(steps._before_step),
+        register_optimizer_step_post_hook(steps._after_step),
+        register_optimizer_step_post_hook(torch.profiler._optimizer_post_hook),
+    ):
+        assert_predicts(first_stage(layers(), "adamw"))
+    assert steps.count == 2
 
 
 def test_an_unknown_optimiser_is_never_tried_and_its_last_step_is_repeated():
@@ -126,13 +189,7 @@ def test_an_unknown_optimiser_is_never_tried_and_its_last_step_is_repeated():
             super().step()
 
     model = layers()
-    stage = first_stage(model, UserOptimizer(model, Counting(model.parameters(), lr=0.1)))
-    initial = seen_by_forwards(stage)
-    update(stage)
-    updated = seen_by_forwards(stage)
-    begin_update(stage)
-    stage.predict_weights(partial(pytest.fail, "no rate is needed"))
-    torch.testing.assert_close(seen_by_forwards(stage), 2 * updated - initial)
+    assert_repeats_last_step(first_stage(model, UserOptimizer(model, Counting(model.parameters(), lr=0.1))))
     assert Counting.steps == 1
 
 
@@ -140,7 +197,7 @@ def test_the_loss_scale_is_taken_out():
     assert_predicts(first_stage(layers(), "sgd", amp=torch.float16, loss_scale=64.0))
 
 
-@pytest.mark.parametrize("name", ["sgd", "adamw", "lamb", "muon", "adamw8bit"])
+@pytest.mark.parametrize("name", ["sgd", "adamw", "lamb", "muon", "adamw8bit", "signum"])
 def test_an_overflow_gives_no_prediction(name):
     if name == "adamw8bit":
         pytest.importorskip("bitsandbytes")
@@ -150,6 +207,28 @@ def test_an_overflow_gives_no_prediction(name):
     begin_update(stage, 1e9)
     stage.predict_weights(lambda: RATE)
     assert torch.equal(seen_by_forwards(stage), before)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16, torch.float64])
+@pytest.mark.parametrize(("gradient", "max_norm"), [(nan, None), (inf, None), (-inf, None), (inf, 1.0), ("max", None)])
+def test_a_trial_that_is_not_finite_gives_no_prediction(dtype, gradient, max_norm):
+    stage = first_stage(layers(dtype), make_optimizer("sgd", learning_rate=1.0), max_norm=max_norm)
+    before = seen_by_forwards(stage)
+    begin_update(stage)
+    stage.weights.gradients[-1][0] = torch.finfo(dtype).max if gradient == "max" else gradient
+    stage.predict_weights(lambda: 1.0)
+    assert torch.equal(seen_by_forwards(stage), before)
+
+
+def test_both_rules_predict_beside_an_infinite_weight():
+    def masked_stage(**options):
+        model = layers()
+        model[0][0].bias.data[0] = -inf
+        return first_stage(model, make_optimizer("sgd", learning_rate=1.0, weight_decay=0.0), **options)
+
+    assert_repeats_last_step(masked_stage(trial_obstacle="no gradient is back"))
+    predicted, result = prediction_and_result(masked_stage())
+    torch.testing.assert_close(predicted, result, equal_nan=True)
 
 
 def test_an_update_without_a_gradient_back_is_not_predicted():

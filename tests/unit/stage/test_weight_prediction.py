@@ -8,6 +8,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 from torch import nn
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from pipeline.loading.sampler import sequential_order
 from pipeline.models.criterion import Classification
@@ -15,6 +16,7 @@ from pipeline.models.layered import Block, LayeredModel
 from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.program import peak_versions, updates_of
 from pipeline.train.plan import Task
+from tests.helpers.log_capture import logged_lines
 from tests.helpers.scripts.tiny_task import Column, Points, tiny_settings
 from tests.helpers.threaded_jobs import train_in_threads
 
@@ -34,37 +36,55 @@ def tried(model, optimizer, gradients):
     return model.state_dict()
 
 
-def plain_loop(model, points, *, accumulate, tied):
-    """Train for two epochs, with a drained pipeline between them."""
+def clamp_gradients(optimizer, *_):
+    for group in optimizer.param_groups:
+        for parameter in group["params"]:
+            parameter.grad.clamp_(-0.01, 0.01)
+
+
+def plain_loop(model, points, *, accumulate, tied=False, pipelines=(IN_FLIGHT,), hook=None):
+    """Train for two epochs, with drained pipelines between them; return the weights after each update.
+
+    `pipelines` has, for each, the batches in flight at each layer.
+    """
     optimizer = torch.optim.SGD(model.parameters(), lr=RATE, momentum=0.5)
+    history = []
     for _ in range(2):
         versions = [copy.deepcopy(model.state_dict())]
-        trials = {}  # by stage
-        gradients = []
+        trials = {}  # by pipeline and batches in flight
+        gradients = [[] for _ in pipelines]
         for batch in range(BATCHES):
-            weights = {}
-            for name, _ in model.named_parameters():
-                stage = int(name[0])
-                known = max(0, batch + 1 - IN_FLIGHT[stage]) // accumulate
-                weight = versions[known][name].clone()
-                if 0 < known < batch // accumulate and not (tied and name == "0.0.weight"):
-                    if IN_FLIGHT[stage] <= accumulate:
-                        weight = trials[stage][name].clone()
-                    else:
-                        weight += weight - versions[known - 1][name]
-                weights[name] = weight.requires_grad_()
-            scores = torch.func.functional_call(model, weights, points.inputs[batch][0])
-            nn.functional.cross_entropy(scores, points.targets[batch][0]).backward()
-            gradients.append({name: weight.grad for name, weight in weights.items()})
-            if len(gradients) == accumulate or batch == BATCHES - 1:
-                for stage, window in enumerate(IN_FLIGHT):
-                    if window <= accumulate:
-                        trials[stage] = tried(model, optimizer, gradients[: accumulate - window + 1])
+            for pipeline, windows in enumerate(pipelines):
+                weights = {}
+                for name, _ in model.named_parameters():
+                    window = windows[int(name[0])]
+                    known = max(0, batch + 1 - window) // accumulate
+                    weight = versions[known][name].clone()
+                    if 0 < known < batch // accumulate and not (tied and name == "0.0.weight"):
+                        if window <= accumulate and hook is None:
+                            weight = trials[pipeline, window][name].clone()
+                        else:
+                            weight += weight - versions[known - 1][name]
+                    weights[name] = weight.requires_grad_()
+                index = batch * len(pipelines) + pipeline
+                scores = torch.func.functional_call(model, weights, points.inputs[index][0])
+                nn.functional.cross_entropy(scores, points.targets[index][0]).backward()
+                gradients[pipeline].append({name: weight.grad for name, weight in weights.items()})
+            if len(gradients[0]) == accumulate or batch == BATCHES - 1:
+                for pipeline, windows in enumerate(pipelines):
+                    for window in windows:
+                        if window <= accumulate:
+                            back = gradients[pipeline][: accumulate - window + 1]
+                            trials[pipeline, window] = tried(model, optimizer, back)
                 for name, parameter in model.named_parameters():
-                    parameter.grad = torch.stack([gradient[name] for gradient in gradients]).mean(0)
+                    parameter.grad = torch.stack([gradient[name] for own in gradients for gradient in own]).mean(0)
+                if hook is not None:
+                    hook(optimizer)
                 optimizer.step()
-                gradients = []
+                gradients = [[] for _ in pipelines]
                 versions.append(copy.deepcopy(model.state_dict()))
+        history += versions[1:]
+    return history
 
 
 def three_layers(model, *, tied=False):
@@ -114,3 +134,36 @@ def test_a_trial_step_does_not_depend_on_its_pipelines_share_of_the_batch(tmp_pa
         return load_file(export)
 
     torch.testing.assert_close(trained(1, 3), trained(2, 2))
+
+
+def train_three_layers(folder, depths, **options):
+    """Return the initial model, the data, the exported weights and the start-up lines on prediction."""
+    torch.manual_seed(0)
+    model = nn.Sequential(*(nn.Sequential(nn.Linear(12, 12), nn.Tanh()) for _ in IN_FLIGHT))
+    points = Points.make(BATCHES * len(depths), 1)
+    export = str(folder / "weights.safetensors")
+    settings = tiny_settings(folder, export=export, batch_size=1, log_level="info", **SCHEDULE, **RECIPE, **options)
+    task = Task(model=three_layers(model), criterion=Classification(), train=points, val=points, order=sequential_order)
+    with logged_lines() as lines:
+        train_in_threads(settings, task, depths=depths)
+    return model, points, load_file(export), [line for line in lines if line.startswith("--predict-weights: ")]
+
+
+def test_a_step_hook_keeps_all_stages_on_the_last_step(tmp_path):
+    with register_optimizer_step_pre_hook(clamp_gradients):
+        model, points, exported, lines = train_three_layers(tmp_path, (3,), accumulate=4, partition="1,1,1")
+    expected = plain_loop(model, points, accumulate=4, hook=clamp_gradients)[-1]
+    torch.testing.assert_close(exported, expected, atol=1e-6, rtol=0)
+    (line,) = lines
+    assert line.endswith("replaces the trial step on stages 0, 1, since the optimiser has a step hook")
+
+
+def test_the_moving_average_follows_the_real_steps_and_no_trial(tmp_path):
+    average = {"model_ema": True, "model_ema_steps": 1, "model_ema_decay": 0.875}
+    model, points, exported, lines = train_three_layers(tmp_path, (3,), accumulate=4, partition="1,1,1", **average)
+    rate = (1 - 0.875) * 4 / 2  # times the global batch over the epochs, as in torchvision
+    expected, *later = plain_loop(model, points, accumulate=4)
+    for weights in later:
+        expected = {name: value.lerp(weights[name], rate) for name, value in expected.items()}
+    torch.testing.assert_close(exported, expected, atol=1e-5, rtol=0)
+    assert lines == ["--predict-weights: every stage makes a trial step, except the last, which needs no prediction"]
