@@ -166,6 +166,7 @@ def test_the_results_of_a_comparison_are_read_and_written_again_whole(tmp_path):
         ("3738643f", ("1.31", "1")),
         ("b7731d82", ("1.25", "2")),
         ("be493c85", ("1.04", "1")),
+        ("da5cbc89", ("0.402", "0.398")),
     ],
 )
 def test_a_comparison_with_a_target_is_continued_without_repeating_a_run(

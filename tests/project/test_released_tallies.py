@@ -1,12 +1,10 @@
-"""Jobs that 0.7.0 and 0.8.0 have stopped in mid-epoch continue at the right sample, and so does half a comparison.
+"""Jobs that 0.7.0 to 0.9.0 have stopped in mid-epoch continue at the right sample, and so does half a comparison.
 
 tests/releases/make_fixtures.py made their files.
 """
 
-import json
 import os
 import shutil
-import socket
 import sys
 from pathlib import Path
 from unittest import mock
@@ -21,10 +19,12 @@ from tests.helpers import heturun_jobs
 from tests.helpers.local_hosts import RESUMED, local_hosts, wait_until
 from tests.helpers.plugins.scenarios import is_first_rank, scenario
 from tests.releases import tally_script
-from tests.releases.make_fixtures import HALF_COMPARED, LINK, TALLY_REPLAN_FLAGS, tally_command, tally_variables
+from tests.releases.make_fixtures import HALF_COMPARISONS, TALLY_REPLAN_FLAGS, tally_command, tally_variables
+from tests.releases.stopped_jobs import killed_tally
 
 RELEASE = ROOT / "tests/releases/adca23ca"
 RELEASE_0_8 = ROOT / "tests/releases/be493c85"
+RELEASE_0_9 = ROOT / "tests/releases/da5cbc89"
 
 
 def resume(kind, release=RELEASE):
@@ -79,16 +79,27 @@ def test_a_job_that_predicts_its_weights_trains_the_samples_of_its_release_and_e
 @thorough
 @pytest.mark.integration
 @pytest.mark.forkable
-def test_a_job_under_overlapped_partial_reduce_trains_each_remaining_sample_once(tmp_path):
-    job = RELEASE_0_8 / "tally_overlap"
+@pytest.mark.parametrize(
+    ("release", "kind", "step"),
+    [(RELEASE_0_8, "overlap", 18), (RELEASE_0_9, "preduce", 17), (RELEASE_0_9, "hetpipe", 15)],
+    ids=["overlap", "preduce", "hetpipe"],
+)
+def test_a_job_whose_pipelines_take_batches_as_they_come_trains_each_remaining_sample_once(
+    release, kind, step, tmp_path
+):
+    job = release / f"tally_{kind}"
     shutil.copytree(job / "mid_epoch", tmp_path / "mid_epoch")
     shutil.copy(tally_script.__file__, tmp_path)
-    with local_hosts(tmp_path, [], **tally_variables("overlap")) as hosts:
-        launcher = hosts.start("home", *tally_command("overlap", sys.executable))
+    with local_hosts(tmp_path, [], **tally_variables(kind)) as hosts:
+        launcher = hosts.start("home", *tally_command(kind, sys.executable))
         launcher.ends_with(0)
-    assert "resumed from mid_epoch/step-" in launcher.text()
+    launcher.wait_for(rf"resumed from mid_epoch/\S+ after {step} updates")
+    assert_same_samples(tmp_path, job)
+
+
+def assert_same_samples(folder, job):
     # The rate of a batch depends on the pipeline that takes it. One more or less adds or takes at least a fifth.
-    tally, released = (load_file(folder / "finished.safetensors")["tally"] for folder in (tmp_path, job))
+    tally, released = (load_file(each / "finished.safetensors")["tally"] for each in (folder, job))
     torch.testing.assert_close(tally, released, rtol=0.15, atol=0)
 
 
@@ -98,19 +109,11 @@ def test_a_job_under_overlapped_partial_reduce_trains_each_remaining_sample_once
 @pytest.mark.parametrize("snapshots", ["intact", "lost"])
 def test_a_replanned_job_continues_from_its_newest_state_under_a_longer_timeout(snapshots, tmp_path):
     job = RELEASE_0_8 / "tally_replan"
-    shutil.copytree(job / "mid_epoch", tmp_path / "mid_epoch")
-    shutil.copy(tally_script.__file__, tmp_path)
-    link = json.loads((job / LINK).read_text())
-    (tmp_path / LINK).write_text(json.dumps({**link, "directory": str((tmp_path / "mid_epoch").resolve())}))
-    state = tmp_path / f"home/heturun/heturun.{os.getuid()}.{link['key_digest']}.{socket.gethostname()}.1"
-    shutil.copytree(job / "state", state)
-    state.chmod(0o700)
-    (state / "job.key").chmod(0o600)
-    if snapshots == "lost":
-        for part in state.glob("snapshots/*/*.safetensors"):
-            part.unlink()
-
-    with local_hosts(tmp_path, [], HETURUN_ARGS=f"{TALLY_REPLAN_FLAGS} --timeout 600") as hosts:
+    flags = f"{TALLY_REPLAN_FLAGS} --timeout 600"
+    with killed_tally(job, tmp_path) as state, local_hosts(tmp_path, [], HETURUN_ARGS=flags) as hosts:
+        if snapshots == "lost":
+            for part in state.glob("snapshots/*/*.safetensors"):
+                part.unlink()
         launcher = hosts.start("home", *tally_command("replan", sys.executable))
         launcher.ends_with(0)
     if snapshots == "lost":
@@ -125,17 +128,46 @@ def test_a_replanned_job_continues_from_its_newest_state_under_a_longer_timeout(
 @thorough
 @pytest.mark.integration
 @pytest.mark.forkable
-def test_half_a_comparison_keeps_its_finished_trial_and_continues_the_other(tmp_path):
+@pytest.mark.parametrize("kind", ["replan", "replan_key", "replan_preduce", "replan_preduce_key"])
+def test_the_same_command_continues_a_replanned_job_of_0_9_0_from_its_newest_snapshot(kind, tmp_path):
+    job = RELEASE_0_9 / f"tally_{kind}"
+    step = max(snapshot_step(part) for part in job.glob("state/snapshots/*/part-0.json"))
+    assert step > tally_script.SAMPLES // (2 * tally_script.BATCH_SIZE)  # the checkpoint is of the first epoch's end
+    with killed_tally(job, tmp_path) as state, local_hosts(tmp_path, [], **tally_variables(kind)) as hosts:
+        launcher = hosts.start("home", *tally_command(kind, sys.executable, hosts.port))
+        launcher.ends_with(0)
+    assert int(launcher.wait_for(RESUMED)[1]) == step
+    assert not state.exists()
+    if "preduce" in kind:
+        assert_same_samples(tmp_path, job)
+    else:
+        weights, released = (load_file(folder / "finished.safetensors") for folder in (tmp_path, job))
+        torch.testing.assert_close(weights, released, rtol=0, atol=1e-6)
+
+
+def snapshot_step(part):
+    return int(part.parent.name.split(".")[1].removeprefix("step-"))
+
+
+@thorough
+@pytest.mark.integration
+@pytest.mark.forkable
+@pytest.mark.parametrize(
+    ("release", "name", "step"),
+    [(RELEASE, "half_compare", 54), (RELEASE_0_9, "half_compare_preduce", 54)],
+    ids=["local_sgd", "preduce"],
+)
+def test_half_a_comparison_keeps_its_finished_trial_and_continues_the_other(release, name, step, tmp_path):
     out = tmp_path / "compared"
-    shutil.copytree(RELEASE / "half_compare/compared", out)
+    shutil.copytree(release / name / "compared", out)
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     (tmp_path / "train_resnet.py").symlink_to(ROOT / "train_resnet.py")
     finished, _ = read_comparison(out).results
 
-    done = heturun_jobs.heturun(*HALF_COMPARED.split(), cwd=tmp_path)
+    done = heturun_jobs.heturun(*HALF_COMPARISONS[name].split(), cwd=tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr
     kept, continued = read_comparison(out).results
     assert kept.figures == finished.figures
     assert len(continued.figures.validations) == 8
-    assert "after 54 updates, with weights" in (out / "trials/002/log.txt").read_text()
+    assert f"after {step} updates, with weights" in (out / "trials/002/log.txt").read_text()
     assert sorted(trial.name for trial in (out / "trials").iterdir()) == ["001", "002"]

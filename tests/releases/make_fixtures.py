@@ -30,10 +30,12 @@ the same images, and also leave the weights at that end, in finished.safetensors
 b7731d82/torch_2_16 holds the last checkpoint of `stopped_zb_h1` and its export, from a resume under torch 2.16.
 
 The runs `tally_KIND` of tally_script.py get SIGTERM too. They leave mid_epoch/, and finished.safetensors from the
-release's own resume. The launcher of `tally_replan` is killed instead, so the snapshots in state/ are newer than
-the checkpoint in mid_epoch/, which also has replan-job.json.
+release's own resume. The runs `tally_replan*` are killed instead, so the snapshots in state/ are newer than the
+checkpoint in mid_epoch/. Those whose name ends in `_key` also leave job.key and job.key.unfinished; in the others,
+mid_epoch/replan-job.json names the job. `killed_tally` in stopped_jobs.py restores such a job.
 
-`half_compare` is the output directory of a comparison that got SIGTERM in the second of its two trials.
+`half_compare` is the output directory of a comparison that got SIGTERM in the second of its two trials, which runs
+local SGD. In `half_compare_preduce`, that trial runs partial reduce.
 
 3f12d12/short_batch holds checkpoints of `fit` and `Pipeline`; tests/unit/api/test_run_length.py describes their runs.
 3f12d12/profile/levels.json is what `fit(measure=...)` wrote of `levels` in tests/unit/api/test_start_up.py.
@@ -53,8 +55,11 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+
+import psutil
 
 HERE = Path(__file__).resolve().parent
 STOP, END = 4, 8
@@ -108,9 +113,18 @@ PRESET_JOBS = {
     ),
 }
 TALLY_SCRIPT = "tally_script.py"
-LINK = "mid_epoch/replan-job.json"
 TALLY_VARIABLES = {"HETURUN_ARGS": "--placement 1x2", "HETURUN_PRETEND_HOSTS": "2"}
 TALLY_REPLAN_FLAGS = "--placement 1x2 --checkpoint mid_epoch --resume --snapshot-every 1s"
+TALLY_FLAGS = {
+    "predict": "--placement 2x1",
+    "overlap": "--placement 1x2 --preduce",
+    "preduce": "--placement 1x2 --preduce",
+    "hetpipe": "--placement 2x2 --pipeline hetpipe",
+    "replan": TALLY_REPLAN_FLAGS,
+    "replan_key": TALLY_REPLAN_FLAGS,
+    "replan_preduce": f"{TALLY_REPLAN_FLAGS} --preduce",
+    "replan_preduce_key": f"{TALLY_REPLAN_FLAGS} --preduce",
+}
 SGD = "--optimizer sgd --learning-rate 0.05 --momentum 0.9"
 TWO_STAGES, TWO_REPLICAS = "--placement local_2x1 --partition 1,2", "--placement local_1x2 --pipeline gpipe"
 OUTPUTS = "--out out --metrics metrics.jsonl"
@@ -165,6 +179,7 @@ TRAININGS = {
     "b7731d82": {},
     "adca23ca": {},
     "be493c85": {},
+    "da5cbc89": {},
 }
 LORA_RUNS = dict.fromkeys(("7a7ab9a0", "7ddd3acf"), ("trainer_with_dropout", "stopped_fit", "stopped_trainer"))
 LORA_RUNS["4f0b6f8c"] = ("stopped_fit",)
@@ -175,6 +190,15 @@ OTHER_STOPPED_RUNS = {
     "b7731d82": ("stopped_zb_h1", "stopped_powersgd"),
     "adca23ca": ("tally_stream", "tally_trainer", "tally_int8", "half_compare"),
     "be493c85": ("tally_predict", "tally_overlap", "tally_replan"),
+    "da5cbc89": (
+        "tally_preduce",
+        "tally_hetpipe",
+        "tally_replan",
+        "tally_replan_key",
+        "tally_replan_preduce",
+        "tally_replan_preduce_key",
+        "half_compare_preduce",
+    ),
 }
 STOPPED_FLAGS = {
     "7a7ab9a0": "--replan --key-file job.key",
@@ -195,6 +219,10 @@ HALF_COMPARED = (
     "--out compared -- python3 train_resnet.py --placement 1x2 --model examples/own.py:net "
     "--dataset examples/own.py:spirals --batch-size 32 --learning-rate 0.05 --epochs 8 --no-plots"
 )
+HALF_COMPARISONS = {
+    "half_compare": HALF_COMPARED,
+    "half_compare_preduce": HALF_COMPARED.replace("--run local_sgd", "--run preduce"),
+}
 # Name -> (the one file that is kept, the words behind `heturun` that write it).
 OTHERS = {
     "caf1492": {"profile": ("profile.json", ["-w", "2", *PROFILED, "--max-steps", "1", "--profile", "profile.json"])},
@@ -214,6 +242,7 @@ OTHERS = {
     "b7731d82": {"compare": ("compared/results.json", COMPARED_TO_A_TARGET.split())},
     "adca23ca": {},
     "be493c85": {"compare": ("compared/results.json", COMPARED_TO_A_TARGET.split())},
+    "da5cbc89": {"compare": ("compared/results.json", COMPARED_TO_A_TARGET.split())},
 }
 KEPT = ("checkpoint", "result.safetensors", "metrics.jsonl", "out/summary.json", "out/trace.json", "trace")
 
@@ -226,16 +255,37 @@ def preset_command(name: str, python: str = "python3") -> list[str]:
     return ["-w", str(workers), "--launcher", "local", python, *script.split()]
 
 
-def tally_command(kind: str, python: str = "python3") -> list[str]:
-    """Return the words behind `heturun` that start or continue a job of tally_script.py."""
-    replan = ["--replan"] if kind == "replan" else []
-    return ["-w", "2", "--launcher", "local", *replan, python, TALLY_SCRIPT, kind]
+def tally_command(kind: str, python: str = "python3", port: int = 0) -> list[str]:
+    """Return the words behind `heturun` that start or continue a job of tally_script.py.
+
+    A job with a key file listens at `port`.
+    """
+    options = ["-w", "4" if kind == "hetpipe" else "2", "--launcher", "local"]
+    if kind.startswith("replan"):
+        options.append("--replan")
+    if kind.endswith("_key"):
+        options += ["--listen", str(port), "--key-file", "job.key"]
+    return [*options, python, TALLY_SCRIPT, kind]
 
 
 def tally_variables(kind: str) -> dict[str, str]:
     """Return the environment of a job of tally_script.py."""
-    flags = {"predict": "--placement 2x1", "overlap": "--placement 1x2 --preduce", "replan": TALLY_REPLAN_FLAGS}
-    return {"HETURUN_ARGS": flags[kind]} if kind in flags else TALLY_VARIABLES
+    return {"HETURUN_ARGS": TALLY_FLAGS[kind]} if kind in TALLY_FLAGS else TALLY_VARIABLES
+
+
+def unused_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as unused:
+        return int(unused.getsockname()[1])
+
+
+def switch_off(launcher: subprocess.Popen[bytes]) -> None:
+    """Kill a launcher and its descendants at once, so that none of them can save."""
+    processes = [psutil.Process(launcher.pid), *psutil.Process(launcher.pid).children(recursive=True)]
+    for number in (signal.SIGSTOP, signal.SIGKILL):
+        for process in processes:
+            with suppress(psutil.NoSuchProcess):
+                process.send_signal(number)
+    launcher.wait()
 
 
 def check_out(release: str, folder: Path) -> None:
@@ -303,9 +353,7 @@ class Release:
         """Stop a job with --replan by SIGTERM to its launcher, and keep its key and its host's state."""
         steps = self.checkout / "steps.txt"
         steps.write_text("")
-        with socket.create_server(("127.0.0.1", 0)) as unused:
-            port = unused.getsockname()[1]
-        words = f"-w 2 {flags} --listen {port} python3 {LORA_SCRIPT} {kind}"
+        words = f"-w 2 {flags} --listen {unused_port()} python3 {LORA_SCRIPT} {kind}"
         with tempfile.TemporaryDirectory() as temporary:
             variables = {"TMPDIR": temporary, "XDG_STATE_HOME": temporary, "HETURUN_ARGS": LORA_FLAGS}
             self.stop_when(lambda: str(STOP) in steps.read_text().split(), *words.split(), **variables)
@@ -375,38 +423,42 @@ class Release:
         shutil.move(self.checkout / "finished.safetensors", target)
         shutil.rmtree(self.checkout / "mid_epoch")
 
-    def kill_replanned_tally(self, target: Path) -> None:
-        """Kill the launcher of a job that has taken snapshots, keep what it has left, and resume it."""
+    def kill_replanned_tally(self, kind: str, target: Path) -> None:
+        """Kill a job that has taken snapshots, keep what it has left, and resume it."""
         hold = self.checkout / "hold"
         held = self.checkout / "held"
         hold.touch()
+        command = tally_command(kind, port=unused_port())
         with tempfile.TemporaryDirectory() as temporary:
-            variables = {"TMPDIR": temporary, **tally_variables("replan")}
-            launcher = self.start(*tally_command("replan"), **variables)
-            while launcher.poll() is None and not (held.exists() and Path(self.checkout, LINK).exists()):
+            variables = {"TMPDIR": temporary, **tally_variables(kind)}
+            launcher = self.start(*command, **variables)
+            while launcher.poll() is None and not held.exists():
                 time.sleep(0.01)
-            time.sleep(1)  # for the last snapshot to be written
-            launcher.kill()
-            launcher.wait()
-            time.sleep(5)  # for its service to exit
+            time.sleep(2)  # for the last snapshot and its records to be written
+            switch_off(launcher)
             hold.unlink()
             held.unlink()
             (stored_job,) = Path(temporary).rglob("job.json")
-            needless = shutil.ignore_patterns("*lock*")
+            needless = shutil.ignore_patterns("key-file", "*lock*")  # a link into the checkout, and empty files
             shutil.copytree(stored_job.parent, target / "state", ignore=needless)
             shutil.copytree(self.checkout / "mid_epoch", target / "mid_epoch", ignore=needless)
-            self.heturun(*tally_command("replan"), **variables)
+            for file in self.checkout.glob("job.key*"):
+                shutil.copy(file, target)
+            self.heturun(*command, **variables)
         shutil.move(self.checkout / "finished.safetensors", target)
         shutil.rmtree(self.checkout / "mid_epoch")
+        for file in self.checkout.glob("job.key*"):
+            file.unlink()
 
-    def stop_comparison(self, target: Path) -> None:
+    def stop_comparison(self, command: str, target: Path) -> None:
         """Stop a comparison once its second trial has validated, and keep what it needs to continue."""
         metrics = self.checkout / "compared/trials/002/metrics.jsonl"
-        self.stop_when(lambda: metrics.exists() and '"validation"' in metrics.read_text(), *HALF_COMPARED.split())
+        self.stop_when(lambda: metrics.exists() and '"validation"' in metrics.read_text(), *command.split())
         report = shutil.ignore_patterns(
             ".*lock*", "*.png", "*.pdf", "*.html", "*.csv", "*.md", "tensorboard", "trace.json", "summary.txt"
         )
         shutil.copytree(self.checkout / "compared", target / "compared", ignore=report)
+        shutil.rmtree(self.checkout / "compared")
 
     def train(self, run: Run, target: Path) -> None:
         command = [*run.script, *run.options.split()]
@@ -452,10 +504,10 @@ def main() -> None:
                 release.train(trainings[name], target)
             elif name == "parquet":
                 release.train_on_parquet(target)
-            elif name == "half_compare":
-                release.stop_comparison(target)
-            elif name == "tally_replan":
-                release.kill_replanned_tally(target)
+            elif name in HALF_COMPARISONS:
+                release.stop_comparison(HALF_COMPARISONS[name], target)
+            elif name.startswith("tally_replan"):
+                release.kill_replanned_tally(name.removeprefix("tally_"), target)
             elif name.startswith("tally_"):
                 release.stop_tally(name.removeprefix("tally_"), target)
             elif name in PRESET_JOBS:
@@ -468,6 +520,7 @@ def main() -> None:
                 file, words = others[name]
                 release.heturun(*words)
                 shutil.move(checkout / file, target)
+                shutil.rmtree(checkout / "compared", ignore_errors=True)
 
 
 if __name__ == "__main__":

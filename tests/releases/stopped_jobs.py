@@ -49,14 +49,43 @@ def stopped_job(kind: str, directory: Path, release: str = "7a7ab9a0") -> Iterat
         yield StoppedJob(key_file, state, step)
         return
 
-    # A launcher calls the stored members, whose addresses may be anybody's by now. This port refuses the call.
+    with _members_refusing([state / "job.json"]):
+        yield StoppedJob(key_file, state, step)
+
+
+@contextmanager
+def killed_tally(fixture: Path, directory: Path) -> Iterator[Path]:
+    """Copy a job `tally_replan*` and its script to `directory`; yield its state directory on the disk "home"."""
+    checkpoints = shutil.copytree(fixture / "mid_epoch", directory / "mid_epoch")
+    shutil.copy(RELEASES / "tally_script.py", directory)
+    link = checkpoints / "replan-job.json"
+    if link.exists():
+        link.write_text(json.dumps({**json.loads(link.read_text()), "directory": str(checkpoints.resolve())}))
+
+    digest = json.loads((fixture / "state/job.json").read_text())["key_digest"]
+    state = directory / f"home/heturun/heturun.{os.getuid()}.{digest}.{socket.gethostname()}.1"
+    shutil.copytree(fixture / "state", state)
+    state.chmod(0o700)
+    (state / "job.key").chmod(0o600)
+    for file in fixture.glob("job.key*"):
+        Path(shutil.copy(file, directory)).chmod(0o600)
+    if (directory / "job.key").exists():
+        (state / "key-file").symlink_to(directory / "job.key")
+    with _members_refusing([state / "job.json", *directory.glob("job.key.unfinished")]):
+        yield state
+
+
+@contextmanager
+def _members_refusing(records: list[Path]) -> Iterator[None]:
+    """Give the stored member a port that refuses a launcher's call; its old one may be anybody's by now."""
     with socket.socket() as reserved:
         reserved.bind(("127.0.0.1", 0))
         port = reserved.getsockname()[1]
-        job = json.loads((state / "job.json").read_text())
-        job.update(members=[f"127.0.0.1:{port}"], port=port)
-        (state / "job.json").write_text(json.dumps(job))
-        yield StoppedJob(key_file, state, step)
+        for record in records:
+            job = json.loads(record.read_text())
+            job.update(members=[f"127.0.0.1:{port}"], port=port)
+            record.write_text(json.dumps(job))
+        yield
 
 
 def copy_part(state: Path, part: int, target: Path) -> None:

@@ -1,10 +1,10 @@
 """A user's script whose weights show which sample each update has trained, for make_fixtures.py and its tests.
 
-    python tally_script.py stream|trainer|int8|predict|overlap|replan      heturun's flags go into HETURUN_ARGS
+    python tally_script.py KIND      `main` has the kinds; heturun's flags go into HETURUN_ARGS
 
 An update adds a share of its learning rate to the `tally` of each of its samples, and no two updates have the same
 rate. The script saves to mid_epoch/, resumes from there, and exports to finished.safetensors. From its forward pass
-number `HELD_AT`, it waits while a file `hold` exists. The stored jobs know its model, data and options, so these must
+number `held_at`, it waits while a file `hold` exists. The stored jobs know its model, data and options, so these must
 not change.
 """
 
@@ -23,10 +23,12 @@ SAMPLES = 96
 BATCH_SIZE = 4  # of each of two pipelines
 END = 36  # updates; three epochs
 HELD_AT = 16
+PREDUCE_HELD_AT = 22  # under --replan and --preduce, the first snapshot after the first checkpoint comes later
 FEATURES = torch.randint(-8, 9, (SAMPLES, 8), generator=torch.Generator().manual_seed(1)) / 8
 ROWS = [{"number": number, "features": features} for number, features in enumerate(FEATURES)]
 
 forward_passes = 0
+held_at = HELD_AT
 
 
 class Tallying(nn.Module):
@@ -47,7 +49,7 @@ class Tallying(nn.Module):
 def wait_if_held():
     global forward_passes
     forward_passes += 1
-    while forward_passes >= HELD_AT and Path("hold").exists():
+    while forward_passes >= held_at and Path("hold").exists():
         Path("held").touch()
         time.sleep(0.05)
 
@@ -99,6 +101,8 @@ def train_with_trainer():
 
 
 def main(kind):
+    global held_at
+    held_at = PREDUCE_HELD_AT if kind.startswith("replan_preduce") else HELD_AT
     if kind == "stream":
         fit(Tallying(8), DataLoader(Stream(), BATCH_SIZE, num_workers=2, collate_fn=add_noise))
     elif kind == "int8":
@@ -108,7 +112,9 @@ def main(kind):
         fit(Tallying(8), ROWS, batch_size=BATCH_SIZE, **options)
     elif kind == "overlap":
         fit(Tallying(8), ROWS, batch_size=BATCH_SIZE, overlap_sync=True)
-    elif kind == "replan":
+    elif kind in ("preduce", "hetpipe"):
+        fit(Tallying(8), ROWS, batch_size=BATCH_SIZE)
+    elif kind.startswith("replan"):
         fit_slowly(Tallying(8), ROWS, batch_size=BATCH_SIZE)
     else:
         train_with_trainer()
