@@ -42,49 +42,72 @@ def clamp_gradients(optimizer, *_):
             parameter.grad.clamp_(-0.01, 0.01)
 
 
-def plain_loop(model, points, *, accumulate, tied=False, pipelines=(IN_FLIGHT,), hook=None):
-    """Train for two epochs, with drained pipelines between them; return the weights after each update.
+class PlainPipeline:
+    """A pipeline's own model and optimiser. `windows` has the batches in flight at each layer."""
 
-    `pipelines` has, for each, the batches in flight at each layer.
-    """
-    optimizer = torch.optim.SGD(model.parameters(), lr=RATE, momentum=0.5)
-    history = []
+    def __init__(self, model, windows, *, accumulate, tied, hook):
+        self.model = model
+        self.optimizer = torch.optim.SGD(model.parameters(), lr=RATE, momentum=0.5)
+        self.windows = windows
+        self.accumulate = accumulate
+        self.tied = tied
+        self.hook = hook
+        self.gradients = []
+        self.versions = []  # of the weights, since the last sync point
+        self.steps = []  # the optimiser's own, between those versions
+        self.trials = {}  # by the batches in flight
+
+    def train(self, batch, inputs, targets):
+        weights = {}
+        for name, _ in self.model.named_parameters():
+            window = self.windows[int(name[0])]
+            known = max(0, batch + 1 - window) // self.accumulate
+            weight = self.versions[known][name].clone()
+            if 0 < known < batch // self.accumulate and not (self.tied and name == "0.0.weight"):
+                if window <= self.accumulate and self.hook is None:
+                    weight = self.trials[window][name].clone()
+                else:
+                    weight += self.steps[known - 1][name]
+            weights[name] = weight.requires_grad_()
+        scores = torch.func.functional_call(self.model, weights, inputs)
+        nn.functional.cross_entropy(scores, targets).backward()
+        self.gradients.append({name: weight.grad for name, weight in weights.items()})
+
+    def update(self):
+        for window in self.windows:
+            if window <= self.accumulate:
+                self.trials[window] = tried(self.model, self.optimizer, self.gradients[: self.accumulate - window + 1])
+        for name, parameter in self.model.named_parameters():
+            parameter.grad = torch.stack([gradient[name] for gradient in self.gradients]).mean(0)
+        if self.hook is not None:
+            self.hook(self.optimizer)
+        self.optimizer.step()
+        self.gradients = []
+        self.steps.append({name: value - self.versions[-1][name] for name, value in self.model.state_dict().items()})
+
+
+def plain_loop(model, points, *, accumulate, tied=False, windows=(IN_FLIGHT,), hook=None):
+    """Train for two epochs, with drained pipelines between them; return their mean weights after each update."""
+    pipelines = [
+        PlainPipeline(copy.deepcopy(model), own, accumulate=accumulate, tied=tied, hook=hook) for own in windows
+    ]
+    history = [model.state_dict()]
     for _ in range(2):
-        versions = [copy.deepcopy(model.state_dict())]
-        trials = {}  # by pipeline and batches in flight
-        gradients = [[] for _ in pipelines]
+        for pipeline in pipelines:
+            pipeline.versions = [history[-1]]
+            pipeline.steps = []
         for batch in range(BATCHES):
-            for pipeline, windows in enumerate(pipelines):
-                weights = {}
-                for name, _ in model.named_parameters():
-                    window = windows[int(name[0])]
-                    known = max(0, batch + 1 - window) // accumulate
-                    weight = versions[known][name].clone()
-                    if 0 < known < batch // accumulate and not (tied and name == "0.0.weight"):
-                        if window <= accumulate and hook is None:
-                            weight = trials[pipeline, window][name].clone()
-                        else:
-                            weight += weight - versions[known - 1][name]
-                    weights[name] = weight.requires_grad_()
-                index = batch * len(pipelines) + pipeline
-                scores = torch.func.functional_call(model, weights, points.inputs[index][0])
-                nn.functional.cross_entropy(scores, points.targets[index][0]).backward()
-                gradients[pipeline].append({name: weight.grad for name, weight in weights.items()})
-            if len(gradients[0]) == accumulate or batch == BATCHES - 1:
-                for pipeline, windows in enumerate(pipelines):
-                    for window in windows:
-                        if window <= accumulate:
-                            back = gradients[pipeline][: accumulate - window + 1]
-                            trials[pipeline, window] = tried(model, optimizer, back)
-                for name, parameter in model.named_parameters():
-                    parameter.grad = torch.stack([gradient[name] for own in gradients for gradient in own]).mean(0)
-                if hook is not None:
-                    hook(optimizer)
-                optimizer.step()
-                gradients = [[] for _ in pipelines]
-                versions.append(copy.deepcopy(model.state_dict()))
-        history += versions[1:]
-    return history
+            for index, pipeline in enumerate(pipelines, start=batch * len(pipelines)):
+                pipeline.train(batch, points.inputs[index][0], points.targets[index][0])
+            if (batch + 1) % accumulate == 0 or batch == BATCHES - 1:
+                for pipeline in pipelines:
+                    pipeline.update()
+                states = [pipeline.model.state_dict() for pipeline in pipelines]
+                history.append({name: torch.stack([state[name] for state in states]).mean(0) for name in states[0]})
+                for pipeline in pipelines:
+                    pipeline.model.load_state_dict(history[-1])
+                    pipeline.versions.append(history[-1])
+    return history[1:]
 
 
 def three_layers(model, *, tied=False):
@@ -109,10 +132,10 @@ def test_three_stages_follow_the_recurrence(tmp_path, accumulate, tied, recomput
     task = Task(model=layered, criterion=Classification(), train=points, val=points, order=sequential_order)
     train_in_threads(settings, task, stages=3)
 
-    plain_loop(model, points, accumulate=accumulate, tied=tied)
+    expected = plain_loop(model, points, accumulate=accumulate, tied=tied)[-1]
     exported = load_file(settings.export)
-    for name, parameter in model.named_parameters():
-        torch.testing.assert_close(exported[name], parameter.detach(), atol=1e-4, rtol=0)
+    for name, _ in model.named_parameters():
+        torch.testing.assert_close(exported[name], expected[name], atol=1e-4, rtol=0)
 
     spec = replace(settings.stage_placement(3), accumulate=accumulate)
     first_rank = json.loads((tmp_path / "out/summary.json").read_text())["ranks"][0]
@@ -156,6 +179,15 @@ def test_a_step_hook_keeps_all_stages_on_the_last_step(tmp_path):
     torch.testing.assert_close(exported, expected, atol=1e-6, rtol=0)
     (line,) = lines
     assert line.endswith("replaces the trial step on stages 0, 1, since the optimiser has a step hook")
+
+
+def test_unequal_pipelines_follow_the_recurrence_each_by_its_own_rules(tmp_path):
+    pairs = {"adpsgd": True, "adpsgd_matching": "sync", "heartbeat_timeout": 60}  # the mean after every update
+    model, points, exported, lines = train_three_layers(tmp_path, (3, 2), accumulate=3, partition="1,1,1/2,1", **pairs)
+    expected = plain_loop(model, points, accumulate=3, windows=(IN_FLIGHT, (3, 3, 1)))[-1]
+    torch.testing.assert_close(exported, expected, atol=1e-5, rtol=0)
+    (line,) = lines
+    assert line.endswith("on stage 0 of pipeline 0, since more batches are in flight than --accumulate 3")
 
 
 def test_the_moving_average_follows_the_real_steps_and_no_trial(tmp_path):
