@@ -70,13 +70,19 @@ def describe_exact_limit(limit: int, sizes: Sequence[int], *, codec: str = INT8,
     return f"{codec}: vectors and {smallest} travel exactly"
 
 
-def describe_codec(codec: str, hosts_by_section: Sequence[int], *, nccl: bool, sender: str = "all-reduce") -> str:
-    """Return the start-up line on what is compressed, given on how many hosts each section has its replicas."""
+def describe_codec(
+    codec: str, hosts_by_section: Sequence[int], *, nccl: bool, sender: str = "all-reduce", sent: str = ""
+) -> str:
+    """Return the start-up line on what is compressed, given on how many hosts each section has its replicas.
+
+    Args:
+        sent: what travels, if that is not only the codec's type.
+    """
     compressed = [hosts for hosts in hosts_by_section if codec_in_effect(codec, hosts=hosts, nccl=nccl)]
     if not compressed:
         return f"--compressor {codec}: nothing is compressed, since all replicas of a stage share one host"
     where = "the GPUs" if codec == BF16 and nccl else f"{max(compressed)} hosts"
-    line = f"--compressor {codec}: {sender} sends {codec} between {where}"
+    line = f"--compressor {codec}: {sender} sends {sent or codec} between {where}"
     if len(compressed) < len(hosts_by_section):
         line += f", in {len(compressed)} of {len(hosts_by_section)} sections; the others' replicas share a host"
     return line

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
-from functools import reduce
+from functools import cached_property, reduce
 from itertools import accumulate
-from math import hypot
+from math import hypot, inf
 
 import torch
 from torch import Tensor
@@ -21,8 +21,10 @@ from pipeline.stage.sections import StageSection
 from pipeline.stage.stage import Stage
 from pipeline.stage.state_dict import Home, averaged_homes, floating_buffers
 from pipeline.stage.weights import spans_of
-from pipeline.sync.compression.ops.chunking import PIECE
+from pipeline.sync.compression.ops.chunking import PIECE, max_abs
 from pipeline.sync.protocol import Part
+
+MASK = 1e36  # weights beyond it stand for minus infinity, and a sum of a few overflows float32
 
 
 def _statistics_of(stage: Stage, section: StageSection | None) -> Sequence[Home]:
@@ -89,6 +91,34 @@ class StageVector:
         flats = self._stage.weights.newest.flats
         return flats if self._is_whole else {dtype: flats[dtype][span] for dtype, span in self._spans.items()}
 
+    @cached_property
+    def _masks(self) -> dict[torch.dtype, float]:
+        """The largest magnitude of each dtype whose weights hold a learnt mask; first read before they are changed."""
+        masks = {}
+        for dtype, flat in self._flats().items():
+            if dtype.is_floating_point:
+                largest = float(max_abs(flat))
+                if largest >= min(MASK, torch.finfo(dtype).max):
+                    masks[dtype] = largest
+        return masks
+
+    def _make_writable(self) -> bool:
+        """Prepare the weights for a change, and return whether they hold a mask."""
+        self._stage.make_writable()
+        return bool(self._masks)
+
+    @torch.no_grad()
+    def saturate(self, span: slice | None = None) -> None:
+        """Keep a finite mask, such as `finfo.min`, finite after an average whose sum has overflowed."""
+        if not self._masks:
+            return
+        flats = list(self._flats().values())
+        for number, inside, _ in _overlaps([len(flat) for flat in flats], span or slice(0, self.weights)):
+            flat = flats[number]
+            if self._masks.get(flat.dtype, inf) < inf:
+                limit = torch.finfo(flat.dtype).max
+                flat[inside].clamp_(-limit, limit)
+
     @property
     def size(self) -> int:
         """The length n, which grows when the optimiser creates its state."""
@@ -135,13 +165,14 @@ class StageVector:
         Args:
             alike: round by `x` alone, so that replicas become equal however many updates each has made.
         """
-        self._stage.make_writable()
+        self._make_writable()
         for live, part, name in self._named_pairs(x):
             if name is None:
                 live.copy_(part.view_as(live))
             else:
                 occasion = int(part.view(torch.int32).sum(dtype=torch.int32)) if alike else self._stage.update_seed
                 round_into(live, part, rounding_seed(name, occasion))
+        self.saturate()
 
     @torch.no_grad()
     def receive(self, x: Tensor, wait: Callable[[int], object]) -> None:
@@ -170,7 +201,8 @@ class StageVector:
     @torch.no_grad()
     def add_span(self, span: slice, delta: Tensor) -> None:
         """Add `delta` to these elements of the vector. The result does not depend on how it is divided into spans."""
-        self._stage.make_writable()
+        if self._make_writable():  # an infinite weight minus itself is no correction
+            delta = delta.nan_to_num(0.0, inf, -inf)
         flats = self._flats()
         tensors = [*flats.values(), *self._extras()]
         for number, inside, of_span in _overlaps([tensor.numel() for tensor in tensors], span):
@@ -183,6 +215,7 @@ class StageVector:
             flat[inside].add_(values.to(live.dtype))
             if not live.is_contiguous():  # then `flat` is a copy
                 live.copy_(flat.view_as(live))
+        self.saturate(span)
 
     def _add_rounded(self, flat: Tensor, span: slice, delta: Tensor) -> None:
         """Add to a span of a buffer of 16-bit weights, by parameter, so as to round alike in any partition."""
@@ -265,8 +298,8 @@ class StageVector:
         return list(self._sizes) == [self._dtype] and not self._extras()
 
     def writable_weights(self) -> Tensor:
-        """Return the live vector, which `is_one_buffer`, for changing it in place as `write` does."""
-        self._stage.make_writable()
+        """Return the live vector, which `is_one_buffer`, for changing it in place; then call `saturate`."""
+        self._make_writable()
         return self._flats()[self._dtype]
 
     def empty(self, *, on_host: bool = False) -> Tensor:

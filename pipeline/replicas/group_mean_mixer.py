@@ -96,6 +96,8 @@ class GroupMeanMixer(DirectMixer):
         except GroupBroken:
             context.stats.record_broken()
         else:
+            with self._guard:
+                self._weights.saturate()
             self._health.after_round(x)
             self._unlogged.append((self.step, group.members))
             self._log_rounds()

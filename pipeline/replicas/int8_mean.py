@@ -27,7 +27,7 @@ from pipeline.core.all_reduce_codecs import BLOCK, INT8, ROW_BYTES
 from pipeline.replicas.all_reduce import BucketSpec, Timeout, Wait
 from pipeline.replicas.background import ThreadRunner
 from pipeline.replicas.buckets import round_up
-from pipeline.sync.compression.int8_rows import decode, decode_sum, encode
+from pipeline.sync.compression.int8_rows import decode, decode_sum, encode, saturate
 from pipeline.transport.gloo_wait import GlooWait
 
 MAX_BLOCKS = 1 << 15  # 32 MiB of gradients. A larger bucket goes in parts, which bounds the buffers at 48 MiB
@@ -144,6 +144,7 @@ class Int8Exchange:
         encode(shard, both[self._host], self._scratch, divisor=divisor)
         _all_gather(both, self._host, group)
         decode_sum(both.unbind(), shard, self._scratch)
+        saturate(shard)
         encode(shard, message, self._scratch)
 
     def _add_in_pieces(self, shard: Tensor, message: Tensor, group: dist.ProcessGroup | None, divisor: int) -> None:
@@ -155,6 +156,7 @@ class Int8Exchange:
 
         piece_sum = shard[: pieces.shape[1]]
         torch.sum(decode(received, self._scratch), dim=0, out=piece_sum)
+        saturate(piece_sum)
         encode(piece_sum, pieces[self._host], self._scratch)
         _all_gather(pieces, self._host, group)
 

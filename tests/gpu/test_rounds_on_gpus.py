@@ -4,9 +4,15 @@ import os
 from functools import partial
 
 import pytest
+import torch
 from torch import nn
 
-from pipeline.core.all_reduce_codecs import PRETEND_HOSTS
+from pipeline.core.all_reduce_codecs import CODECS, PRETEND_HOSTS
+from pipeline.replicas.p2p.host_copies import HostCopier
+from pipeline.sync.compression.rounded_weights import WeightRounding, runs_as_bytes
+from pipeline.sync.model_averaging.adpsgd import ROUNDED_SWAP, AdPsgd, RoundedAdPsgd
+from pipeline.sync.protocol import Part
+from pipeline.transport.device_wait import DEFAULT_WAITER
 from tests import simulated_gpu
 from tests.conftest import thorough
 from tests.helpers.scripts import rounded_finetune
@@ -51,3 +57,32 @@ def test_weights_on_gpus_are_rounded_in_blocking_rounds_in_parts_and_in_swaps(tm
     ranks = simulated_gpu.run_ranks(2, fine_tune_with_int8, tmp_path, env={PRETEND_HOSTS: "2"}, timeout_s=600)
     expected = rounded_finetune.remaining_loss(rounded_finetune.plain_weights(2, updates=12), 2)
     assert max(ranks, key=len) == pytest.approx([expected] * len(ROUNDED), abs=(1 - expected) / 4)
+
+
+def waits_of_a_swap():
+    """Return how often the passive side of an exact and of a rounded swap of 20 matrices waits, and their gap."""
+    parts = [Part(str(number), torch.Size((31, 33)), 1100 * number) for number in range(20)]
+    stored = {"3": torch.bfloat16, "4": torch.float16}
+    mine, theirs = torch.randn(2, 22_000).cuda()
+    syncs = [AdPsgd()]
+    for codec in CODECS:
+        rounding = WeightRounding.of(codec, parts, torch.float32, 0, stored)
+        syncs.append(RoundedAdPsgd(rounding=rounding, is_remote=lambda peer: True))
+    copier = HostCopier(DEFAULT_WAITER)
+    results = []
+    for sync in syncs:
+        payload = (runs_as_bytes(sync.rounding.encode(theirs)),) if isinstance(sync, RoundedAdPsgd) else (theirs,)
+        received = copier.to_host(payload)
+        before = simulated_gpu.counters.waits.total()
+        reply, delta = sync.answer(mine, received, ROUNDED_SWAP)
+        copier.to_host(reply)
+        waits = simulated_gpu.counters.waits.total() - before
+        results.append((waits, float((delta - (theirs - mine) / 2).abs().max())))
+    return results
+
+
+@thorough
+def test_a_rounded_swap_waits_for_the_gpu_as_often_as_an_exact_one():
+    waits, errors = zip(*simulated_gpu.run(waits_of_a_swap), strict=True)
+    assert waits == (2, 2, 2)  # for the peer's weights to arrive, and for the own ones to leave
+    assert max(errors) < 0.02

@@ -111,6 +111,9 @@ class FakeWeights:
         self.x = self.x.clone()  # micro-batches in flight may hold the old one
         return self.x
 
+    def saturate(self) -> None:
+        return None
+
     def unused(self) -> list[Part]:
         return []
 

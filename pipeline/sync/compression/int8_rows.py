@@ -19,6 +19,7 @@ from torch import Tensor
 from pipeline.core.all_reduce_codecs import BLOCK
 
 MAX_LEVEL = 127  # not taken from `int8.py`, since the hook for DDP must import without numpy
+LARGEST_SUM = 3.4e38  # a little below float32's limit, so that 127 times its scale is finite
 
 
 def is_quantised(shape: Sequence[int], dtype: torch.dtype, exact_limit: int = 0) -> bool:
@@ -66,6 +67,15 @@ def decode_sum(messages: Sequence[Tensor], blocks: Tensor, scratch: Tensor) -> N
     torch.mul(_levels(messages[0]), _scales(messages[0]), out=blocks)
     for message in messages[1:]:
         blocks.add_(decode(message, scratch))
+
+
+def saturate(sums: Tensor) -> None:
+    """Keep sums of decoded messages finite, which rounding may have lifted past their type's limit.
+
+    A gradient that was not finite stays so: its scale has made NaN of its block.
+    """
+    limit = min(LARGEST_SUM, torch.finfo(sums.dtype).max)
+    sums.clamp_(-limit, limit)
 
 
 def _levels(rows: Tensor) -> Tensor:

@@ -8,13 +8,16 @@ That mean weights each host by its members, so the corrections cancel: rounding 
 nothing is kept between rounds. An update far smaller than a rounding step stays in the weights until it has added up.
 A rounded mean must never replace the weights, since its error would add up from round to round.
 
+A matrix that is stored in 16 bits travels in its own type under either codec. Its correction is rounded stochastically
+when it is written, so replicas that stayed a codec's step apart would add new noise to it in every round.
+
 A group's round is `replicas/p2p/rounded_average.py`, and a pair's swap `sync/model_averaging/adpsgd.py`.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import islice
 from typing import NamedTuple
 
@@ -23,13 +26,21 @@ from torch import Tensor
 
 from pipeline.core.all_reduce_codecs import BLOCK, INT8
 from pipeline.sync.comm_ops import Payload
-from pipeline.sync.compression.cast import BFloat16
-from pipeline.sync.compression.int8 import Int8
+from pipeline.sync.compression.cast import BFloat16, Float16
+from pipeline.sync.compression.int8 import MAX_LEVEL, Int8
 from pipeline.sync.compression.int8_rows import is_quantised
 from pipeline.sync.compression.ops.dispatch import LEAST, numba_kernels_for
+from pipeline.sync.compression.protocol import StatelessCompressor
 from pipeline.sync.protocol import Part
 
-LARGEST_UNIT = 1e37  # no block of finite float32 values has such a scale
+LARGEST_VALUE = 1e36  # that int8 rounds; beyond it, as in a learnt mask, levels and their differences could overflow
+LEFT_OUT = -128  # the level of a larger value; where one of two hosts sends it, neither corrects that weight
+MODELS_DIFFER = "another replica has sent rounded weights of other sizes: the replicas' models differ"
+COMPRESSORS: dict[torch.dtype, StatelessCompressor] = {
+    torch.int8: Int8(),
+    torch.bfloat16: BFloat16(),
+    torch.float16: Float16(),
+}
 
 
 class Run(NamedTuple):
@@ -41,52 +52,72 @@ class Run(NamedTuple):
 
 
 class WeightRounding:
-    """The table of a vector's spans that are rounded, and their codec. It has no state, so any thread may use it.
+    """The table of a vector's spans that are rounded, and their types. It has no state, so any thread may use it.
 
     Args:
         spans: in ascending order. No block of int8 reaches from one into the next.
+        own_types: by its first element, the type of each span that is stored in 16 bits.
     """
 
-    def __init__(self, codec: str, spans: Sequence[slice]) -> None:
+    def __init__(self, codec: str, spans: Sequence[slice], own_types: Mapping[int, torch.dtype] | None = None) -> None:
         self.spans = spans
         self._stops = [span.stop for span in spans]
-        self._is_int8 = codec == INT8
-        self._compressor = Int8() if self._is_int8 else BFloat16()
+        codec_type = torch.int8 if codec == INT8 else torch.bfloat16
+        self._types = [(own_types or {}).get(span.start, codec_type) for span in spans]
 
     @staticmethod
-    def of(codec: str, parts: Iterable[Part], dtype: torch.dtype, exact_limit: int) -> WeightRounding | None:
-        """Return the rounding of the matrices above `exact_limit` elements; None if there is none."""
+    def of(
+        codec: str,
+        parts: Iterable[Part],
+        dtype: torch.dtype,
+        exact_limit: int,
+        stored: Mapping[str, torch.dtype] | None = None,
+    ) -> WeightRounding | None:
+        """Return the rounding of 16-bit matrices, and of others above `exact_limit` elements; None if there is none.
+
+        Args:
+            dtype: the vector's.
+            stored: each parameter's own type, by name.
+        """
         spans = []
+        own_types = {}
         for part in parts:
-            if is_quantised(part.shape, dtype, exact_limit):
+            own_type = (stored or {}).get(part.name, dtype)
+            has_16_bits = own_type.itemsize == 2
+            if is_quantised(part.shape, dtype, 0 if has_16_bits else exact_limit):
                 spans.append(slice(part.start, part.start + part.shape.numel()))
-        return WeightRounding(codec, spans) if spans else None
+                if has_16_bits:
+                    own_types[part.start] = own_type
+        return WeightRounding(codec, spans, own_types) if spans else None
 
     def load_kernels(self) -> None:
         """Compile what long spans need on a CPU, which would otherwise hold up the first round for seconds."""
-        longest = max(span.stop - span.start for span in self.spans)
-        values = torch.zeros(min(longest, LEAST), dtype=torch.float32, device="cpu")
-        sent = self._encode(values)
-        self.add_difference(values, sent, sent, 1.0)
+        typed_spans = zip(self.spans, self._types, strict=True)
+        lengths = [span.stop - span.start for span, dtype in typed_spans if dtype is torch.int8]
+        if lengths:
+            values = torch.zeros(min(max(lengths), LEAST), dtype=torch.float32, device="cpu")
+            sent = _encode(values, torch.int8)
+            self.add_difference(values, sent, sent, 1.0)
 
-    def cut(self, start: int, stop: int) -> list[tuple[slice, bool]]:
-        """Divide these elements of the vector; return each span, counted from `start`, and whether it is rounded.
+    def cut(self, start: int, stop: int) -> list[tuple[slice, torch.dtype | None]]:
+        """Divide these elements of the vector; return each span, counted from `start`, and the type it is rounded to.
 
-        >>> [(span.start, span.stop, rounded) for span, rounded in WeightRounding("int8", [slice(4, 8)]).cut(2, 12)]
-        [(0, 2, False), (2, 6, True), (6, 10, False)]
+        >>> [(span.start, span.stop, dtype) for span, dtype in WeightRounding("int8", [slice(4, 8)]).cut(2, 12)]
+        [(0, 2, None), (2, 6, torch.int8), (6, 10, None)]
         """
-        spans = []
+        spans: list[tuple[slice, torch.dtype | None]] = []
         position = start
-        for matrix in islice(self.spans, bisect_right(self._stops, start), None):
+        for number in range(bisect_right(self._stops, start), len(self.spans)):
+            matrix = self.spans[number]
             first = max(position, matrix.start)
             if first >= stop:
                 break
             if position < first:
-                spans.append((slice(position - start, first - start), False))
+                spans.append((slice(position - start, first - start), None))
             position = min(stop, matrix.stop)
-            spans.append((slice(first - start, position - start), True))
+            spans.append((slice(first - start, position - start), self._types[number]))
         if position < stop:
-            spans.append((slice(position - start, stop - start), False))
+            spans.append((slice(position - start, stop - start), None))
         return spans
 
     def encode(self, x: Tensor, start: int = 0, *, exact: Tensor | None = None) -> list[Run]:
@@ -97,37 +128,30 @@ class WeightRounding:
         """
         exact = x if exact is None else exact
         runs = []
-        for span, is_rounded in self.cut(start, start + len(x)):
-            sent = self._encode(x[span]) if is_rounded else (exact[span],)
-            runs.append(Run(span, is_rounded, sent))
+        for span, dtype in self.cut(start, start + len(x)):
+            sent = (exact[span],) if dtype is None else _encode(x[span], dtype)
+            runs.append(Run(span, dtype is not None, sent))
         return runs
-
-    def _encode(self, values: Tensor) -> Payload:
-        """Round values, of which some may be infinite, as in a learnt mask. Those stay where they are."""
-        if not self._is_int8:  # which saturates
-            return self._compressor.encode(values, ())[0]
-        if values.is_cpu:  # the scales show an infinity, without a further pass over the values
-            (levels, units), _ = self._compressor.encode(values, ())
-            if units.max() < LARGEST_UNIT:
-                return levels, units
-        # An infinity would spoil its whole block, so it is sent as 0. A NaN reaches the others, as in an exact round.
-        return self._compressor.encode(values.nan_to_num(nan=torch.nan, posinf=0.0, neginf=0.0), ())[0]
 
     def add(self, target: Tensor, sent: Payload, weight: float = 1.0) -> None:
         """Add `weight` times the values that were sent to `target`, (n,)."""
-        if self._is_int8 and numba_kernels_for(target):
+        if sent[0].dtype is torch.int8:
             levels, units = sent
             self.add_difference(target, sent, (levels, torch.zeros_like(units)), weight)
-            return
-        target.add_(self._compressor.decode(sent, target), alpha=weight)
+        else:
+            target.add_(sent[0].to(target), alpha=weight)
 
     def add_difference(self, target: Tensor, theirs: Payload, mine: Payload, weight: float) -> None:
         """Add `weight` times (theirs - mine) to `target`, (n,); that is exactly 0 where both sent the same."""
-        if self._is_int8 and (kernels := numba_kernels_for(target)):
+        is_int8 = mine[0].dtype is torch.int8
+        if is_int8 and (kernels := numba_kernels_for(target)):
             arrays = [tensor.numpy() for tensor in (*theirs, *mine)]
-            kernels.add_level_difference(*arrays, BLOCK, weight, target.numpy())
+            kernels.add_level_difference(*arrays, BLOCK, LEFT_OUT, weight, target.numpy())
             return
-        difference = self._compressor.decode(theirs, target).sub_(self._compressor.decode(mine, target))
+        compressor = COMPRESSORS[mine[0].dtype]
+        difference = compressor.decode(theirs, target).sub_(compressor.decode(mine, target))
+        if is_int8:
+            difference.masked_fill_(torch.minimum(theirs[0], mine[0]) == LEFT_OUT, 0.0)
         target.add_(difference, alpha=weight)
 
     def correct(self, mean: Tensor, sent: Sequence[Payload], members: Sequence[int], own: int) -> None:
@@ -147,9 +171,23 @@ class WeightRounding:
             if host != own:
                 correction = own_correction.clone()
                 self.add_difference(correction, sent[own], theirs, 1.0)
-                corrections[host] = self._encode(correction)
+                corrections[host] = _encode(correction, theirs[0].dtype)
                 self.add(mean, corrections[host], -members[host] / members[own])
         return corrections
+
+
+def _encode(values: Tensor, dtype: torch.dtype) -> Payload:
+    """Round values, of which some may be huge or infinite, as in a learnt mask. Those stay where they are."""
+    compressor = COMPRESSORS[dtype]
+    if dtype is not torch.int8:  # a cast saturates
+        return compressor.encode(values, ())[0]
+    if values.is_cpu:  # the scales show such a value, without a further pass over all
+        (levels, units), _ = compressor.encode(values, ())
+        if units.max() < LARGEST_VALUE / MAX_LEVEL:
+            return levels, units
+    is_left_out = values.abs() > LARGEST_VALUE  # a NaN is not, and reaches the others as in an exact round
+    (levels, units), _ = compressor.encode(values.masked_fill(is_left_out, 0.0), ())
+    return levels.masked_fill_(is_left_out, LEFT_OUT), units
 
 
 def join_runs(runs: Iterable[Run]) -> Payload:
@@ -165,6 +203,27 @@ def split_runs(payload: Payload, like: Sequence[Run]) -> list[Payload]:
     """
     expected = [(tensor.dtype, tensor.shape) for tensor in join_runs(like)]
     if [(tensor.dtype, tensor.shape) for tensor in payload] != expected:
-        raise ValueError("another replica has sent rounded weights of other sizes: the replicas' models differ")
+        raise ValueError(MODELS_DIFFER)
     tensors = iter(payload)
     return [tuple(islice(tensors, len(run.sent))) for run in like]
+
+
+def runs_as_bytes(runs: Sequence[Run]) -> Tensor:
+    """Return what is sent of these runs as (bytes,) uint8, which one copy moves to or from a GPU.
+
+    The widest types come first, so that all tensors are aligned without padding.
+    """
+    widest_first = sorted(join_runs(runs), key=lambda tensor: -tensor.itemsize)
+    return torch.cat([tensor.view(torch.uint8) for tensor in widest_first])
+
+
+def split_bytes(data: Tensor, like: Sequence[Run]) -> list[Payload]:
+    """Return views of another replica's `runs_as_bytes`, as `split_runs` does; raises likewise."""
+    tensors = list(join_runs(like))
+    order = sorted(range(len(tensors)), key=lambda number: -tensors[number].itemsize)
+    sizes = [tensors[number].nbytes for number in order]
+    if data.nbytes != sum(sizes):
+        raise ValueError(MODELS_DIFFER)
+    for number, piece in zip(order, torch.split(data, sizes), strict=True):
+        tensors[number] = piece.view(tensors[number].dtype)
+    return split_runs(tuple(tensors), like)

@@ -28,7 +28,7 @@ from pipeline.core.peers import Group
 from pipeline.core.stateless_rng import draw
 from pipeline.core.topologies.matchings import sides
 from pipeline.sync.comm_ops import SWAP, CommGenerator, Payload, exchange, locate, swap, unless_broken
-from pipeline.sync.compression.rounded_weights import Run, WeightRounding, join_runs, split_runs
+from pipeline.sync.compression.rounded_weights import Run, WeightRounding, runs_as_bytes, split_bytes
 from pipeline.sync.model_averaging.group_mean import GroupMean
 from pipeline.sync.protocol import BaseSynchroniser, Partners
 from pipeline.sync.timing import Timing
@@ -90,7 +90,7 @@ class RoundedAdPsgd(AdPsgd):
         if not self.is_remote(peer):
             return (yield from super()._swap_with(peer, x))
         runs = self.rounding.encode(x)
-        replies = yield from exchange({peer: join_runs(runs)}, ROUNDED_SWAP)
+        replies = yield from exchange({peer: (runs_as_bytes(runs),)}, ROUNDED_SWAP)
         theirs = replies[peer]
         return x if theirs is None else self._correction(x, runs, theirs).add_(x)
 
@@ -99,11 +99,12 @@ class RoundedAdPsgd(AdPsgd):
         if stream == SWAP:
             return super().answer(x, payload, stream)
         runs = self.rounding.encode(x)
-        return join_runs(runs), self._correction(x, runs, payload)
+        return (runs_as_bytes(runs),), self._correction(x, runs, payload)
 
     def _correction(self, x: Tensor, runs: Sequence[Run], payload: Payload) -> Tensor:
+        received = split_bytes(payload[0].to(x.device), runs)  # the only wait for a GPU
         delta = torch.zeros_like(x)
-        for run, theirs in zip(runs, split_runs(payload, runs), strict=True):
+        for run, theirs in zip(runs, received, strict=True):
             if run.is_rounded:
                 self.rounding.add_difference(delta[run.span], theirs, run.sent, 0.5)
             else:

@@ -164,7 +164,7 @@ def make_sync_components(
             sections = split_stage(stage, local_sections)
         if codec is not None:
             _log_rounding(plan, collectives.world, codec, matrices)
-        limit = exact_limit(matrices)
+        limit = exact_limit(_wide(matrices))
         builder = _make_builder(plan, collectives, stage, sections, transport, guard, uneven=uneven, exact_limit=limit)
         for section in builder.sections:
             sync = section.sync
@@ -211,10 +211,24 @@ def _log_rounding(plan: RunPlan, world: World, codec: str, matrices: Sequence[tu
     for section in plan.sections():
         ranks = [world.rank_of(*place) for place in enumerate(section.workers)]
         hosts_by_section.append(len({world.replica_host(rank) for rank in ranks}))
-    logger.info(describe_codec(codec, hosts_by_section, nccl=False, sender=plan.settings.given_synchroniser))
-    if max(hosts_by_section) > 1:
-        sizes = [numel for numel, _ in matrices]
-        logger.info(describe_exact_limit(exact_limit(matrices), sizes, codec=codec, sent="weights"))
+    wide = _wide(matrices)
+    narrow = len(matrices) - len(wide)
+    sent = codec
+    if narrow:
+        sent = "16-bit matrices in their own type (2 bytes per weight)"
+    if narrow and wide:
+        sent += f" and the others as {codec}"
+    sender = plan.settings.given_synchroniser
+    logger.info(describe_codec(codec, hosts_by_section, nccl=False, sender=sender, sent=sent))
+    if max(hosts_by_section) > 1 and (wide or not narrow):
+        sizes = [numel for numel, _ in wide]
+        spared = "weights of more than 16 bits" if narrow else "weights"
+        logger.info(describe_exact_limit(exact_limit(wide), sizes, codec=codec, sent=spared))
+
+
+def _wide(matrices: Sequence[tuple[int, int]]) -> list[tuple[int, int]]:
+    """Return the matrices of more than 16 bits; in rounds of weights, a codec leaves the others in their own type."""
+    return [(numel, itemsize) for numel, itemsize in matrices if itemsize > 2]
 
 
 def _agree_on_loss_scale(scaler: LossScaler, collectives: Collectives) -> None:
@@ -303,7 +317,8 @@ def _section_parts(
         momentum = _momentum_policy(settings, sync, stage, section)
     rounding = None
     if settings.codec is not None and len(set(endpoint.p2p.hosts)) > 1:
-        rounding = WeightRounding.of(settings.codec, vector.parts, vector.dtype, exact_limit)
+        stored = {slot.name: slot.dtype for slot in stage.weights.slots}
+        rounding = WeightRounding.of(settings.codec, vector.parts, vector.dtype, exact_limit, stored)
     if rounding is not None:
         rounding.load_kernels()
     return SectionParts(

@@ -99,6 +99,20 @@ def test_an_overflow_reaches_all_replicas_and_no_later_update(codec, hosts):
         assert_is_mean(replicas.average(gradients)[2], gradients, hosts, codec)
 
 
+@pytest.mark.parametrize(
+    ("codec", "hosts", "holders"), [("int8", "ab", 2), ("int8", "abc", 3), ("int8", "aab", 1), ("bf16", "ab", 1)]
+)
+def test_the_largest_floats_have_a_finite_mean(codec, hosts, holders):
+    limit = torch.finfo(torch.float32).max
+    gradients = [gradients_of(rank, 0) for rank in range(len(hosts))]
+    for own in gradients[:holders]:
+        own["odd"].view(-1)[:2] = torch.tensor([-limit, limit])
+    with Replicas(hosts, codec) as replicas:
+        mean = replicas.average(gradients)[0]["odd"].view(-1)
+    assert mean.isfinite().all()
+    assert (mean[:2] / limit).tolist() == pytest.approx([-holders / len(hosts), holders / len(hosts)], rel=0.01)
+
+
 @pytest.mark.parametrize("hosts", ["aab", "abc"])
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float64])
 def test_int8_takes_gradients_of_any_floating_type(dtype, hosts):

@@ -13,7 +13,7 @@ import torch
 from pipeline.core.peers import Group
 from pipeline.errors import GroupBroken
 from pipeline.replicas.sync_driver import CommContext, MixStats
-from pipeline.sync.compression.rounded_weights import WeightRounding, join_runs, split_runs
+from pipeline.sync.compression.rounded_weights import WeightRounding, join_runs, runs_as_bytes, split_bytes, split_runs
 from pipeline.sync.model_averaging.adpsgd import RoundedAdPsgd
 from pipeline.sync.protocol import Part
 from tests.conftest import thorough
@@ -30,11 +30,13 @@ PARTS = (
     Part("faint", torch.Size((71, 100)), 10_010),
     Part("bias", torch.Size((301,)), 17_110),
 )
-LARGE, FAINT = slice(20, 10_010), slice(10_010, 17_110)
+LARGE = slice(20, 10_010)
+FAINT = slice(10_010, 17_110)
 SIZE = 17_500  # optimiser state follows the weights; more than two hosts take two phases
 IS_EXACT = torch.ones(SIZE, dtype=torch.bool)
 IS_EXACT[LARGE] = IS_EXACT[FAINT] = False
 STEPS = {"int8": 1 / 127, "bf16": 2**-7}  # the coarsest rounding step, over the largest value
+CODEC_TYPES = {"int8": torch.int8, "bf16": torch.bfloat16}
 
 
 def rounding_of(codec):
@@ -206,6 +208,7 @@ def test_an_adpsgd_pair_adds_half_the_difference_of_what_it_sent(is_remote):
 @thorough
 def test_the_kernels_for_long_matrices_give_what_tensor_operations_give():
     mine, theirs = torch.randn(2, 70_001, generator=torch.Generator().manual_seed(0))
+    theirs[5] = torch.finfo(torch.float32).min
     rounding = WeightRounding("int8", [slice(0, len(mine))])
     sent = [join_runs(rounding.encode(x)) for x in (theirs, mine)]
     by_kernel = mine.clone()
@@ -213,6 +216,7 @@ def test_the_kernels_for_long_matrices_give_what_tensor_operations_give():
     for target in (by_kernel, by_operations):
         rounding.add_difference(target, *sent, 0.25)
     torch.testing.assert_close(by_kernel, by_operations.float())
+    theirs[5] = mine[5]  # the mask pulls no weight
     assert (by_kernel - torch.lerp(mine, theirs, 0.25)).abs().max() < 0.01
 
 
@@ -226,6 +230,56 @@ def test_an_infinite_mask_stays_and_its_neighbours_are_averaged(hosts, codec):
         results = one_round(contexts_of(members, rounding_of(codec)), xs)
     for result in results.values():
         torch.testing.assert_close(result, exact_mean(xs), atol=0.04, rtol=0)
+
+
+def after_a_round(hosts, rounding, xs):
+    """Return the weights after a group's round on these hosts, or after a swap of AD-PSGD."""
+    if hosts == "swap":
+        replicas = Replicas(list(xs.values()))
+        replicas.mix(RoundedAdPsgd(rounding=rounding, is_remote=lambda peer: True), 1)
+        return replicas.models
+    with members_on(hosts) as members:
+        return one_round(contexts_of(members, rounding), xs)
+
+
+@pytest.mark.parametrize("codec", STEPS)
+@pytest.mark.parametrize("hosts", ["ab", "abc", "swap"])
+def test_the_largest_floats_stay_and_their_neighbours_are_averaged(hosts, codec):
+    xs = weights(3 if hosts == "abc" else 2)
+    for x in xs.values():
+        x[LARGE][::7] = torch.finfo(torch.float32).min
+        x[LARGE][1::7] = torch.finfo(torch.float32).max
+    expected = torch.stack(list(xs.values())).double().mean(0).float()
+    for result in after_a_round(hosts, rounding_of(codec), xs).values():
+        torch.testing.assert_close(result, expected, atol=0.04, rtol=0)
+
+
+@pytest.mark.parametrize("hosts", ["ab", "abc", "swap"])
+def test_a_decaying_mask_that_only_one_host_rounds_is_not_pulled_to_zero(hosts):
+    xs = weights(3 if hosts == "abc" else 2)
+    for member, x in xs.items():
+        x[LARGE][::7] = -0.99e36 if member else -1.01e36
+    for result in after_a_round(hosts, rounding_of("int8"), xs).values():
+        torch.testing.assert_close(result[LARGE][::7], xs[0][LARGE][::7], atol=0, rtol=0.03)
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
+@pytest.mark.parametrize(("codec", "hosts"), [("int8", "aab"), ("bf16", "aab"), ("int8", "abbc"), ("int8", "swap")])
+def test_a_16_bit_matrix_travels_in_its_own_type_beside_one_that_the_codec_rounds(dtype, codec, hosts):
+    rounding = WeightRounding.of(codec, PARTS, torch.float32, 20, {"head": dtype, "large": dtype, "bias": dtype})
+    xs = weights(2 if hosts == "swap" else len(hosts))
+    for x in xs.values():
+        x[LARGE] = x[LARGE].to(dtype)
+        x[LARGE][::2] = xs[0][LARGE][::2]
+    runs = rounding.encode(xs[0])
+    assert [run.sent[0].dtype for run in runs] == [dtype, dtype, CODEC_TYPES[codec], torch.float32]
+
+    mean = torch.stack(list(xs.values())).double().mean(0)[LARGE]
+    results = after_a_round(hosts, rounding, xs)
+    torch.testing.assert_close(torch.stack(list(results.values())).double().mean(0)[LARGE], mean, atol=1e-6, rtol=0)
+    for result in results.values():
+        assert torch.equal(result[LARGE][::2], xs[0][LARGE][::2])
+        assert (result[LARGE] - mean).abs().max() < torch.finfo(dtype).eps * mean.abs().max()
 
 
 @pytest.mark.parametrize("codec", STEPS)
@@ -259,3 +313,5 @@ def test_a_payload_of_another_model_is_refused():
     x = weights(1)[0]
     with pytest.raises(ValueError, match="the replicas' models differ"):
         split_runs(join_runs(rounding.encode(x[:15_000])), rounding.encode(x[:15_001]))
+    with pytest.raises(ValueError, match="the replicas' models differ"):
+        split_bytes(runs_as_bytes(rounding.encode(x[:15_000])), rounding.encode(x[:15_001]))

@@ -62,9 +62,16 @@ def nearest_levels(x: Array, block: int, most: int, levels: Array, units: Array)
 
 @_compiled()
 def add_level_difference(
-    levels: Array, units: Array, other_levels: Array, other_units: Array, block: int, weight: float, x: Array
+    levels: Array,
+    units: Array,
+    other_levels: Array,
+    other_units: Array,
+    block: int,
+    left_out: int,
+    weight: float,
+    x: Array,
 ) -> None:
-    """Add `weight` times the difference between two payloads of `Int8` to x."""
+    """Add `weight` times the difference between two payloads of `Int8` to x, unless a level is `left_out`."""
     factor = float32(weight)
     for at in range(units.size):
         start = at * block
@@ -75,7 +82,8 @@ def add_level_difference(
         first_unit = units[at]
         second_unit = other_units[at]
         for i in range(some.size):
-            some[i] += factor * (float32(first[i]) * first_unit - float32(second[i]) * second_unit)
+            difference = float32(first[i]) * first_unit - float32(second[i]) * second_unit
+            some[i] += float32(0) if min(first[i], second[i]) == left_out else factor * difference
 
 
 @_compiled()
