@@ -19,7 +19,6 @@ from typing import Any, NamedTuple
 from pipeline.analysis.simulate import (
     build_job,
     fitted_to_memory,
-    given_flags,
     link_speed,
     on_pipelines,
     settings_of,
@@ -395,13 +394,14 @@ def build_problem(
 
 def _fixed_flags(settings: Settings, argv: Sequence[str]) -> set[str]:
     """Return the flags that the command gives, itself or through its preset."""
-    return given_flags(argv) | {option(field) for field in settings.from_preset}
+    typed_flags = {argument.partition("=")[0] for argument in argv}
+    return typed_flags | {option(field) for field in settings.from_preset}
 
 
 def _chosen_flags(settings: Settings, fixed_flags: Collection[str]) -> set[str]:
     """Return those of --pipeline, --sync and --compressor that the command decides, by whichever flag."""
     chosen = set()
-    if "--pipeline" in fixed_flags or _has_typed_need_of_schedule(settings):
+    if settings.is_chosen("pipeline") or _has_typed_need_of_schedule(settings):
         chosen.add("--pipeline")
     if has_chosen_sync(settings, fixed_flags):
         chosen.add("--sync")

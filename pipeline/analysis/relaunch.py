@@ -67,11 +67,8 @@ class Relaunch(NamedTuple):
     hetero: Slowdowns
 
 
-def relaunch_of(first: Attempted, hetero: Slowdowns, rule: RelaunchRule, *, has_schedule: bool) -> Relaunch | None:
+def relaunch_of(first: Attempted, hetero: Slowdowns, rule: RelaunchRule) -> Relaunch | None:
     """Return the job's relaunch, or None if it keeps its layout.
-
-    Args:
-        has_schedule: the user has chosen --pipeline.
 
     Raises:
         UserError: --replan refuses these settings, or the speeds change with time.
@@ -81,7 +78,7 @@ def relaunch_of(first: Attempted, hetero: Slowdowns, rule: RelaunchRule, *, has_
     _check_lasting(hetero, settings)
     workers = first.placement.workers()
     injected = [hetero.factor(Place(worker.pipeline, worker.stage, worker.device.host), 0.0) for worker in workers]
-    workload = _workload(first, has_schedule=has_schedule)
+    workload = _workload(first)
     slowdowns = list(injected)
     for rank, device in enumerate(first.by_rank):
         slowdowns[rank] *= _passes_s(device.costs) / _passes_s(workload.profile.costs)
@@ -139,7 +136,7 @@ def _with_slow_ranks(hetero: Slowdowns, placement: Placement, factors: Mapping[i
     return replace(hetero, slowdowns=tuple(rules))
 
 
-def _workload(first: Attempted, *, has_schedule: bool) -> Workload:
+def _workload(first: Attempted) -> Workload:
     """Describe the job as `workload_of` does in its workers."""
     settings = first.settings
     costs = first.costs
@@ -172,7 +169,7 @@ def _workload(first: Attempted, *, has_schedule: bool) -> Workload:
         strategy=strategy,
         samples=sum(batch_sizes) if strategy.shared else settings.nominal_batch_size,
         first_pipelines=pipelines,
-        other_schedule=FLUSHED if can_flush and not has_schedule and not normalises_batches else "",
+        other_schedule=FLUSHED if can_flush and not settings.is_chosen("pipeline") and not normalises_batches else "",
         least_samples=least_samples,
         least_share=least_share,
         overhead=overhead / (overhead + samples),

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 
 from pipeline.analysis.relaunch import Attempted, RelaunchRule, relaunch_of
 from pipeline.analysis.scaling import scaling_curves
+from pipeline.analysis.simulated_options import describe_unsimulated
 from pipeline.analysis.stage_costs import (
     Seconds,
     StageCosts,
@@ -54,6 +55,7 @@ from pipeline.planning.links import link_between
 from pipeline.planning.problem import Strategy
 from pipeline.planning.sample_efficiency import Efficiency, Spread, estimate_efficiency
 from pipeline.replicas.elastic_collectives import make_job_rules
+from pipeline.replicas.parameter_server.sharding import REQUIREMENTS
 from pipeline.report.plots import draw_scaling
 from pipeline.schedules.config import DEFAULT_MICROBATCHES
 from pipeline.schedules.orders import schedule_of
@@ -112,7 +114,7 @@ def simulate(
     """
     settings = settings_of(script, argv, profile=profile)
     is_unequal = are_unequal(settings.partition, placement.depths)
-    if is_unequal and settings.synchroniser == "allreduce" and "--pipeline" not in given_flags(argv):
+    if is_unequal and settings.synchroniser == "allreduce" and not settings.is_chosen("pipeline"):
         settings = replace(settings, pipeline="1f1b")  # as in training
     if plot is not None and is_unequal:
         raise UserError("--plot varies the number of pipelines; give a layout and a --partition in which all are equal")
@@ -128,8 +130,7 @@ def simulate(
     started = start(settings, placement)
     notes = []
     if replan is not None:
-        has_schedule = "--pipeline" in given_flags(argv) or "pipeline" in settings.from_preset
-        relaunch = relaunch_of(started.attempt, started.job.hetero, RelaunchRule(*replan), has_schedule=has_schedule)
+        relaunch = relaunch_of(started.attempt, started.job.hetero, RelaunchRule(*replan))
         if relaunch is None:
             notes.append("--replan keeps this layout")
         else:
@@ -138,6 +139,8 @@ def simulate(
             notes.append(_describe_relaunch(started.attempt))
     prediction = _run(started, trace=settings.trace)
     notes += _assumptions(started.attempt, measured)
+    notes += _unbalanced_servers(started.job)
+    notes += describe_unsimulated(settings)
     return _report(started, prediction, notes, as_json=as_json)
 
 
@@ -182,6 +185,14 @@ def _assumptions(attempt: Attempted, measured: Profile | None) -> list[str]:
     if _low_rank_share(attempt.settings) < 1 and attempt.placement.num_pipelines > 1:
         lines.append(f"the low-rank factors are taken to be those of {LOW_RANK_SIDE} x {LOW_RANK_SIDE} matrices")
     return lines
+
+
+def _unbalanced_servers(job: TimedJob) -> list[str]:
+    """Return a line if the layout does not allow --server-balance, so that a real run shards evenly too."""
+    if all(job.balanced_shares(section) for section in range(len(job.hosts))):
+        return []
+    kind = job.server_balance
+    return [f"--server-balance {kind} needs {REQUIREMENTS[kind]}; without that, all servers keep equal shares"]
 
 
 def _memory_shortage(prediction: Prediction, limits: Sequence[float]) -> str:
@@ -256,11 +267,6 @@ def _low_rank_share(settings: Settings) -> float:
     return min(1.0, 2 * rank / LOW_RANK_SIDE)
 
 
-def given_flags(argv: Sequence[str]) -> set[str]:
-    """Return the arguments without the values that follow an equals sign."""
-    return {argument.partition("=")[0] for argument in argv}
-
-
 def _draw(settings: Settings, placement: Placement, path: Path, predicted: Callable[..., Prediction]) -> str:
     """Write the scaling plot, and return the text to print."""
     check_outputs_writable([Output("plot", path, "whole file")])
@@ -275,7 +281,7 @@ def _draw(settings: Settings, placement: Placement, path: Path, predicted: Calla
     if not curves:
         raise UserError("; ".join(notes))
     draw_scaling(path, curves, title=f"{plural(placement.num_stages, 'stage')}, {settings.pipeline}: predicted")
-    return "\n".join([*notes, f"plot: {path}"])
+    return "\n".join([*notes, *describe_unsimulated(settings), f"plot: {path}"])
 
 
 def _progress(text: str) -> None:
@@ -498,6 +504,7 @@ def build_job(
         servers=len(server_hosts),
         server_replicas=settings.server_replicas,
         server_hosts=server_hosts,
+        server_balance=settings.server_balance,
         schedule=settings.pipeline,
         samples=settings.batch_size * (pipelines // team) * settings.accumulate * (settings.max_steps or STEPS),
         batch_size=settings.batch_size,

@@ -156,7 +156,7 @@ def _join_and_fit(
                 model, data, settings, world, collate=collate, processing_class=processing_class, **of_task
             )
             train = with_sampler(task.training_data, loaded, settings, pipelines=world.num_pipelines)
-            task = replace(task, chooses_schedule="pipeline" not in resolved.given)
+            task = replace(task, chooses_schedule=not settings.is_chosen("pipeline"))
             task = replace(task, plan_file=Path(settings.out, "plan.txt"))
             return replace(task, train=train, optimizer=user_optimizer, model_files=files.as_tensors)
 

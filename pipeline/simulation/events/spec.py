@@ -11,6 +11,7 @@ from typing import Any, Literal, NamedTuple
 from pipeline.core.sections import Partitions, Sections
 from pipeline.hetero.slowdowns import Slowdowns
 from pipeline.replicas.p2p.slices import MIN_SLICE_BYTES
+from pipeline.replicas.parameter_server import sharding
 from pipeline.schedules.config import V_SHAPED
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.simulation.events.fake_weights import FakeWeights
@@ -114,6 +115,10 @@ class VirtualJob:
     def rounding(self, weights: int) -> WeightRounding | None:
         """Return what a codec rounds of this many stand-in weights."""
         return None
+
+    def server_shares(self, section: int) -> tuple[float, ...]:
+        """Return the fraction of a section's weights that each parameter server holds."""
+        return sharding.even(self.servers or 1)
 
     def has_fault(self, kind: str) -> bool:
         return any(fault.kind == kind for fault in self.faults)

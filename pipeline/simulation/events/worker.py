@@ -35,7 +35,6 @@ from pipeline.replicas.elastic import ElasticReplicas, EmergencyOffer
 from pipeline.replicas.elastic_group import ElasticGroup, Endpoint
 from pipeline.replicas.mixers import Mixer, NullMixer
 from pipeline.replicas.nccl.carrier import NcclCarrier
-from pipeline.replicas.parameter_server import sharding
 from pipeline.replicas.parameter_server.health_check import watch
 from pipeline.replicas.parameter_server.recovery import ServerRecovery
 from pipeline.replicas.protocol import Replicas
@@ -300,8 +299,8 @@ class VirtualWorker:
         self.elastic_group.copies = job.server_replicas
         if job.sections:
             self.elastic_group.hold(job.sections, cast(Any, partial(others.pop, 0)))
-        for endpoint in self.elastic_group.endpoints:
-            endpoint.shares = sharding.even(len(run.servers.stores) or 1)
+        for section, endpoint in zip(self.sections, self.elastic_group.endpoints, strict=True):
+            endpoint.shares = job.server_shares(section)
         self.elastic_group.min_slice_bytes = job.min_slice_bytes
         p2p.on_broken = self.client.suspect
         self.client.on_failure = self.elastic_group.break_rounds

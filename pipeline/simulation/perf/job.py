@@ -14,6 +14,7 @@ from pipeline.core.launch_costs import LaunchCosts
 from pipeline.models.profile_file import SharedCores
 from pipeline.placement import Place
 from pipeline.planning.all_reduce_time import AllReduceCost, Backend, BlockGradients, all_reduce_cost, exact_share_of
+from pipeline.replicas.parameter_server import sharding
 from pipeline.schedules.pipeline_spec import PipelineSpec, TieLink
 from pipeline.simulation.events.spec import VirtualJob
 from pipeline.simulation.perf.network import LinkSpeed
@@ -57,6 +58,7 @@ class TimedJob(VirtualJob):
         hosts: [section][pipeline].
         by_pipeline: each pipeline's own costs, if their partitions or numbers of micro-batches differ.
         server_hosts: the hosts of the parameter servers and of the coordinator.
+        server_balance: how the weights are sharded over the servers, as --server-balance says.
         pace: (from, to) -> the speed of the link between two hosts.
         extra_in_flight, in_flight, predicts_weights, waits_for_transfers: as in `PipelineSpec`.
         launch_costs: given if the workers are GPUs that send over NCCL, and so run the ordered program.
@@ -89,6 +91,7 @@ class TimedJob(VirtualJob):
     by_pipeline: tuple[PipelineCosts, ...] = ()
     vectors: int = 1
     server_hosts: tuple[str, ...] = ()
+    server_balance: str = "even"
     speed_between: Callable[[str, str], LinkSpeed] = lambda source, to: AT_ONCE
     extra_in_flight: int = 0
     in_flight: int = 0
@@ -178,6 +181,17 @@ class TimedJob(VirtualJob):
     def rounding(self, weights: int) -> WeightRounding | None:
         rounded = round(weights * (1 - self._exact_share))
         return WeightRounding(self.codec, [slice(0, rounded)]) if self.codec and rounded else None
+
+    def balanced_shares(self, section: int) -> tuple[float, ...] | None:
+        """Return the servers' fractions of a section under `server_balance`; None if the layout does not allow it."""
+        workers = [host for hosts in self.hosts for host in hosts]
+        servers = self.server_hosts
+        return sharding.shares(self.server_balance, servers=servers, stage=self.hosts[section], workers=workers)
+
+    @override
+    def server_shares(self, section: int) -> tuple[float, ...]:
+        shares = self.balanced_shares(section) if self.server_hosts else None
+        return shares or super().server_shares(section)
 
     def all_reduce(self, section: int) -> AllReduceCost:
         """Return the cost of a section's static all-reduce."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import sys
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
@@ -16,7 +15,6 @@ import torch
 from pipeline.cluster.world import World
 from pipeline.core.attempt import ALL_REDUCE_OPTIONS, WORKLOAD_OUTLINE, AllReduceOptions, current_attempt
 from pipeline.core.config.base import FIT
-from pipeline.core.extra_arguments import USER_ARGS, arguments_in
 from pipeline.core.plugins import is_plugin
 from pipeline.core.sections import Partitions
 from pipeline.core.startup import startup_phase
@@ -281,9 +279,7 @@ def _may_change_schedule(settings: Settings, task: Task) -> bool:
     """Whether the schedule is only a default, and 1F1B can replace it."""
     if settings.task == FIT:
         return task.chooses_schedule and settings.stages_per_worker is None
-    arguments = (*arguments_in(os.environ, USER_ARGS), *sys.argv[1:])
-    given_flags = {argument.partition("=")[0] for argument in arguments}
-    is_default = settings.pipeline == "pipedream" and "--pipeline" not in given_flags
+    is_default = settings.pipeline == "pipedream" and not settings.is_chosen("pipeline")
     if not is_default or depends_on_batch(task):
         return False
     flushed_settings = attempt(lambda: settings.trying_schedule(FLUSHED))  # which checks the other options
