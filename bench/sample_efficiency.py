@@ -41,7 +41,7 @@ LONGER = (1.5, 2.0, 3.0)
 SYNCHRONOUS = Setting()
 PIPEDREAM = Setting("pipedream", stages=4, accumulate=8, replicas=4)
 PRESETS = PIPEDREAM._replace(predict_weights=1)
-HETPIPE = PIPEDREAM._replace(schedule="hetpipe", sync="hetpipe", updates_per_round=2, staleness=1)
+HETPIPE = PRESETS._replace(schedule="hetpipe", sync="hetpipe", updates_per_round=2, staleness=1)
 WITH_THREE_SEEDS = (
     PRESETS,
     PRESETS._replace(sync="preduce", updates_per_round=1),
@@ -53,13 +53,14 @@ WITH_THREE_SEEDS = (
     Setting(sync="int8", replicas=4),
     Setting(sync="bf16", replicas=16),
     PRESETS._replace(sync="preduce-int8", updates_per_round=1),
+    HETPIPE,
 )
 # In the order of measurement, so that an unfinished table has the rows that are needed most.
 FIRST = (
     *WITH_THREE_SEEDS[:3],
     PRESETS._replace(sync="adpsgd", updates_per_round=1),
     PRESETS._replace(sync="local_sgd", updates_per_round=4),
-    HETPIPE,
+    HETPIPE._replace(predict_weights=0),
     PIPEDREAM,
     PIPEDREAM._replace(accumulate=1),
     Setting("2bw", stages=4, replicas=4),
@@ -86,6 +87,7 @@ LAST = (
     Setting(sync="local_sgd", replicas=4, updates_per_round=16),
     PRESETS._replace(sync="local_sgd", updates_per_round=16),
     HETPIPE._replace(staleness=0),
+    HETPIPE._replace(staleness=0, predict_weights=0),
     Setting(sync="adpsgd", replicas=16, updates_per_round=1),
 )
 COLUMNS = ("model", *Setting._fields, "efficiency", "lowest", "highest", "seeds", "updates", "learning_rate", "loss")

@@ -204,7 +204,7 @@ def measured_layout(row: Mapping[str, str]) -> str:
         return f"1 stage on {row['replicas']} hosts"
     if row["schedule"] == "2bw":
         return f"{layout}, 2BW"
-    if row["schedule"] != "pipedream" or row["predict_weights"] == "1":
+    if row["schedule"] == "dp" or row["predict_weights"] == "1":
         return layout
     if row["accumulate"] == "1":
         return f"{layout}, no accumulation or prediction"

@@ -19,7 +19,8 @@ It differs from the papers in these ways:
     PipeDream        an update may accumulate batches, and clipping takes the other stages' norms from earlier updates
     prediction       always looks one step ahead, by a trial step with the gradients that are back (as in SAPipe, Chen
                      et al., 2022), or else by the last step, where Kosson et al. look as far as the delay
-    HetPipe          the server averages the pipelines' updates, where the paper sums them
+    HetPipe          the server averages the pipelines' updates, where the paper sums them. With prediction, the reply
+                     to a push also has an estimate of the updates that the server still lacks
     partial reduce   members count equally, however stale, and a round may overlap training. Groups are a shuffle of the
                      ready pipelines, without the controller's queue or its rule that keeps all pipelines connected
     AD-PSGD          a pair adds its corrections an update later, where the paper averages atomically
@@ -469,6 +470,12 @@ class HetPipe(Synchroniser):
     """Each pipeline pushes the sum of a wave of updates to a server, and pulls its weights (Park et al., 2020).
 
     A pipeline runs at most `staleness` waves ahead of the slowest. A wave is `wave` updates of `accumulate` batches.
+
+    When a wave arrives, the server lacks that wave of half the other P - 1 pipelines, on average. With prediction,
+    the pipeline's own wave stands in for theirs. This look-ahead is never pushed, and the next pull drops it:
+
+        reply to a push      weights = server + (P - 1) / 2P * wave
+        any other pull       weights = server + the updates that are not pushed yet
     """
 
     def __init__(self, *, wave: int, accumulate: int, staleness: int) -> None:
@@ -485,13 +492,17 @@ class HetPipe(Synchroniser):
         """Return how many waves of the worker's stage every pipeline has pushed."""
         return min(self.pushed_waves[stages[worker.stage]] for stages in worker.job.workers)
 
-    def push(self, worker: Worker) -> None:
-        self.server[worker.stage] += (worker.weights - self.without_unpushed[worker]) / len(worker.job.workers)
+    def push(self, worker: Worker) -> Tensor:
+        """Add the worker's share of its unpushed updates to the server, and return their sum."""
+        unpushed = worker.weights - self.without_unpushed[worker]
+        self.server[worker.stage] += unpushed / len(worker.job.workers)
         self.without_unpushed[worker] = worker.weights.clone()
+        return unpushed
 
-    def pull(self, worker: Worker) -> None:
-        worker.add(self.server[worker.stage] - self.without_unpushed[worker])
-        self.without_unpushed[worker] = self.server[worker.stage].clone()
+    def pull(self, worker: Worker, look_ahead: Tensor | float = 0.0) -> None:
+        pulled = self.server[worker.stage] + look_ahead
+        worker.add(pulled - self.without_unpushed[worker])  # this also drops a prediction, which is then made again
+        self.without_unpushed[worker] = pulled
         self.pulled_waves[worker] = self.clock(worker)
 
     def before_forward(self, worker: Worker) -> Waiting[None]:
@@ -507,10 +518,12 @@ class HetPipe(Synchroniser):
     def after_update(self, worker: Worker) -> Waiting[None]:
         yield from ()
         if worker.updates % self.wave == 0:
-            self.push(worker)
+            wave = self.push(worker)
             self.pushed_waves[worker] += 1
             if self.staleness > 0:  # the reply to the push
-                self.pull(worker)
+                pipelines = len(worker.job.workers)
+                share = (pipelines - 1) / (2 * pipelines) if worker.job.recipe.predicts_weights else 0.0
+                self.pull(worker, share * wave)
 
     def finish(self, worker: Worker) -> Waiting[None]:
         self.push(worker)
@@ -679,6 +692,7 @@ def main() -> None:
         ("PipeDream", "HetPipe"),
         ("PipeDream with prediction", "all-reduce"),
         ("PipeDream with prediction", "int8 with error feedback"),
+        ("PipeDream with prediction", "HetPipe"),
         ("PipeDream with prediction", "local SGD"),
         ("PipeDream with prediction", "AD-PSGD"),
         ("PipeDream with prediction", "partial reduce"),

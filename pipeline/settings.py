@@ -85,6 +85,11 @@ class Settings(  # fields, and so the groups of --help, come in the reverse orde
         return field in self.typed or field in self.from_preset
 
     @property
+    @override
+    def looks_ahead(self) -> bool:
+        return super().looks_ahead and not self.model_ema  # the moving average would take in the look-ahead
+
+    @property
     def logs_steps(self) -> bool:
         """Whether the run prints the lines of --log-style steps."""
         if self.log_style is None:
@@ -110,9 +115,9 @@ _NEEDS_OF_OTHER_PACKAGES: Mapping[str, tuple[Need, ...]] = {  # which the option
     "predict_weights": (
         Need(
             "synchroniser",
-            lambda name: name not in SERVED,
+            lambda name: name not in SERVED or name == "hetpipe",
             "--predict-weights with --sync {other}, whose weights come from servers",
-            "leave it out, or choose --pipeline pipedream with --preduce",
+            "leave it out, or choose --pipeline hetpipe, or --pipeline pipedream with --preduce",
         ),
     ),
     "compile": (

@@ -64,6 +64,8 @@ MAY_CHANGE: Mapping[tuple[str, ...], str] = MappingProxyType(  # fields -> the e
         ): "these and the other optimiser options apply from then on; without momentum, the stored one is dropped. "
         "`--learning-rate`, `--momentum` and `--momentum-order` keep the checkpoint's value unless given",
         ("norm_rule",): "unless it is given, a run that was started with the exact rule keeps it",
+        ("predict_weights",): "it applies from the next batch; HetPipe keeps the checkpoint's choice unless the flag "
+        "or its negation is typed",
         ("amp",): "only fp16 has a loss scale: it is dropped otherwise, and reinitialised if none is stored",
         (
             "sync",

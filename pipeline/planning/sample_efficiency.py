@@ -121,6 +121,8 @@ class Setting(NamedTuple):
         return (self.double_buffered, self.predicts_weights) == (other.double_buffered, other.predicts_weights)
 
     def has_synchroniser_of(self, other: Setting) -> bool:
+        if self.synchroniser == "hetpipe" and self.predicts_weights != other.predicts_weights:
+            return False  # prediction also changes HetPipe's pulls
         return (self.synchroniser, self.zero_staleness) == (other.synchroniser, other.zero_staleness)
 
     def is_within(self, other: Setting) -> bool:

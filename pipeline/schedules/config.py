@@ -59,7 +59,9 @@ _STALE = Need.one_of(
     "{given} with --pipeline {other}, which fixes its batches in flight",
     "leave it out, or choose pipedream",
 )
-_PIPEDREAM = Need.one_of("pipeline", ["pipedream"], "{given} needs --pipeline pipedream, not {other}", "leave it out")
+_PIPEDREAM = Need.one_of(
+    "pipeline", STALE_SCHEDULES, "{given} needs --pipeline pipedream or hetpipe, not {other}", "leave it out"
+)
 _FLUSHES = Need(
     "pipeline",
     lambda name: name in FLUSHING or is_plugin(name),
@@ -127,9 +129,9 @@ class ScheduleConfig(TrainingConfig):
     )
     predict_weights: bool = flag(
         False,
-        "under pipedream, a batch that starts before the previous update computes with a prediction of that update, "
-        "made by a trial step with the gradients that are back; offsets most of a delay of one update, for up to two "
-        "more copies of the weights",
+        "under pipedream and hetpipe, a batch that starts before the previous update computes with a prediction of "
+        "that update, made by a trial step with the gradients that are back; offsets most of a delay of one update, "
+        "for up to two more copies of the weights; hetpipe also estimates the updates that its servers still lack",
         needs=(_PIPEDREAM,),
     )
     batchnorm: str = flag(

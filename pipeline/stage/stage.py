@@ -164,6 +164,8 @@ class Stage:
         self._last_step = LastStep(self.weights, lent=lent_slots)
         self._trial_step = self._make_trial_step(lent_slots)
         self._backwards = 0  # since the last update
+        self._predict: Callable[[], None] | None = None  # makes the prediction that forwards now use, if they use one
+        self._is_prediction_outdated = False  # whether the weights have changed since the last prediction
         self._clip_factor = 1.0  # of the last update
         self.held_memory = HeldMemory(device)
         self._sums = _RunningSums()
@@ -262,6 +264,8 @@ class Stage:
 
         Floating-point inputs require gradients on all stages but the first.
         """
+        if self._is_prediction_outdated:
+            self._renew_prediction()
         local = self.chunks[chunk]
         inputs = tuple(self._to_device(tensor, local) for tensor in inputs)
         if not local.first:
@@ -476,17 +480,29 @@ class Stage:
         """Make forwards use a prediction of the pending update's result, until `drop_weights`.
 
         If any gradient is back, the batches in flight must be the rest of that update. Only then is its rate asked for.
+        If the weights change before that update, the next forward predicts again.
         """
         if self.last_step_reason is not None:
-            self._last_step.predict()
+            self._predict = self._last_step.predict
         elif self.options.predicts_weights and self._backwards:
-            share_back = self._backwards / (self._backwards + len(self.in_flight))
-            to_mean = 1 / (share_back * self.options.batch_share * self.scaler.scale)
-            self._trial_step.predict(learning_rate(), to_mean=to_mean, clip_factor=self._clip_factor)
+            self._predict = partial(self._try_step, learning_rate(), batches=self._backwards + len(self.in_flight))
+        self._renew_prediction()
+
+    def _try_step(self, learning_rate: float, *, batches: int) -> None:
+        """Predict an update of so many batches by a trial step with the gradients that are back."""
+        share_back = self._backwards / batches
+        to_mean = 1 / (share_back * self.options.batch_share * self.scaler.scale)
+        self._trial_step.predict(learning_rate, to_mean=to_mean, clip_factor=self._clip_factor)
+
+    def _renew_prediction(self) -> None:
+        self._is_prediction_outdated = False
+        if self._predict is not None:
+            self._predict()
 
     def drop_weights(self) -> None:
         """Make forwards use the newest weights again; under prediction, this precedes every update."""
         self.weights.drop()
+        self._predict = None
         self._backwards = 0
         self._last_step.forget()
 
@@ -639,6 +655,7 @@ class Stage:
 
     def make_writable(self) -> None:
         """Make the newest weights safe to modify; micro-batches in flight keep their version."""
+        self._is_prediction_outdated = True
         if self.weights.make_writable() and self.user_optimizer is None:
             self._follow_newest()
 

@@ -1,4 +1,4 @@
-"""Weight prediction for a delay of one update, under PipeDream.
+"""Weight prediction for a delay of one update, under PipeDream and HetPipe.
 
 A batch that starts before the previous update has been made computes with an estimate of that update's result. A stage
 has one of two rules:

@@ -587,6 +587,12 @@ class ServerConfig(ReplicaConfig):
                 options=("async_rule", "synchroniser"),
             )
 
+    @property
+    def looks_ahead(self) -> bool:
+        """Whether HetPipe adds an estimate of the waves that its servers still lack to the reply to a push."""
+        averages_waves = self.push_scale == "mean" and self.wave != "reference"
+        return self.predict_weights and averages_waves and self.staleness != 0
+
 
 @dataclass(frozen=True, kw_only=True)
 class SyncConfig(ServerConfig, CompressionConfig, GossipConfig, AveragingConfig):

@@ -120,6 +120,7 @@ def hetpipe(settings: SyncConfig) -> BaseSynchroniser:
         accumulate=settings.accumulate,
         in_flight=lambda stages: pipedream_window(0, settings.stage_placement(stages)),
         mean=settings.push_scale == "mean",
+        looks_ahead=settings.looks_ahead,
         batch_size=_gradient_scale(settings),
         timing="background" if settings.overlap_sync else "blocking",
         checks=settings.check_staleness,

@@ -66,6 +66,7 @@ class Decided(TypedDict, total=False):
     momentum_order: str
     consensus_stepsize: float | None
     norm_rule: str
+    predict_weights: bool
     pooling: str
     shuffle: str
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import math
 import os
 import time
@@ -16,6 +17,7 @@ from pipeline.checkpointing import dcp
 from pipeline.replicas.healing import Healer
 from pipeline.selfcheck.replay import fault_in
 from pipeline.stage.stage import Stage
+from pipeline.sync.comm_ops import locate
 from pipeline.sync.parameter_server.hetpipe import HetPipe
 from pipeline.train.saving.stateful import LossScaleState
 from tests.conftest import quick, thorough
@@ -223,6 +225,57 @@ def test_hetpipe_pulls_the_wave_of_both_pipelines_and_keeps_its_unpushed_updates
     if result.is_main:
         assert_follows(result, job, HetPipeEndingTogether)
         assert largest_difference(result.weights, job.replay(algorithms.Synchroniser())) > 10 * ROUNDING
+
+
+class HetPipeInRecordedOrder(algorithms.HetPipe):
+    """The replicas of a stage push in the order that the job has written to that stage's file."""
+
+    def __init__(self, job):
+        super().__init__(wave=2, accumulate=job.accumulate, staleness=math.inf)
+        self.turns = [list(map(int, Path(f"pushes-{stage}").read_text().split())) for stage in range(job.stages)]
+
+    def take_turn(self, worker):
+        turns = self.turns[worker.stage]
+        yield lambda: turns[0] == worker.pipeline
+        turns.pop(0)
+
+    def after_update(self, worker):
+        if worker.updates % self.wave == 0:
+            yield from self.take_turn(worker)
+        yield from super().after_update(worker)
+
+    def finish(self, worker):
+        yield from self.take_turn(worker)
+        yield from super().finish(worker)
+
+
+@scenario("2x2")
+@pytest.mark.parametrize("accumulate", [1, 8])
+def test_hetpipe_predicts_weights_and_looks_ahead_as_the_plain_loop_does(accumulate):
+    """Without a bound, the only pulls are the first ones, and the replies to pushes, whose order is recorded."""
+    adopted = HetPipe.adopted
+
+    def adopted_and_announced(sync):
+        announce("pulled")
+        adopted(sync)
+
+    def recorded(push):
+        def push_alone(*arguments, **keywords):
+            wait_for_all("pulled")
+            context = yield from locate()
+            with Path(f"pushes-{context.stage}").open("a") as file:
+                fcntl.flock(file, fcntl.LOCK_EX)
+                print(context.pipeline, file=file, flush=True)
+                return (yield from push(*arguments, **keywords))
+
+        return push_alone
+
+    job = Job(batches=24 * accumulate, accumulate=accumulate, momentum=0.5, in_flight=(3, 1), predict_weights=True)
+    pushes = {"mix": recorded(HetPipe.mix), "flush": recorded(HetPipe.flush)}
+    with mock.patch.multiple(HetPipe, adopted=adopted_and_announced, **pushes):
+        result = job.train("--pipeline hetpipe --wave 2 --staleness inf")
+    if result.is_main:
+        assert_follows(result, job, lambda: HetPipeInRecordedOrder(job))
 
 
 @scenario("2x2")

@@ -26,7 +26,7 @@ Convert = Callable[[str], Any]
 Replaces = Callable[[Mapping[str, Any]], Collection[str]]  # the options of earlier sources -> the fields to remove
 NAMES = "{names}"  # placeholder in a help text for the list of valid names
 # Switches that start-up may turn on, so that False in a preset or as a keyword differs from leaving them out.
-OFF_IS_A_CHOICE = ("overlap_sync",)
+OFF_IS_A_CHOICE = ("overlap_sync", "predict_weights")
 _BY_TYPE: Mapping[str, tuple[Convert | None, str | None]] = MappingProxyType(
     {"str": (str, "NAME"), "int": (int, "N"), "float": (float, "X"), "bool": (None, None)}
 )

@@ -44,6 +44,7 @@ class StalenessCase:
 
     Attributes:
         timing: when the reply to a push is applied to the weights.
+        looks_ahead: whether the servers average the pushes, and the replies get the look-ahead.
         counts: the batches of each pipeline.
         speeds: the relative probability that a pipeline's workers run next.
     """
@@ -53,6 +54,7 @@ class StalenessCase:
     timing: Timing
     counts: tuple[int, ...]
     speeds: tuple[float, ...]
+    looks_ahead: bool = False
 
     @property
     def updates(self) -> list[int]:
@@ -79,6 +81,7 @@ def random_staleness_case(seed: int) -> StalenessCase:
         counts=tuple(rng.randint(most // 2, most) for _ in range(pipelines)),
         speeds=tuple(rng.choice((1.0, 3.0, 30.0)) for _ in range(pipelines)),
         timing=rng.choice(("blocking", "background")),
+        looks_ahead=rng.choice((False, True)),
     )
 
 
@@ -96,9 +99,14 @@ def max_staleness(job: StalenessCase, make: Callable[..., HetPipe] = HetPipe) ->
     if stuck:
         raise RuntimeError(f"seed {job.seed}: (pipeline, stage) {stuck} wait for ever")
     for stage, server in enumerate(run.servers):
-        if server.x.tolist() != job.updates:
+        if _counts(server.x) != job.updates:
             raise RuntimeError(f"seed {job.seed}: of {job.updates} updates stage {stage} has {server.x.tolist()}")
     return run.lacking
+
+
+def _counts(x: Tensor) -> list[float]:
+    """Return the updates of each pipeline that `x` contains, without the rounding errors of a mean."""
+    return [round(count, 6) for count in x.tolist()]
 
 
 def _interleave(workers: dict[tuple[int, int], Iterator[bool]], job: StalenessCase) -> list[tuple[int, int]]:
@@ -193,13 +201,16 @@ class _StalenessRun:
         waves = self._job.waves
         server = self.servers[stage]
         timing = self._job.timing
+        looks_ahead = self._job.looks_ahead
+        update_size = len(self._job.counts) if looks_ahead else 1  # so that the servers count each update as 1
         sync = self._make(
             server,
             length=waves.length,
             staleness=waves.staleness,
             accumulate=waves.accumulate,
             in_flight=lambda stages: waves.in_flight,
-            mean=False,
+            mean=looks_ahead,
+            looks_ahead=looks_ahead and waves.staleness > 0,
             timing=timing,
         )
         context = ReplicaContext(stage, pipeline, tuple(range(len(self._job.counts))), waves.stages)
@@ -223,7 +234,7 @@ class _StalenessRun:
             elif op is Op.UPDATE:
                 weights.x = weights.x.clone()
                 step = step + 1
-                weights.x[pipeline] += 1
+                weights.x[pipeline] += update_size
             # otherwise the reply is still in flight
             elif op is Op.MIX and (weights.complete or self._chance.random() < 0.5):
                 weights.adopt()
@@ -253,7 +264,7 @@ class _StalenessRun:
 
     def _check_forward(self, x: Tensor, pipeline: int, before: int) -> None:
         """Check the weights of a forward whose update follows `before` others of this pipeline."""
-        there = x.tolist()
+        there = _counts(x)
         if before - there[pipeline] > self._job.waves.local:
             raise RuntimeError(f"seed {self._job.seed}: update {before} of pipeline {pipeline} has {there} updates")
         counts = zip(self._job.updates, there, strict=True)

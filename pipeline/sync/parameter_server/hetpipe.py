@@ -15,6 +15,13 @@ Batch p (from 1) may start when  p <= A N (c + D + 1) + F - 1.  So its weights l
 `factor` is 1 in the paper, and 1 / P for the mean over P pipelines. Unequal pipelines share N, and each has its own F.
 Waves are counted anew in every segment, which is the part of a run between two sync points.
 
+When a wave arrives, the servers lack that wave of half the other pipelines on average, so their reply sets the pipeline
+back. The look-ahead, which is not in the paper, lets the pipeline's own wave stand in for the missing ones:
+
+    x <- w + (P - 1) / 2P (the wave just pushed)        at the reply to a push
+
+It never reaches the servers, and the next pull removes it.
+
 The coordinator keeps the clock (`coordination/state/wave_clock.py`), and `replicas/parameter_server/` has the servers.
 
 A lost pipeline loses the updates that it has not pushed.
@@ -52,6 +59,7 @@ class HetPipe(ParameterServerSynchroniser):
         accumulate: batches per update.
         in_flight: a pipeline's stages -> the batches in flight on the first.
         mean: whether the servers scale each wave by 1 / P instead of summing.
+        looks_ahead: whether the reply to a push gets the look-ahead, which is meant for the mean of whole waves.
         push_every: updates between pushes, if not one wave (SDPipe pushes every update).
         batch_size: the compressor sees updates in units of lr / batch_size, that is, as sums of gradients.
         checks: verify before every pull that the servers have the waves that the clock claims, and check the staleness
@@ -71,6 +79,7 @@ class HetPipe(ParameterServerSynchroniser):
         accumulate: int = 1,
         in_flight: Callable[[int], int] = lambda stages: stages,
         mean: bool = True,
+        looks_ahead: bool = False,
         push_every: int | None = None,
         batch_size: int = 1,
         timing: Timing = "blocking",
@@ -82,6 +91,7 @@ class HetPipe(ParameterServerSynchroniser):
         self._accumulate = accumulate
         self._in_flight = in_flight
         self._mean = mean
+        self._looks_ahead = looks_ahead
         self._push_every = push_every
         self._batch_size = batch_size
         self.timing = timing
@@ -107,6 +117,8 @@ class HetPipe(ParameterServerSynchroniser):
     def describe(self, stages: int, pipelines: int) -> str:
         waves = self._waves_of(stages, deepest=stages)
         length = plural(waves.length, "update")
+        if self._looks_ahead and pipelines > 1:
+            length += " with a look-ahead"
         if waves.bound == inf:
             return f"waves of {length}, with no bound on staleness"
         return f"waves of {length}, weights lack at most {waves.bound:g} of another pipeline's updates"
@@ -278,7 +290,7 @@ class HetPipe(ParameterServerSynchroniser):
         return self._pulled(x, server_weights, clock=pulled_clock)
 
     def _push(self, x: Tensor, step: int, learning_rate: float, *, reply: bool) -> CommGenerator[Tensor | None]:
-        """Push the unpushed updates up to `step`; with `reply`, return the servers' weights.
+        """Push the unpushed updates up to `step`; with `reply`, return the servers' weights and any look-ahead.
 
         Their sum is computed in the memory of `_pushed`, since new memory costs more than the arithmetic.
         """
@@ -302,6 +314,8 @@ class HetPipe(ParameterServerSynchroniser):
         if not reply:
             self._pushed = unpushed.copy_(local_weights)
             return None
+        if self._looks_ahead:  # the look-ahead becomes part of `_pushed`, so that no later push counts it as an update
+            server_weights.add_(unpushed, alpha=(1 - factor) / 2)
         self._pushed = server_weights
         return server_weights
 

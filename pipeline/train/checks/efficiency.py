@@ -61,6 +61,8 @@ def efficiency_warning(settings: Settings, *, stages: int, pipelines: int) -> st
         remedies.append("--sync allreduce")
         if settings.synchroniser == "hetpipe" and settings.staleness != 0:
             remedies.insert(0, "--staleness 0")
+        if settings.synchroniser == "hetpipe" and settings.pipeline in STALE_SCHEDULES and not settings.predict_weights:
+            remedies.insert(0, "--predict-weights")
     finding = f"a sample teaches about {efficiency:.2f} times as much as in synchronous training"
     if not efficiency_at_start(settings, [depth] * pipelines).is_measured:
         finding = f"the sample efficiency is not measured, but that of a milder setting is only {efficiency:.2f}"

@@ -41,6 +41,8 @@ def is_variant(settings: Settings) -> bool:
             return True
     if settings.gc_type != "none" or settings.sync == EF_SIGN_SGD:
         return True
+    if name == "hetpipe" and settings.predict_weights and settings.staleness != 0 and not settings.looks_ahead:
+        return True
     is_exact = name in (ALLREDUCE, "dist_sync") and not settings.all_reduce_codec
     return not is_exact and (settings.team > 1 or settings.partition_data not in IID_PARTITIONS)
 

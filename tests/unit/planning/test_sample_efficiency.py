@@ -27,6 +27,7 @@ from tests.unit.planning.test_replan import PREDUCE, offers, workload
 with (ROOT / "pipeline/planning/sample_efficiency.csv").open() as table:
     ROWS = list(csv.DictReader(table))
 PRESET = "--preset resnet50-imagenet"
+BASELINE_HETPIPE = f"{PRESET} --pipeline hetpipe --no-predict-weights"
 
 
 def measured(**columns) -> float:
@@ -98,8 +99,10 @@ def test_the_lower_of_two_models_counts_and_at_most_one():
         (f"{PRESET} --adpsgd", [4] * 4, {"schedule": "pipedream", "sync": "adpsgd"}),
         (f"{PRESET} --local-sgd", [4] * 4, {"schedule": "pipedream", "sync": "local_sgd", "updates_per_round": 4}),
         ("--pipeline dp --local-sgd --local-steps 16", [1] * 16, {"replicas": 16, "updates_per_round": 16}),
-        (f"{PRESET} --pipeline hetpipe", [4] * 4, {"staleness": 1}),
-        (f"{PRESET} --pipeline hetpipe --staleness 0", [4] * 4, {"staleness": 0}),
+        (f"{PRESET} --pipeline hetpipe", [4] * 4, {"staleness": 1, "predict_weights": 1}),
+        (f"{PRESET} --pipeline hetpipe --staleness 0", [4] * 4, {"staleness": 0, "predict_weights": 1}),
+        (BASELINE_HETPIPE, [4] * 4, {"staleness": 1, "predict_weights": 0}),
+        (f"{BASELINE_HETPIPE} --staleness 0", [4] * 4, {"staleness": 0, "predict_weights": 0}),
         ("--pipeline dp --adpsgd", [1] * 16, {"sync": "adpsgd", "replicas": 16}),
         ("--pipeline 2bw", [4], {"schedule": "2bw"}),
         ("--extra-in-flight 2", [4], {"schedule": "pipedream", "accumulate": 1}),
@@ -156,6 +159,7 @@ def test_what_the_table_lacks_is_neither_measured_nor_exact(flags):
     [
         ("--pipeline hetpipe --staleness inf", [4] * 4),
         ("--pipeline hetpipe --push-scale sum", [4] * 4),
+        (f"{PRESET} --pipeline hetpipe --model-ema", [4] * 4),
         ("--pipeline hetpipe --accumulate 8", [4] * 8),
         ("--pipeline dp --preduce", [1] * 256),
         ("--pipeline dp --sync dist_sync --compressor 2bit", [1]),
@@ -209,12 +213,13 @@ def test_start_up_warns_of_2bw_with_its_figure():
     assert f"about {measured(schedule='2bw'):.2f} times" in warning and warning.endswith("give --pipeline 1f1b")
 
 
-def test_start_up_names_the_staleness_at_which_hetpipe_learns_more():
-    warning = efficiency_warning(settings_with(f"{PRESET} --pipeline hetpipe", 4), stages=4, pipelines=4)
-    assert f"about {measured(staleness=1):.2f} times" in warning and "give --staleness 0" in warning
+def test_start_up_names_the_flags_with_which_hetpipe_learns_more():
+    warning = efficiency_warning(settings_with(BASELINE_HETPIPE, 4), stages=4, pipelines=4)
+    assert f"about {measured(staleness=1, predict_weights=0):.2f} times" in warning
+    assert "give --predict-weights, or --staleness 0" in warning
 
 
-@pytest.mark.parametrize("flags", ["", "--preduce", "--adpsgd", "--local-sgd", "--pipeline hetpipe --staleness 0"])
+@pytest.mark.parametrize("flags", ["", "--preduce", "--adpsgd", "--local-sgd", "--pipeline hetpipe"])
 def test_the_readmes_settings_get_no_warning(flags):
     assert efficiency_warning(settings_with(f"{PRESET} {flags}", 4), stages=4, pipelines=4) == ""
 

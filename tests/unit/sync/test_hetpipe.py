@@ -347,6 +347,58 @@ def test_waves_match_the_papers_recurrence(mean: bool, numbers: type[Quadratic])
     torch.testing.assert_close(found, w, rtol=1e-12, atol=0)
 
 
+def own_counts(*, allowed: float, hetero: str = "0", faults: tuple[Fault, ...] = ()) -> list[float]:
+    """Return what each forward of pipeline 0 has of its own updates, with 4 pipelines and waves of 2."""
+    CountingWeights.seen = defaultdict(list)
+    job = VirtualJob(
+        sync=lambda: HetPipe(ParameterServerClient(), length=2, staleness=allowed, looks_ahead=True),
+        numbers=CountingWeights,
+        pipelines=4,
+        samples=96,
+        epochs=1,
+        hetero=parse_profile(hetero),
+        faults=faults,
+    )
+    run = JobRun(job).run()
+    first = run.workers[0, 0].numbers
+    if not faults:
+        assert first.x[0] == first.updates / 4, "the final weights have no look-ahead, and none was pushed"
+    return [float(x[0]) for x in CountingWeights.seen[0, 0]]
+
+
+def test_the_reply_to_a_push_adds_a_share_of_that_wave() -> None:
+    """The servers have 2 / 4 of each wave, and the look-ahead is 2 * 3 / 8."""
+    assert own_counts(allowed=inf)[:7] == [0, 1, 0.5 + 0.75, 2.25, 1.0 + 0.75, 2.75, 1.5 + 0.75]
+
+
+def test_a_pull_that_waits_for_the_clock_drops_the_look_ahead() -> None:
+    found = own_counts(allowed=1, hetero="slow:pipeline=1,factor=8")
+    assert found[:7] == [0, 1, 0.5 + 0.75, 2.25, 1.0, 2.0, 1.5]
+
+
+def test_the_look_ahead_counts_only_live_pipelines() -> None:
+    """Once two pipelines are lost, the servers get 2 / 2 of a wave, and the look-ahead is 2 * 1 / 4."""
+    faults = (Fault(0.002, "killed", 2, 0, inf), Fault(0.002, "killed", 3, 0, inf))
+    assert own_counts(allowed=inf, faults=faults)[:5] == [0, 1, 1.0 + 0.5, 2.5, 2.0 + 0.5]
+
+
+@pytest.mark.parametrize(
+    ("options", "looks_ahead"),
+    [
+        ({}, True),
+        ({"staleness": inf, "overlap_sync": True}, True),
+        ({"predict_weights": False}, False),
+        ({"staleness": 0}, False),
+        ({"push_scale": "sum"}, False),
+        ({"wave": "reference"}, False),
+        ({"model_ema": True}, False),
+    ],
+)
+def test_which_options_give_the_look_ahead(options: dict[str, Any], looks_ahead: bool) -> None:
+    settings = Settings(pipeline="hetpipe", **{"predict_weights": True, **options})
+    assert ("look-ahead" in make_synchroniser(settings).describe(4, 4)) == looks_ahead
+
+
 @pytest.mark.parametrize("allowed", [0, 1, inf])
 @pytest.mark.parametrize("stages", [1, 2, 3])
 def test_single_pipeline_equals_pipedream(stages: int, allowed: float) -> None:
