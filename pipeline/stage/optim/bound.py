@@ -8,7 +8,7 @@ So the object stays a normal torch optimiser: its owner may change, add or save 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Protocol, runtime_checkable
 
@@ -25,6 +25,7 @@ from pipeline.stage.optim.state import STEP
 from pipeline.stage.weights import Weights
 
 MEMBER_LISTS: tuple[str, ...] = ("params", "param_names")  # the entries of a group that are not options
+KERNELS = ("fused", "foreach", "capturable")  # options of an optimiser that scripts choose by the device
 
 
 class BoundOptimizer:
@@ -35,6 +36,7 @@ class BoundOptimizer:
         scheduler: the optimiser's; the worker steps it.
         lr_factors: per group, its rate as a multiple of the run's; None if the groups' rates are not the run's to set.
         unclipped: the slots whose gradients are not clipped, and do not count in the norm.
+        as_built: the `configured_options` with which the script has built its optimiser object; None for a plugin.
 
     Attributes:
         refusal: why the optimiser must not step these weights, if so; the worker raises it before it trains.
@@ -49,11 +51,13 @@ class BoundOptimizer:
         scheduler: LRScheduler | None = None,
         lr_factors: Sequence[float] | None = None,
         unclipped: frozenset[int] = frozenset(),
+        as_built: Sequence[Mapping[str, str]] | None = None,
     ) -> None:
         self.optimizer = optimizer
         self.scheduler = scheduler
         self.lr_factors = lr_factors
         self.unclipped = unclipped
+        self.as_built = as_built
         self.refusal: str | None = None
         self._weights = weights
         self._parameters = tuple(parameters)
@@ -158,6 +162,39 @@ class OptimizerBinder(Protocol):
 def set_rate(group: dict[str, Any], rate: float) -> None:
     """Set a group's learning rate; a tensor stays one, as torchao's optimisers need."""
     group["lr"] = torch.full_like(group["lr"], rate) if isinstance(group.get("lr"), Tensor) else rate
+
+
+def configured_options(optimizer: Optimizer) -> list[dict[str, str]]:
+    """Return each group's numbers and switches as text, without the changes that a scheduler makes to them.
+
+    Under a scheduler, "lr" is the rate that the schedule is based on.
+    """
+    groups = []
+    for group in optimizer.param_groups:
+        options = {name: value for name, value in group.items() if name not in (*MEMBER_LISTS, *KERNELS)}
+        if "max_lr" in options:  # OneCycleLR ignores the optimiser's rate, and derives `initial_lr` from `max_lr`
+            options.pop("lr", None)
+        elif "initial_lr" in options:
+            options["lr"] = options.pop("initial_lr")
+        if "max_momentum" in options:  # OneCycleLR and CyclicLR cycle the momentum
+            options.pop("momentum", None)
+            options.pop("betas", None)
+        texts = {name: _as_text(value) for name, value in options.items()}
+        groups.append({name: text for name, text in texts.items() if text})
+    return groups
+
+
+def _as_text(value: Any) -> str:
+    """Return a number, a switch or a pair of them as a script would write it, and "" for any other value."""
+    if isinstance(value, Tensor) and value.numel() == 1 and not value.is_meta:
+        value = value.item()
+    if value is None or isinstance(value, bool):
+        return str(value)
+    if isinstance(value, int | float):
+        return f"{value:.7g}"  # the digits of a float32 tensor
+    if isinstance(value, tuple | list) and value and all(map(_as_text, value)):
+        return f"({', '.join(map(_as_text, value))})"
+    return ""
 
 
 def _has_own_member_lists(group: dict[str, Any]) -> bool:

@@ -15,7 +15,7 @@ from pipeline.core.plugins import PLUGIN_SYNTAX
 from pipeline.errors import UserError
 from pipeline.models.forward_code import UNFREEZING, names_of_function
 from pipeline.models.python_state import Reachable
-from pipeline.stage.optim.bound import BoundOptimizer
+from pipeline.stage.optim.bound import BoundOptimizer, configured_options
 from pipeline.stage.optim.checks import check_optimizer
 from pipeline.stage.optim.copies import copy_optimizer
 from pipeline.stage.weights import Weights
@@ -63,6 +63,7 @@ class UserOptimizer:
             )
         self.optimizer = optimizer
         self.scheduler = scheduler
+        self._as_built = configured_options(optimizer)
         self._model = model
         self._unclipped = frozenset(unclipped)
         self._known: set[nn.Parameter] = set()
@@ -125,7 +126,12 @@ class UserOptimizer:
             self.optimizer.state.pop(parameter, None)
         unclipped = frozenset(number for number, slot in enumerate(weights.slots) if slot.name in self._unclipped)
         return BoundOptimizer(
-            self.optimizer, weights, trained_parameters, scheduler=self.scheduler, unclipped=unclipped
+            self.optimizer,
+            weights,
+            trained_parameters,
+            scheduler=self.scheduler,
+            unclipped=unclipped,
+            as_built=self._as_built,
         )
 
 

@@ -60,7 +60,7 @@ from pipeline.replan.computation import (
 from pipeline.replan.last_comparison import Program, read_program, write_program
 from pipeline.replan.whole_data import whole_fingerprints
 from pipeline.settings import FLAGS, Settings, option
-from pipeline.stage.optim.bound import MEMBER_LISTS
+from pipeline.stage.optim.bound import KERNELS, MEMBER_LISTS
 from pipeline.torch_internals import import_dynamo
 from pipeline.train.attempts.differences import Identity, difference
 from pipeline.train.attempts.first_start import compare_with_first_start
@@ -93,7 +93,6 @@ _TRAINING_ARGUMENTS = (
     "lr_scheduler_kwargs optim_args neftune_noise_alpha metric_for_best_model greater_is_better"
 )
 _TRL_IGNORED = ("chat_template_path", "dataset_num_proc", "model_init_kwargs", "trust_remote_code")
-_KERNELS = ("fused", "foreach", "capturable")  # options of an optimiser that scripts choose by the device
 _identified: list[Identity] = []  # that of this worker's first run; a later one, such as an evaluation, may differ
 
 
@@ -496,7 +495,7 @@ def _optimizer_options(optimizer: torch.optim.Optimizer | None, scheduler: Any) 
         return {}
     options: dict[str, Any] = {"the optimiser": type(optimizer).__name__}
     for number, group in enumerate(optimizer.param_groups):
-        for name in sorted(group.keys() - {*MEMBER_LISTS, *_KERNELS}):
+        for name in sorted(group.keys() - {*MEMBER_LISTS, *KERNELS}):
             values = group[name] if isinstance(group[name], list | tuple) else [group[name]]
             values = [value.item() if isinstance(value, Tensor) and value.numel() == 1 else value for value in values]
             if all(isinstance(value, int | float) for value in values):

@@ -75,7 +75,7 @@ from pipeline.train.plan import RunPlan, Task, batching_of, untrimmed_size
 from pipeline.train.saving.gather import gather_weights, run_on_main_pipeline
 from pipeline.train.saving.stateful import OptimizerState, States, SynchroniserState, kind_of, weights_with_average
 from pipeline.train.saving.stream_state import stream_bookmark
-from pipeline.train.saving.user_optimizer import check_same_optimizer, without_optimizer
+from pipeline.train.saving.user_optimizer import check_same_optimizer, overruled_options_warning, without_optimizer
 
 logger = get_logger(__name__)
 rank_zero_logger = get_logger(__name__, rank_zero_only=True)
@@ -313,6 +313,10 @@ class CheckpointManager:
         sync_warning = synchroniser_warning(values["settings"], self._settings, origin=origin)
         if sync_warning and not self._settings.evaluate:
             rank_zero_logger.warning(sync_warning)
+        has_own_loop = self._plan.step_schedule is None
+        overruled = overruled_options_warning(values["states"], self._stage.user_optimizer, has_own_loop=has_own_loop)
+        if overruled:
+            rank_zero_logger.warning(overruled)
         threads = torch.get_num_threads()
         stored_threads = values.get("threads", threads)
         if self._world.device.type == "cpu" and stored_threads != threads:

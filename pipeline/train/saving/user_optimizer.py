@@ -5,18 +5,20 @@
     optim.<parameter>.<key>-<dtype>-<attribute>    a part of a quantised one, such as torchao's codes and scales
     optim.<parameter>.values-json                  the other state, such as a step count that is an int, as UTF-8
 
-Only tensors are stored by every stage, which is why the last is one. The groups' options are values.
+Only tensors are stored by every stage, which is why the last is one. The groups' options are values: the present ones,
+and those with which the script built its optimiser when the run began, so that a resume can tell an edit.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from pipeline.core.io.formatting import numbered
 from pipeline.core.log import get_logger
 from pipeline.core.plugins import is_plugin
 from pipeline.errors import UserError
@@ -26,7 +28,7 @@ from pipeline.models.tensor_subclasses import describe_wrapper, inner_tensors, i
 from pipeline.settings import Settings
 from pipeline.stage.json_state import decode, encode
 from pipeline.stage.optim.base import OptimizerFactory
-from pipeline.stage.optim.bound import MEMBER_LISTS, BoundOptimizer, OptimizerBinder
+from pipeline.stage.optim.bound import MEMBER_LISTS, BoundOptimizer, OptimizerBinder, configured_options
 from pipeline.stage.optim.checks import ProbeFailed, check_independent_updates
 from pipeline.stage.optim.plugin import PluginOptimizer
 from pipeline.stage.optim.state import STEP, allocate_state
@@ -41,6 +43,7 @@ from pipeline.train.lr.schedules import make_optimizer_factory
 logger = get_logger(__name__)
 
 VALUES = "values-json"
+BUILT = "built"  # among the values of all parameters together; releases up to 0.9.0 have not stored it
 WRAPPERS = "tensor subclasses"  # among those values: key -> the description of a quantised tensor
 RESETTABLE = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW, torch.optim.RMSprop)  # their state starts at zero
 
@@ -123,6 +126,38 @@ def check_same_optimizer(states: Mapping[str, Any], user: UserOptimizer | None, 
         )
 
 
+def overruled_options_warning(states: Mapping[str, Any], bound: BoundOptimizer | None, *, has_own_loop: bool) -> str:
+    """Return a warning if loading these `states` has replaced options that were edited in the script; else ""."""
+    began_with = states.get(UserOptimizerState.name, {}).get(BUILT)
+    if bound is None or bound.as_built is None or began_with is None:
+        return ""
+    in_effect = configured_options(bound.optimizer)
+    groups_of: dict[tuple[str, str, str], list[int]] = {}  # (option, new value, first value) -> numbers of groups
+    for number, (built, first, present) in enumerate(zip(bound.as_built, began_with, in_effect, strict=False)):
+        for name, value in built.items():
+            if value not in (first.get(name, value), present.get(name, value)):
+                groups_of.setdefault((name, value, first[name]), []).append(number)
+    if not groups_of:
+        return ""
+
+    changes = []
+    for (name, value, first_value), numbers in groups_of.items():
+        where = "" if len(numbers) == len(in_effect) else f" in {numbered('group', numbers)}"
+        changes.append(f"{name}={value}{where} (the run began with {first_value})")
+    place = "a hook that you give to optimizer.register_step_pre_hook"
+    if has_own_loop:
+        place = "your loop after pipe.load, or in a Trainer callback's on_train_begin"
+    remedy = f"set them in optimizer.param_groups in {place}"
+    has_new_rate = any(name == "lr" for name, _, _ in groups_of)
+    if has_new_rate and "initial_lr" in bound.optimizer.param_groups[0]:
+        remedy += ": scale each group's lr by the new rate over its initial_lr, then set initial_lr and the scheduler's"
+        remedy += " base_lrs to the new rate"
+    return (
+        f"warning: the script builds its optimiser with {', '.join(changes)}, but the stored values win, as in torch; "
+        f"to apply the new ones, {remedy}"
+    )
+
+
 def without_optimizer(states: Mapping[str, Any]) -> dict[str, Any]:
     """Return a checkpoint's `states` without those of a user's optimiser and scheduler."""
     return {name: state for name, state in states.items() if name not in (UserOptimizerState.name, "scheduler")}
@@ -140,6 +175,7 @@ class UserOptimizerState:
         self._weights = weights
         self._optimizer = bound.optimizer
         self._has_warned = False
+        self._began_with: Sequence[Mapping[str, str]] | None = bound.as_built
         self._is_plugin = bound.lr_factors is not None
         # A plugin's options come from the command line; only what its steps add to a group is state.
         self._configured: set[str] = set()
@@ -182,7 +218,18 @@ class UserOptimizerState:
         kind = None if self._is_plugin else describe(self._optimizer, self._bound.scheduler)
         common = {key: value for key, value in self._optimizer.state.items() if not isinstance(key, Tensor)}
         self._warn_of_state_by_name(common)
-        return {"kind": kind, "groups": encode(self._options()), "common": encode(common)}
+        values = {"kind": kind, "groups": encode(self._options()), "common": encode(common)}
+        if self._began_with is not None:
+            values[BUILT] = self._with_applied_edits(self._began_with)
+        return values
+
+    def _with_applied_edits(self, began_with: Sequence[Mapping[str, str]]) -> list[dict[str, str]]:
+        """Return the options that the run began with, updated by those edits of the script that are in effect."""
+        groups = [dict(options) for options in began_with]
+        in_effect = configured_options(self._optimizer)
+        for options, built, present in zip(groups, self._bound.as_built or (), in_effect, strict=False):
+            options.update(built.items() & present.items())
+        return [dict(sorted(options.items())) for options in groups]
 
     def _warn_of_state_by_name(self, common: Mapping[Any, Any]) -> None:
         """Warn once if state that belongs to no parameter seems to be each stage's own; one stage's is stored."""
@@ -249,6 +296,7 @@ class UserOptimizerState:
             for key, description in descriptions.items():
                 state[key] = rebuild_wrapper(description, state[key])
         if values:
+            self._began_with = values.get(BUILT)
             stored = decode(values["groups"], like=self._options(), device=device)
             for group, options in zip(self._optimizer.param_groups, stored, strict=False):
                 group.update(options)
