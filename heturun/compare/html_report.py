@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import struct
 from base64 import b64encode
 from collections import defaultdict
@@ -15,6 +14,7 @@ from heturun.compare.notes import Notes
 from heturun.compare.results import Comparison
 from heturun.compare.scenarios import hetero_title
 from heturun.compare.table import MISSING, RUN, RUN_COLUMNS, TARGET_COLUMNS, Aggregate, Column, table_cells
+from heturun.launch.process_plan import shown
 from pipeline.core.version import VERSION
 
 STYLE = """
@@ -213,5 +213,5 @@ def _method(comparison: Comparison) -> str:
         if versions := dict.fromkeys(result.version or "0.8.0 or earlier" for result in ended):
             sentences.append(f"Measured with heturun {' and '.join(versions)}.")
     sentences.append(f"This page is by heturun {VERSION}.")
-    lines = "".join(f"<pre>heturun compare {escape(shlex.join(arguments))}</pre>" for arguments in comparison.commands)
+    lines = "".join(f"<pre>heturun compare {escape(shown(arguments))}</pre>" for arguments in comparison.commands)
     return f"{lines}<p>{escape(' '.join(sentences))}</p>"

@@ -27,6 +27,7 @@ from heturun.compare.results import RESULTS_FORMAT, Comparison, Result, Trial
 from heturun.compare.rounds import trials_of_jobs
 from heturun.compare.table import Aggregate, aggregate_results, markdown
 from heturun.compare.variants import Variant
+from heturun.launch.credentials import hide_secrets, secrets_in
 from pipeline.core.io.atomic_write import atomic_replace
 from pipeline.core.io.encoding import describe_parse_error, to_json
 from pipeline.core.io.file_format import METRICS_FILE, SUMMARY_FORMAT, FormatError, check_format
@@ -220,9 +221,18 @@ def load_standalone_runs(places: Sequence[Path], *, warmup: int = 1) -> Comparis
 
 
 def save_comparison(directory: Path, comparison: Comparison) -> None:
-    """Write results.json atomically."""
+    """Write results.json atomically. If the command has a secret, only its owner may read the file."""
     with atomic_replace(f"--out {directory}", directory / RESULTS) as temporary:
+        if _secrets_of(comparison):
+            temporary.touch(mode=0o600)
         temporary.write_text(to_json(comparison.to_values(), indent=1) + "\n", encoding="utf-8")
+
+
+def _secrets_of(comparison: Comparison) -> list[str]:
+    """Return the tokens and passwords among the options of a comparison's command and of its runs."""
+    commands = [comparison.command, *comparison.typed]
+    commands += [result.trial.variant.options for result in comparison.all_results]
+    return [secret for command in commands for secret in secrets_in(command)]
 
 
 def aggregates_of(comparison: Comparison) -> list[Aggregate]:
@@ -238,6 +248,7 @@ def write_report(directory: Path, comparisons: Mapping[str, Comparison]) -> Path
     """
     sections = []
     tables = []
+    secrets = [secret for comparison in comparisons.values() for secret in _secrets_of(comparison)]
     for number, (heading, comparison) in enumerate(comparisons.items(), 1):
         aggregates = aggregates_of(comparison)
         notes = Notes.of(comparison, aggregates)
@@ -258,9 +269,9 @@ def write_report(directory: Path, comparisons: Mapping[str, Comparison]) -> Path
         for name, pdf in draw_charts(aggregates, LIGHT, "pdf").items():
             _write(directory, f"{name}{suffix}.pdf", pdf)
         for name, text in data_files.items():
-            _write(directory, name, text.encode())
-    _write(directory, "table.md", "\n".join(tables).encode())
-    return _write(directory, PAGE, page(sections).encode())
+            _write(directory, name, hide_secrets(text, secrets).encode())
+    _write(directory, "table.md", hide_secrets("\n".join(tables), secrets).encode())
+    return _write(directory, PAGE, hide_secrets(page(sections), secrets).encode())
 
 
 def _write(directory: Path, name: str, content: bytes) -> Path:

@@ -7,11 +7,14 @@
 The closing line and `heturun top` show its entries. `journal_file.py` says where it lies.
 
 A new launcher learns from it that the job has trained, with which program, and how far.
+
+People share it with the checkpoints beside it, so the command's tokens and passwords are masked in every entry.
 """
 
 from __future__ import annotations
 
 import re
+import shlex
 import threading
 import time
 from collections import deque
@@ -22,6 +25,7 @@ from enum import Enum
 from pathlib import Path
 from typing import NamedTuple
 
+from heturun.launch.credentials import hide_secrets, secrets_in, without_secrets
 from heturun.launch.journal_file import NAME, JournalFile, is_written_on_this_host
 from pipeline.checkpointing.lock import ENDING
 from pipeline.errors import UserError
@@ -111,8 +115,9 @@ class Journal:
         self._recent: deque[Entry] = deque(maxlen=RECENT_ENTRIES)
         self._about_parts: list[Entry] = []  # under this launcher
         self._from_output: deque[Entry] = deque(maxlen=OUTPUT_LINES_PER_HOUR)
-        self._read(self.file.earlier_lines(), _one_line(command))
-        self.add(Topic.COMMAND, command)
+        self._secrets = secrets_in(_words(command))
+        self._read(self.file.earlier_lines(), _masked(command))
+        self.add(Topic.COMMAND, _masked(command))
 
     def _read(self, lines: Iterable[str], command: str) -> None:
         last_command = ""
@@ -120,9 +125,9 @@ class Journal:
         known_saves = set()
         continued = False  # before another command that has not trained
         for entry in filter(None, map(Entry.from_line, lines)):
-            self._remember(entry)
+            self._remember(entry._replace(text=self._without_secrets(entry.topic, entry.text)))
             if entry.topic is Topic.COMMAND:
-                last_command = entry.text
+                last_command = _masked(entry.text)  # releases up to 0.9.0 have written it as it was typed
                 continued = self.continues
             elif entry.topic in (Topic.SAVE, Topic.RESUME):
                 known_saves.add(Path(entry.text).name)
@@ -161,9 +166,13 @@ class Journal:
 
     def add(self, topic: Topic, text: str, *, part: str = "", cause: str = "") -> Entry:
         """Record that something has happened now."""
-        entry = Entry(time.time(), topic, _one_line(text), part, cause)
+        entry = Entry(time.time(), topic, _one_line(self._without_secrets(topic, text)), part, cause)
         self._append(entry)
         return entry
+
+    def _without_secrets(self, topic: Topic, text: str) -> str:
+        """Mask the secrets that an error or a warning quotes. Routine entries stay, since a new launcher reads them."""
+        return text if topic in ROUTINE else hide_secrets(text, self._secrets)
 
     def _append(self, entry: Entry) -> None:
         with self._lock:
@@ -259,8 +268,8 @@ def check_no_twin(file: JournalFile, checkpoints: Path, command: str) -> None:
     ending_at = _touched_at(checkpoints / ENDING)
     while not file.take_over() and is_written_on_this_host(path):
         entries = filter(None, map(Entry.from_line, path.read_text(encoding="utf-8", errors="replace").splitlines()))
-        commands = [entry.text for entry in entries if entry.topic is Topic.COMMAND]
-        if commands[-1:] != [_one_line(command)]:  # such as an evaluation
+        commands = [_masked(entry.text) for entry in entries if entry.topic is Topic.COMMAND]
+        if commands[-1:] != [_masked(command)]:  # such as an evaluation
             return
         if time.monotonic() > deadline:
             if _touched_at(checkpoints / ENDING) != ending_at:  # the workers wait for its last checkpoint
@@ -277,6 +286,21 @@ def _touched_at(path: Path) -> float | None:
         return path.stat().st_mtime
     except OSError:
         return None
+
+
+def _masked(command: str) -> str:
+    """Return a shell line as the journal has it."""
+    words = _words(command)
+    if secrets_in(words):
+        command = shlex.join(without_secrets(words))
+    return _one_line(command)
+
+
+def _words(command: str) -> list[str]:
+    try:
+        return shlex.split(command)
+    except ValueError:  # a crash has cut the line short
+        return command.split()
 
 
 def _one_line(text: str) -> str:

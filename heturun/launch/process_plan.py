@@ -10,10 +10,12 @@ Without a layout, every host runs one process per worker, and each process is a 
 from __future__ import annotations
 
 import json
+import math
 import re
 import shlex
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -21,12 +23,15 @@ from typing_extensions import override
 
 from heturun.launch.allocation import Allocation, fits_exactly, on_allocation, with_room_for
 from heturun.launch.cluster_config import LOCAL, Cluster, Node
+from heturun.launch.credentials import without_secrets
 from heturun.launch.roles import Helper, helpers_of
 from heturun.launch.script_options import ScriptOptions
+from pipeline.cluster.launcher_client import COORDINATOR
 from pipeline.cluster.secure.channel import LOST_S, OUTAGE_S
 from pipeline.cluster.tunnel import tunnel_variables
 from pipeline.core import attempt
 from pipeline.core.config.base import FIT
+from pipeline.core.deadlines import DEFAULT_TIMEOUT_S
 from pipeline.core.extra_arguments import STARTED_FOR
 from pipeline.core.io.formatting import plural
 from pipeline.core.python_command import SPLIT_ENTRY, module_of
@@ -46,6 +51,7 @@ from pipeline.placement import (
 )
 from pipeline.sync.registry import SERVED, is_elastic
 
+LONGEST_OUTAGE_S = 7 * 86400  # the timers of TCP overflow after some weeks
 MIRRORED = ("PATH", "PYTHONPATH", "VIRTUAL_ENV", "CONDA_PREFIX")  # copied exactly; unset if unset here
 FORWARDED = re.compile(
     r"LD_LIBRARY_PATH|CONDA_DEFAULT_ENV|LANG|LC_.*|TZ|PYTHON.*|OMP_.*|MKL_.*|OPENBLAS_.*|KMP_.*|GOMP_.*|NCCL_.*|GLOO_.*"
@@ -100,6 +106,7 @@ class ProcessPlan:
     notes: tuple[str, ...]
     default_min_replicas: int | None  # the command's --min-replicas; None if the job is not elastic
     server_copies: int  # replication factor of the parameter servers' shards
+    outage_s: int = OUTAGE_S  # how long the connections of an elastic job outlast a host's silence
     allocation: Allocation | None = None  # the Slurm job, if the processes on its nodes run as job steps
     is_ddp: bool = False  # whether the command is a program for torchrun, under --ddp
 
@@ -138,7 +145,7 @@ class ProcessPlan:
     @property
     def lost_s(self) -> int:
         """Seconds after which an unresponsive host counts as lost; longer for elastic jobs, which outlast outages."""
-        return OUTAGE_S if self.default_min_replicas is not None else LOST_S
+        return self.outage_s if self.default_min_replicas is not None else LOST_S
 
     @property
     def training_script(self) -> TrainingScript | None:
@@ -208,6 +215,11 @@ def plan_job(
     script = find_training_script(command, Path(directory))
     if script is None or FIT in script.tasks or env.get(attempt.VARIABLE):  # --replan needs the chief
         env[STARTED_FOR] = _assumptions(options, cluster)
+    outage_s = OUTAGE_S
+    coordinator = next(helper for helper in helpers if helper.name == COORDINATOR)
+    replans = bool(env.get(attempt.VARIABLE))  # such a job does not wait, but goes on without the host
+    if elastic and not replans and _may_need_host(processes, coordinator.host, min_replicas=options.min_replicas):
+        outage_s = max(OUTAGE_S, _timeout_s(options, script, env))
     return ProcessPlan(
         cluster=cluster,
         placement=placement,
@@ -220,7 +232,30 @@ def plan_job(
         notes=tuple(notes),
         default_min_replicas=options.min_replicas if elastic else None,
         server_copies=copies,
+        outage_s=outage_s,
     )
+
+
+def _may_need_host(processes: Sequence[Process], coordinator_host: str, *, min_replicas: int) -> bool:
+    """Return whether an elastic job may be unable to go on without some host other than its coordinator's."""
+    places = {(process.pipeline, process.host) for process in processes}
+    pipelines = len({process.pipeline for process in processes})
+    if len(places) > pipelines:  # a pipeline spans hosts; it may be the last one left, and cannot save while cut in two
+        return True
+    on_host = Counter(host for _, host in places if host != coordinator_host)
+    return any(pipelines - count < min_replicas for count in on_host.values())
+
+
+def _timeout_s(options: ScriptOptions, script: TrainingScript | None, env: Mapping[str, str | None]) -> int:
+    """Return the workers' --timeout, as far as the command, the script's keywords and the environment show it."""
+    texts = [options.flags.get("--timeout")]
+    if script is not None and FIT in script.tasks:
+        texts += script.api_call().keywords.get("timeout", ())[1:]
+    texts.append(env.get("HETURUN_TIMEOUT"))
+    for text in filter(None, texts):
+        with suppress(ValueError):  # the script reports an invalid value itself
+            return math.ceil(min(float(text), LONGEST_OUTAGE_S))
+    return math.ceil(DEFAULT_TIMEOUT_S)
 
 
 def _assumptions(options: ScriptOptions, cluster: Cluster) -> str:
@@ -380,8 +415,8 @@ def is_outer_job_variable(name: str) -> bool:
 
 
 def shown(command: Sequence[str]) -> str:
-    """Return the command as a shell line."""
-    return shlex.join(command)
+    """Return the command as a shell line for people to read, with its tokens and passwords masked."""
+    return shlex.join(without_secrets(command))
 
 
 def _script(command: Sequence[str], directory: Path) -> Path | None:

@@ -12,6 +12,7 @@ import os
 from dataclasses import dataclass
 
 VARIABLE = "HETURUN_DEADLINES"
+DEFAULT_TIMEOUT_S = 300.0  # of --timeout
 AVERAGING_SHARES = (0.2, 0.7)  # the least and the most of a grace period that elastic replicas have for their average
 SAVE_MARGIN = 1.5  # a save may take so many times as long as the last one
 

@@ -23,6 +23,7 @@ from pipeline.cluster.snapshots.store import local_snapshot
 from pipeline.cluster.world import World
 from pipeline.core.clock_offset import HostClock
 from pipeline.core.config.training import PlacementConfig
+from pipeline.core.deadlines import DEFAULT_TIMEOUT_S
 from pipeline.core.extra_arguments import TRIAL, is_switched_on
 from pipeline.core.gc_freeze import freeze_objects
 from pipeline.core.log import STDOUT, get_logger, logging_rank
@@ -69,8 +70,6 @@ from pipeline.transport.protocol import Transport
 
 logger = get_logger(__name__)
 rank_zero_logger = get_logger(__name__, rank_zero_only=True)
-
-DEFAULT_TIMEOUT_S = 300.0
 
 
 def train(settings: Settings | Decisions, task: Task, world: World, *, hooks: RunHooks = NO_HOOKS) -> None:

@@ -23,7 +23,8 @@ from typing import Any, NamedTuple
 
 import yaml
 
-from heturun.launch.process_plan import Process, ProcessPlan, shown
+from heturun.launch.credentials import is_credential, secrets_in
+from heturun.launch.process_plan import Process, ProcessPlan
 from heturun.launch.script_options import ScriptOptions
 from pipeline.core.config.base import FIT
 from pipeline.core.config.output import DEFAULT_GRACE_S, GRACE_VARIABLE
@@ -48,8 +49,6 @@ UNSUPPORTED_OPTIONS = {  # heturun options that pods cannot honour, and the alte
     "min_replicas": "a lost pod restarts the whole job; leave it out",
     "log_dir": "kubectl logs shows what each pod has printed; leave it out",
 }
-_CREDENTIAL_NAME = re.compile(r"TOKEN(?!IZER)|SECRET|PASS(WORD|WD|PHRASE)|CREDENTIAL|AUTH|KEY", re.IGNORECASE)
-_CREDENTIAL_URL = re.compile(r"://[^/\s]*@")
 
 
 class _QuotedText(str):
@@ -138,7 +137,7 @@ def manifest(plan: ProcessPlan, *, env: Mapping[str, str], key: str, options: Po
     hidden = {}
     public = {}
     for variable, value in env.items():
-        if variable in options.forwarded or _is_credential(variable, value):
+        if variable in options.forwarded or is_credential(variable, value):
             hidden[variable] = value
         elif variable != "HETURUN_KEY":
             public[variable] = value
@@ -206,10 +205,6 @@ def _object(version: str, kind: str, name: str, **content: Any) -> dict[str, Any
     return {"apiVersion": version, "kind": kind, "metadata": {"name": name, "labels": {LABEL: name}}, **content}
 
 
-def _is_credential(name: str, value: str) -> bool:
-    return bool(_CREDENTIAL_NAME.search(name) or _CREDENTIAL_URL.search(value))
-
-
 def _job(pods: int, restarts: int) -> dict[str, Any]:
     """Return the Job's spec without the pod template. Every restart costs one failure of each pod."""
     return {
@@ -248,7 +243,7 @@ def _pod(
         "name": "workers",
         "image": _QuotedText(options.image or IMAGE),
         "imagePullPolicy": "IfNotPresent",  # a locally built image is in no registry
-        "command": ["bash", "-c", _unexpanded(f"exec {shown(starts)}")],
+        "command": ["bash", "-c", _unexpanded(f"exec {shlex.join(starts)}")],
         "envFrom": [{"secretRef": {"name": name}}],
         "env": [{"name": _QuotedText(key), "value": _QuotedText(_unexpanded(value))} for key, value in env.items()],
         "resources": _resources(plan, pods, options),
@@ -369,6 +364,8 @@ def _is_mounted(path: str, mounts: Sequence[_Mount]) -> bool:
 
 def _notes(plan: ProcessPlan, pods: Sequence[Sequence[Process]], mounts: Sequence[_Mount]) -> list[str]:
     notes = []
+    if secrets_in(plan.command):
+        notes.append("whoever may list the pods can read the token in their command; forward it with --env NAME")
     if plan.training_script is not None and plan.training_script.uses_trainer:
         notes.append("put output_dir on a volume; a restarted job continues only if the script resumes from there")
     elif plan.is_ddp:

@@ -8,6 +8,7 @@ other launchers, and an MPI program still finds its world in the environment.
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import shutil
@@ -20,7 +21,7 @@ from typing import NamedTuple
 
 from heturun.launch.backends import ssh
 from heturun.launch.process_plan import Process
-from pipeline.cluster.secure.channel import LOST_S, PROBE_AFTER_S
+from pipeline.cluster.secure.channel import LOST_S, MAX_PROBES, PROBE_AFTER_S
 from pipeline.cluster.slurm_env import in_job
 from pipeline.errors import UserError
 
@@ -104,11 +105,10 @@ def _options(mpirun: Mpirun, network: Network, directory: Path) -> list[str]:
     if network.remote_dir is not None:
         options += [mca, "prte_remote_tmpdir_base" if new else "orte_remote_tmpdir_base", network.remote_dir]
     options += [mca, "prte_keep_fqdn_hostnames" if new else "orte_keep_fqdn_hostnames", "1"]
-    for name, value in (
-        ("time", PROBE_AFTER_S),
-        ("intvl", KEEPALIVE_EVERY_S),
-        ("probes", network.lost_s - PROBE_AFTER_S),
-    ):
+    probing_s = network.lost_s - PROBE_AFTER_S
+    probes = min(probing_s, MAX_PROBES)
+    every_s = math.ceil(KEEPALIVE_EVERY_S * probing_s / probes)
+    for name, value in (("time", PROBE_AFTER_S), ("intvl", every_s), ("probes", probes)):
         options += [mca, f"oob_tcp_keepalive_{name}", str(value)]
     if network.ssh_config is not None:
         if in_job(os.environ):  # the steps of mpirun's Slurm starter do not overlap, so a second world would wait

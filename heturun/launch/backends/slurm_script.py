@@ -5,6 +5,8 @@ time limit                    Slurm warns the script with SIGUSR1; heturun saves
 
 A job that has saved nothing would reach its time limit for ever, so it is not requeued. Only the workers know where
 they save, and every signal has one exit status. So heturun tells the script, by creating the file that it has named.
+
+Other users can read a command line, so the script exports the variables of --env, and heturun forwards them by name.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from heturun.launch.process_plan import ProcessPlan
+from heturun.launch.process_plan import ProcessPlan, is_outer_job_variable
 from heturun.launch.script_options import ScriptOptions, uses_api
 from pipeline.core.config.output import DEFAULT_GRACE_S
 from pipeline.core.extra_arguments import ADDED_ARGS
@@ -27,11 +29,16 @@ WARNING_MARGIN_S = 5  # the warning comes at least this much earlier than the gr
 MAX_WARNING_S = 65535  # sbatch's limit
 JOB_CHECKPOINTS = "checkpoints/slurm-$SLURM_JOB_ID"  # a requeued job keeps its id
 SAVED_MARK = "HETURUN_SAVED_MARK"  # names the file that heturun creates if the job has saved
+# These would change how heturun itself, srun or the shell runs, so they are not exported. None is a secret.
+LAUNCHERS_VARIABLES = re.compile(
+    r"PATH|HOME|TMPDIR|XDG_.*|IFS|E?UID|PPID|BASH.*|SHELLOPTS|PYTHON.*|LD_.*|SLURM_.*|SRUN_.*|.*_VISIBLE_DEVICES"
+    r"|HETURUN_.*|marks|pid|status|task"
+)
 BODY = """\
 # Add or change options above, or give them to sbatch: --partition, --time, --mem, --cpus-per-task, --gpus-per-node.
 
 cd {directory} || exit
-{prepare}
+{prepare}{exports}
 # On a signal, heturun saves a checkpoint and exits with 128 + the signal's number.
 {heturun} &
 pid=$!
@@ -71,18 +78,36 @@ def batch_script(plan: ProcessPlan, *, options: Sequence[str], grace_s: float | 
         UserError: a requeued job would not continue from its own checkpoints.
     """
     command, saves = _resumable(plan)
+    options, exported = _without_env_values(options)
     heturun = f"{shlex.join([sys.executable, '-m', 'heturun', *options])} {command}"
     if saves:
         heturun = f'{SAVED_MARK}="$marks/saved" {heturun}'
     body = BODY.format(
         directory=shlex.quote(plan.directory),
         prepare=PREPARE if saves else "",
+        exports="".join(f"export {name}={shlex.quote(value)}\n" for name, value in exported.items()),
         heturun=heturun,
         requeue=REQUEUE if saves else "",  # a job that starts afresh would reach the time limit for ever
     )
     warning = f"--signal=B:USR1@{_warning_s(plan, grace_s)}"
     directives = ["--job-name=heturun", *_resources(plan), "--requeue", "--open-mode=append", warning]
     return "#!/bin/bash\n" + "".join(f"#SBATCH {directive}\n" for directive in directives) + body
+
+
+def _without_env_values(options: Sequence[str]) -> tuple[list[str], dict[str, str]]:
+    """Return heturun's options with `--env NAME` in place of `--env NAME=VALUE`, and the variables to export."""
+    words = list(options)
+    exported = {}
+    for position in range(1, len(words)):
+        name, equals, value = words[position].partition("=")
+        if words[position - 1] != "--env" or LAUNCHERS_VARIABLES.fullmatch(name) or is_outer_job_variable(name):
+            continue
+        words[position] = name
+        if equals:
+            exported[name] = value
+        else:  # the shell's value overrides an earlier one
+            exported.pop(name, None)
+    return words, exported
 
 
 def mark_saved(path: Path) -> None:

@@ -58,7 +58,7 @@ from heturun.launch.events import (
 )
 from heturun.launch.journal import Journal, Topic, check_no_twin
 from heturun.launch.journal_file import JournalFile
-from heturun.launch.process_plan import ProcessPlan
+from heturun.launch.process_plan import ProcessPlan, shown
 from heturun.launch.roles import Helper
 from heturun.launch.supervisor.control_server import ControlServer
 from heturun.launch.supervisor.coordinator_monitor import CoordinatorMonitor
@@ -301,7 +301,7 @@ class Job:
             self.job_state,
             replies,
             now=time.monotonic(),
-            command=shlex.join(self.plan.command),
+            command=shown(self.plan.command),
             seconds=seconds,
             progress="" if bar is None else f"{bar.text}, {bar.done}/{bar.total}",
         )

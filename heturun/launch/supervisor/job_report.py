@@ -21,7 +21,7 @@ from heturun.launch.supervisor.elastic_policy import (
 from heturun.launch.supervisor.faults import error_of
 from heturun.launch.supervisor.hangs import Hang
 from heturun.launch.supervisor.root_cause import RootCause
-from pipeline.core.io.formatting import numbered
+from pipeline.core.io.formatting import numbered, plural
 
 SHOWN_LINES = 30  # of the output of a rank that has reported no error
 MAX_SUSPECTS = 4  # named in one line
@@ -169,11 +169,11 @@ def describe_losses(entries: Sequence[Entry]) -> str:
             last.is_back = entry.topic is not Topic.WAIT
 
     listed = [loss.describe() for loss in losses[-LISTED:]]
-    if len(losses) > LISTED:
-        listed.insert(0, f"{len(losses) - LISTED} that the journal lists")
     if takeovers:
         how_often = f" {len(takeovers)} times" if len(takeovers) > 1 else ""
         listed.append(f"{takeovers[-1]}, and replaced it{how_often}")
+    if len(losses) > LISTED:
+        listed.append(f"the journal lists {plural(len(losses) - LISTED, 'earlier failure')}")
     return "; ".join(listed)
 
 

@@ -12,7 +12,6 @@ from __future__ import annotations
 import json
 import os
 import secrets
-import shlex
 import socket
 import threading
 import time
@@ -21,6 +20,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from heturun.launch.process_plan import shown
 from heturun.launch.supervisor.job_view import JobView
 from pipeline.cluster.secure import channel as wire
 from pipeline.cluster.secure.noise import PROTOCOL_NAME
@@ -78,7 +78,7 @@ class StatusServer:
 
 def serve_status(directory: Path, command: Sequence[str], view: Callable[[float], JobView]) -> StatusServer | None:
     """Answer `heturun top` until the result is closed. The job also runs if the status server cannot start."""
-    about = {"pid": os.getpid(), "command": shlex.join(command)}
+    about = {"pid": os.getpid(), "command": shown(command)}
     started_at = time.monotonic()
     with suppress(OSError):
         return StatusServer(directory, about, lambda: view(time.monotonic() - started_at).to_values())

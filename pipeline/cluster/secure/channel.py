@@ -43,6 +43,7 @@ RETRY_PAUSES_S = (0.1, 0.3, 0.9)  # pauses before reconnecting: a busy server dr
 LOST_S = DEADLINES.host_lost_s
 OUTAGE_S = DEADLINES.outage_s
 PROBE_AFTER_S = 2  # idle time before TCP keep-alive probes start, one per second
+MAX_PROBES = 127  # Linux refuses a higher TCP_KEEPCNT
 SLOW_PROBE_S = 15  # between the probes that only keep a NAT from forgetting a connection
 # Size of Linux's tcp_info, offset of tcpi_last_ack_recv (ms).
 TCP_INFO_BYTES = 104
@@ -103,7 +104,10 @@ class Channel:
 
     def set_lost_after(self, lost_s: int) -> None:
         """Fail once the peer's host has been silent for this long, or the peer has read nothing that waits for it."""
-        _keep_alive(self.sock, idle_s=PROBE_AFTER_S, every_s=1, probes=lost_s - PROBE_AFTER_S, stalled_s=lost_s)
+        probes = min(
+            lost_s - PROBE_AFTER_S, MAX_PROBES
+        )  # with `stalled_s`, Linux goes by the time and not by this count
+        _keep_alive(self.sock, idle_s=PROBE_AFTER_S, every_s=1, probes=probes, stalled_s=lost_s)
 
     def allow_pauses(self) -> None:
         """Let the peer stop reading for any time. The caller must have another way to notice a lost host."""

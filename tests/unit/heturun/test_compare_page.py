@@ -242,6 +242,21 @@ def test_the_page_has_the_commands_that_were_typed_without_secrets_and_the_versi
     assert begun.typed_as(["--rounds", "2"], plan_trials([A], [], 2)).typed == (("--rounds", "2"),)
 
 
+def test_a_token_of_the_script_is_only_in_results_that_others_cannot_read(tmp_path) -> None:
+    command = ("python3", "train.py", "--hub_token", "hf_abc12345", "--password=it's")
+    failed = result(Trial(A, "", 1), why="status 1: invalid token hf_abc12345")
+    secret = Comparison(command=command).typed_as(["--", *command], [failed.trial]).with_result(failed)
+    save_comparison(tmp_path, secret)
+    assert read_comparison(tmp_path).command == command
+    page = unescape(write_report(tmp_path, {"": secret}).read_text())
+    assert "--hub_token '***' '--password=***'" in page and "invalid token ***" in page
+    assert [file.name for file in tmp_path.iterdir() if b"hf_abc" in file.read_bytes()] == ["results.json"]
+    assert (tmp_path / "results.json").stat().st_mode & 0o077 == 0
+
+    save_comparison(tmp_path, comparison())
+    assert (tmp_path / "results.json").stat().st_mode == (tmp_path / "index.html").stat().st_mode
+
+
 def test_results_without_a_typed_command_get_one_that_asks_for_their_trials(page_of) -> None:
     shown = page_of(comparison()).partition("heturun compare -")[2].partition(" 2 rounds")[0]
     options, _, command = compare._parse(shlex.split(f"-{shown}"))

@@ -247,6 +247,30 @@ def test_the_closing_line_names_the_losses_of_all_attempts():
     ]
 
 
+def test_the_closing_line_counts_the_losses_that_it_does_not_list():
+    journal = Journal()
+    for number in range(11):
+        journal.add(Topic.FAULT, "", part=f"pipeline {number}")
+    line = describe_losses(journal.about_parts())
+    assert line.startswith("pipeline 1; ") and line.endswith("pipeline 10; the journal lists 1 earlier failure")
+
+
+def test_a_token_stays_out_of_every_entry_and_its_command_continues_also_an_unmasked_journal(tmp_path):
+    command = f"{COMMAND} --hub_token hf_abc12345 --run_key step-00000010"
+    journal = trained(tmp_path, command)
+    journal.add(Topic.FAULT, "ValueError: invalid token hf_abc12345")
+    journal.end(143, "ended by SIGTERM")
+    text = (tmp_path / NAME).read_text()
+    assert "hf_abc" not in text and "--hub_token '***'" in text and "ck/step-00000010" in text
+
+    as_in_older_releases = text.replace("'***'", "hf_abc12345", 1).replace("'***'", "step-00000010")
+    for earlier in (text, as_in_older_releases):
+        (tmp_path / NAME).write_text(earlier)
+        later = Journal(command, JournalFile(tmp_path))
+        later.end(0, "done")
+        assert later.continues
+
+
 def test_top_shows_the_faults_and_the_age_of_the_last_checkpoint_also_of_an_earlier_launcher(tmp_path):
     journal = trained(tmp_path)
     journal.add(Topic.FAULT, "pipeline 1 is lost")

@@ -172,6 +172,21 @@ def test_the_batch_script_requeues_only_its_own_task_and_only_if_the_job_has_sav
     assert not list((tmp_path / "tmp").iterdir())
 
 
+def test_the_batch_script_keeps_the_values_of_variables_off_the_command_line(tmp_path, capsys, monkeypatch) -> None:
+    file = tmp_path / "hosts.yml"
+    file.write_text("nodes: [{host: a, workers: 1, chief: true}]\nenv: {FROM_FILE: one, FORWARDED: two}")
+    monkeypatch.setenv("FORWARDED", "three")
+    variables = ["--env", "HF_TOKEN=it's $a\nb", "--env", "FORWARDED", "--env", "PATH=/workers"]
+    text = printed(capsys, "-c", str(file), *variables, "true")
+    (tmp_path / "job").write_text('#!/bin/sh\necho "$*|$FROM_FILE|$FORWARDED|$HF_TOKEN"\n')
+    (tmp_path / "job").chmod(0o755)
+    env = {"PATH": f"{tmp_path}:/usr/bin:/bin", "FORWARDED": "three"}
+    script = re.sub(r"\S+ -m heturun ", "job ", text)
+    done = subprocess.run(["bash"], input=script, env=env, capture_output=True, text=True, timeout=60)
+    arguments = "--env FROM_FILE --env FORWARDED --env HF_TOKEN --env FORWARDED --env PATH=/workers true"
+    assert done.stdout == f"{arguments}|one|three|it's $a\nb\n"
+
+
 @pytest.mark.parametrize("kind", ["slurm", "k8s"])
 def test_a_printed_job_keeps_the_tunnel(kind: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = tmp_path / "hosts.yml"
