@@ -472,7 +472,9 @@ class ReplanState:
         state = state._devices_failed(ending, now)
         if ending.cause is Cause.WORKER_LOST:
             return state, Decision(Step.RELAUNCH)
-        if failed_to_start and ending.new_layout:
+        last = state.recovery.of(JOB).fault
+        recurs = bool(ending.error) and last is not None and last.error == ending.error
+        if failed_to_start and ending.new_layout and (ending.may_pass or not recurs):  # else the layout is not at fault
             return state, Decision(Step.REVERT)
         state = state._failed(JOB, ending, now)
         record = state.recovery.of(JOB)

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from pipeline.checkpointing.directory import TRAINER_STATE_DIRECTORY, VALUES_FILE, head_of, run_of
-from pipeline.cluster.launcher_client import EMERGENCY_SAVE, FIRST_STEP, OWN_LOOP, LauncherClient
+from pipeline.cluster.launcher_client import EMERGENCY_SAVE, FIRST_STEP, OWN_LOOP, VALIDATES, LauncherClient
 from pipeline.cluster.world import World
 from pipeline.core.attempt import current_attempt
 from pipeline.core.resume_rule import LAST_SAVE, RESTART_VARIABLE, SHARED_DIRECTORY, Save
@@ -24,6 +24,11 @@ def report_first_step(world: World) -> None:
     if not _has_trained:
         _has_trained.append(True)
         _publish(world, FIRST_STEP, "")
+
+
+def report_resumed_validation(world: World) -> None:
+    """Tell the launcher that this process has resumed, and now validates; an error from here on is the script's own."""
+    _publish(world, VALIDATES, "")
 
 
 def report_step(world: World, step: int) -> None:

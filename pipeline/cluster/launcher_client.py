@@ -34,6 +34,7 @@ CLOCK_SAMPLES = 8  # the sample with the shortest round trip is used
 STOPPED = "stopped"  # key: why the job must stop (too few pipelines are left)
 EMERGENCY_SAVE = "emergency save"  # key: a pipeline begins one; the seconds that it allows its disk
 FIRST_STEP = "first step"  # key: this process has made one, so its start has succeeded
+VALIDATES = "validates"  # key: before its first step, this process begins the validation that its checkpoint lacks
 STEP = "step"  # key: the step of the job that a pipeline has just made
 OWN_LOOP = "own loop"  # key: the program has a loop of its own, so heturun cannot tell whether steps remain
 FINISHED = "finished"  # key: a rank of an elastic job has trained to the end; its script may go on for any time

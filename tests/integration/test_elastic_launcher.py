@@ -17,7 +17,7 @@ from heturun.__main__ import main
 from heturun.launch.backends import mpi, ssh
 from heturun.launch.backends.launchers import LaunchCommands, Routes, start_message
 from heturun.launch.backends.mpi import find_mpirun
-from heturun.launch.cluster_config import this_machine
+from heturun.launch.cluster_config import Cluster, Node, this_machine
 from heturun.launch.events import Closed, Elastic, Exited, Failed, HostUnresponsive, JobEvent, Lost, Published, Started
 from heturun.launch.process_plan import ProcessPlan, plan_job
 from heturun.launch.roles import LAST_CHECKPOINT_S, ROLES, Helper
@@ -39,7 +39,7 @@ from pipeline.cluster.launcher_client import COORDINATOR_SERVING, EMERGENCY_SAVE
 from pipeline.cluster.secure.channel import LOST_S, OUTAGE_S, Channel, listen
 from pipeline.cluster.secure.cipher import Cipher
 from pipeline.core.resume_rule import LAST_SAVE
-from pipeline.placement import Placement, cpu
+from pipeline.placement import Placement, cpu, rcpu
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import children_of, clean_environment, heturun, job, program, with_coordinator
 from tests.helpers.netns import TwoHosts, two_hosts
@@ -366,6 +366,45 @@ def test_unresponsive_host_is_awaited_until_another_pipeline_finishes() -> None:
     assert told.job_state.has_lost((2,), 0) and not told.job_state.has_lost((0, 1, 4), 0)
 
 
+def test_a_silent_host_is_dropped_after_the_outage_limit_only_if_a_pipeline_is_left() -> None:
+    spared = Harness()
+    spared.at(1.0, HostUnresponsive((3,), True))
+    assert spared.job_state.next_deadline(1.0) == 1.0 + OUTAGE_S
+    assert spared.at(1.0 + OUTAGE_S) == [NotifyHelpers(1, 0, HOST_UNREACHABLE)]
+    assert spared.at(1.0 + OUTAGE_S + SETTLE_S) == [AbandonPipeline(1, 0, RootCause(3, None, HOST_UNREACHABLE), 1)]
+
+    needed = Harness()
+    needed.at(1.0, HostUnresponsive((1,), True), HostUnresponsive((3,), True))
+    assert needed.at(2.0 + OUTAGE_S) == [] and needed.job_state.next_deadline(2.0 + OUTAGE_S) is None
+    assert needed.at(30.0 + OUTAGE_S, HostUnresponsive((1,), False)) == []
+    assert needed.at(31.0 + OUTAGE_S, HostUnresponsive((3,), False)) == []
+
+
+BACK = HostUnresponsive((3,), False)
+VANISHED = Lost((3,), "the agent went away", explained=False)
+
+
+@pytest.mark.parametrize(
+    ("events", "blamed"),
+    [
+        (exit_events(2, 137), 3),
+        ((Failed(2, "connection reset", secondary=True), *exit_events(2, 1)), 3),
+        ((BACK, *exit_events(2, 137), VANISHED), 3),
+        ((BACK, VANISHED, *exit_events(2, 14)), 3),
+        ((BACK, *exit_events(2, 137), *exit_events(3, 143, killed=True)), 2),
+        ((Failed(2, "KeyError: 1", secondary=False), *exit_events(2, 1)), 2),
+    ],
+)
+def test_a_silent_host_is_blamed_for_the_ranks_that_mpi_ends_but_not_for_their_own_errors(events, blamed) -> None:
+    told = Harness()
+    told.at(1.0, HostUnresponsive((3,), True))
+    for event in events:
+        told.at(40.0, event)
+    told.at(50.0)
+    (loss,) = told.job_state.losses
+    assert (loss.verdict.rank, loss.secondary) == (blamed, blamed == 3)
+
+
 def test_unresponsive_host_is_not_awaited_after_the_others_finish() -> None:
     told = Harness()
     assert told.at(1.0, *exit_events(0), *exit_events(1)) == []
@@ -410,6 +449,38 @@ def test_elastic_flags_select_the_long_outage_timeout(command: str, elastic: boo
     assert plan.lost_s == (OUTAGE_S if elastic else LOST_S)
     alone = plan_job(this_machine(workers=1, servers=0), None, command.split(), directory="/d", env={})
     assert alone.lost_s == LOST_S
+
+
+@pytest.mark.parametrize(
+    ("rows", "flags", "env", "lost_s"),
+    [
+        (["aa", "bb"], "--preduce", {}, 300),
+        (["aa", "bb"], "--preduce", {"HETURUN_TIMEOUT": "900"}, 900),
+        (["aa", "bb"], "--preduce --timeout 600.5", {"HETURUN_TIMEOUT": "900"}, 601),
+        (["aa", "bb"], "--preduce --timeout 10", {}, OUTAGE_S),
+        (["aa", "bb"], "", {}, LOST_S),
+        (["bb"], "--preduce", {}, 300),
+        (["ab"], "--preduce", {}, OUTAGE_S),
+        (["ab"], "--preduce --min-replicas 2", {}, 300),
+    ],
+)
+def test_a_job_that_may_need_a_silent_host_waits_for_its_timeout(rows, flags, env, lost_s) -> None:
+    """Each row has a stage's hosts. The coordinator runs on host a."""
+    cluster = Cluster((Node(host="a", workers=2, servers=1, chief=True), Node(host="b", workers=2)), from_file=False)
+    placement = Placement("x", tuple(tuple(rcpu(host, index) for index, host in enumerate(row)) for row in rows))
+    assert plan_job(cluster, placement, ["t.py", *flags.split()], directory="/d", env=env).lost_s == lost_s
+
+
+def test_a_long_outage_limit_fits_the_keep_alive_options_of_tcp(tmp_path: Path) -> None:
+    one, other = connected_pair()
+    one.set_lost_after(3600)
+    assert one.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 3600_000
+    one.close()
+    other.close()
+    network = mpi.Network(None, None, None, lost_s=3600)
+    argv = mpi.command(mpi.Mpirun("m", 5), [], host_name=str, agent=lambda _: [], network=network, folder=tmp_path)
+    probes, every_s = (int(argv[argv.index(f"oob_tcp_keepalive_{name}") + 1]) for name in ("probes", "intvl"))
+    assert probes <= 127 and probes * every_s > 3600
 
 
 def test_outage_timeout_is_passed_to_ssh_mpirun_and_agents(tmp_path: Path) -> None:

@@ -68,6 +68,31 @@ def test_a_job_whose_gpu_is_broken_from_the_start_gives_up_after_three_attempts(
     assert re.match("heturun: gave up, since 3 attempts .*ECC", done.stderr.splitlines()[-1])
 
 
+FAILING_VALIDATION = """
+import heturun, torch
+class Fails:
+    def on_evaluate(self, *args, **_):
+        raise KeyError("label")
+data = torch.ones(32, 4), torch.zeros(32).long()
+model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Linear(4, 2))
+heturun.fit(model, data, val=data, callbacks=[Fails()], batch_size=8, epochs=3, no_plots=True)
+"""
+
+
+@thorough
+@pytest.mark.forkable
+@pytest.mark.parametrize(
+    ("launcher_flags", "flags"),
+    [("-w 2", "2x1"), ("-w 2", "1x2 --preduce"), ("-w 2 --replan", "2x1"), ("-w 1 --replan", "1x1")],
+)
+def test_a_validation_that_always_fails_ends_the_job(tmp_path: Path, launcher_flags: str, flags: str) -> None:
+    (tmp_path / "train.py").write_text(FAILING_VALIDATION)
+    command = f"--max-restarts 20 {launcher_flags} python3 train.py --placement {flags} --checkpoint ck --resume"
+    done = heturun(*command.split(), cwd=tmp_path)
+    assert done.returncode == 1 and re.search("gave up, since 3 attempts .*KeyError", done.stderr), done.stderr
+    assert (tmp_path / "ck/journal.txt").read_text().count(" start ") == 3
+
+
 NIGHT = """
 import os, time, heturun, torch
 class Night:

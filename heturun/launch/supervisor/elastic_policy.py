@@ -5,6 +5,8 @@ a failure before the job is elastic      ends the job; `root_cause` picks the fa
 a rank of an elastic job fails           NotifyHelpers, at once
   once the cause is known                AbandonPipeline; the job ends if too few pipelines remain
   once all its ranks are closed          CleanUpPipeline; RestartPipeline when `recovery.py` says, if a replica is left
+a host is silent                         its pipelines are lost after OUTAGE_S if enough others run, and otherwise
+                                         once its connections end (`ProcessPlan.lost_s`) or another of their ranks fails
 the coordinator fails                    RestartHelper, until three replacements in a row have failed
 a helper fails and may not restart       the workers get its role's `grace_s` to exit by themselves, or time to save
   unless: a fully replicated server      DropServer; once evicted it restarts as often as a pipeline may,
@@ -37,6 +39,7 @@ from pipeline.cluster.launcher_client import (
     SERVER_LOST,
     SERVER_RETURNED,
     STOPPED,
+    VALIDATES,
 )
 from pipeline.cluster.signals import SAVES
 from pipeline.core.deadlines import DEADLINES
@@ -45,6 +48,7 @@ from pipeline.core.resume_rule import LAST_SAVE
 from pipeline.core.server_ring import ServerRing
 
 HOST_UNREACHABLE = "its host is down or unreachable"
+OUTAGE_S = DEADLINES.outage_s
 END_S = DEADLINES.other_pipelines_s
 TOGETHER_S = 60.0  # losses within this time of the one that ends a job may be its cause
 HANG_EXPLAINS_S = 45.0  # for how long a hang report explains timeouts; those in its first 30 s get no new one
@@ -160,8 +164,10 @@ class PipelineState:
 
     Attributes:
         silent: the ranks whose hosts are currently unresponsive.
+        silent_at: since when their silence counts towards `OUTAGE_S`; inf if there are none.
         trained: it has trained to the end.
         joined_at: when it reached the coordinator.
+        validating: the ranks that have begun, before their first step, the validation that their checkpoint lacks.
         stepped: the ranks that have made a step.
         began_at: when all had.
         differences: by rank, how its program differs from the job's.
@@ -175,8 +181,10 @@ class PipelineState:
     lost: bool = False
     gone: bool = False
     silent: frozenset[int] = frozenset()
+    silent_at: float = inf
     trained: bool = False
     joined_at: float | None = None
+    validating: frozenset[int] = frozenset()
     stepped: frozenset[int] = frozenset()
     began_at: float | None = None
     differences: Mapping[int, str] = field(default_factory=dict)
@@ -191,6 +199,8 @@ class PipelineState:
             return self
         if isinstance(event, Published) and event.key == FINISHED and event.rank in self.outcome.ranks:
             return replace(self, trained=True)
+        if isinstance(event, Published) and event.key == VALIDATES and event.rank in self.outcome.ranks:
+            return replace(self, validating=self.validating | {event.rank})
         if isinstance(event, Published) and event.key == FIRST_STEP and event.rank in self.outcome.ranks:
             stepped = self.stepped | {event.rank}
             if self.began_at is None and stepped.issuperset(self.outcome.ranks):
@@ -200,8 +210,14 @@ class PipelineState:
             return replace(self, differences={**self.differences, event.rank: event.value})
         if isinstance(event, HostUnresponsive):
             ranks = frozenset(event.ranks) & frozenset(self.outcome.ranks)
-            return replace(self, silent=self.silent | ranks if event.silent else self.silent - ranks)
+            silent = self.silent | ranks if event.silent else self.silent - ranks
+            silent_at = min(self.silent_at, now) if silent else inf
+            return replace(self, silent=silent, silent_at=silent_at, outcome=self.outcome.after(event, now))
         return replace(self, outcome=self.outcome.after(event, now))
+
+    def without_silent_ranks(self, now: float) -> PipelineState:
+        """Return the state in which the ranks of the unresponsive hosts are lost."""
+        return self.after(Lost(tuple(sorted(self.silent)), HOST_UNREACHABLE, self.incarnation), now)
 
     def at(self, now: float) -> PipelineState:
         """Return the state at time `now`, in which ranks that missed the start deadline are lost."""
@@ -230,7 +246,8 @@ class PipelineState:
         if self.lost:
             return None
         start_by = self.start_by if self.outcome.missing else inf
-        return min(start_by, self.outcome.next_deadline(now) or inf)
+        outage_end = self.silent_at + OUTAGE_S
+        return min(start_by, outage_end if now < outage_end else inf, self.outcome.next_deadline(now) or inf)
 
 
 @dataclass(frozen=True)
@@ -395,9 +412,13 @@ class SupervisorState:
             return self
         if isinstance(event, HostUnresponsive) and event.silent and self.elastic is None:
             event = Lost(event.ranks, HOST_UNREACHABLE, event.incarnation)
+        pipelines = [pipeline.after(event, now) for pipeline in self.pipelines]
+        if isinstance(event, HostUnresponsive) and not event.silent:
+            # After an outage the connections answer one by one, so those that are still silent get new time.
+            pipelines = [replace(pipeline, silent_at=max(pipeline.silent_at, now)) for pipeline in pipelines]
         state = replace(
             self,
-            pipelines=tuple(pipeline.after(event, now) for pipeline in self.pipelines),
+            pipelines=tuple(pipelines),
             whole=self.whole.after(event, now),
             helpers=tuple(helper.after(event, now) for helper in self.helpers),
         )
@@ -450,7 +471,7 @@ class SupervisorState:
         if any(helper.failed_at < inf for helper in job_state.helpers):
             return job_state, orders
         job_state, more = job_state._restart_helpers(now)
-        job_state = job_state._without_starting_pipelines(now)._at(now)
+        job_state = job_state._without_starting_pipelines(now)._without_silent_hosts(now)._at(now)
         orders = [*orders, *more]
         for pipeline in job_state.pipelines:
             if job_state.elastic is not None or pipeline.number in job_state._excused:
@@ -530,6 +551,17 @@ class SupervisorState:
                 state = state._with(pipeline.abandoned("the job has stopped while it was starting", now))
         return state
 
+    def _without_silent_hosts(self, now: float) -> SupervisorState:
+        """Give up the silent ranks of a pipeline that has failed, or that the job has done without for `OUTAGE_S`."""
+        state = self
+        reachable = [pipeline for pipeline in self.pipelines if pipeline.runs and not pipeline.unreachable]
+        has_enough = sum(pipeline.joined_at is not None for pipeline in reachable) >= self.wanted
+        for pipeline in self.pipelines:
+            is_overdue = has_enough and now >= pipeline.silent_at + OUTAGE_S
+            if pipeline.unreachable and (is_overdue or pipeline.outcome.failures):
+                state = state._with(pipeline.without_silent_ranks(now))
+        return state
+
     def _pipeline_actions(
         self, pipeline: PipelineState, now: float, tail: Tail
     ) -> tuple[SupervisorState, list[SupervisorAction]]:
@@ -593,6 +625,7 @@ class SupervisorState:
             has_started=not outcome.missing,
             differs=self.difference(verdict.rank) is not None,
             is_restart=is_restart,
+            has_begun_validation=any(verdict.rank in pipeline.validating for pipeline in self.pipelines),
         )
         fault = classify_failure(suspects_program=self.is_edited)
         last = self.recovery.of(JOB)

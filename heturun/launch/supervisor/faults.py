@@ -104,6 +104,7 @@ def classify(
     differs: bool = False,
     is_restart: bool = False,
     suspects_program: bool = False,
+    has_begun_validation: bool = False,
 ) -> Fault:
     """Return the kind of a failure.
 
@@ -115,6 +116,8 @@ def classify(
         is_restart: the job has run before, so a missing host or device is no mistake in its command.
         suspects_program: it may have a mistake although it has trained, as after an edit. Then only the lack of a file
             or of memory may pass, and otherwise any error.
+        has_begun_validation: the rank has resumed, and has begun the validation that its checkpoint lacks. Then only an
+            outage or the lack of memory may pass.
     """
     if secondary and is_restart and not has_started:
         return Fault(Cause.UNREACHABLE)
@@ -142,6 +145,8 @@ def classify(
         return Fault(cause, re.sub(r"0x\w+", "", error.message), is_bad_sample=True)
     if error.is_a("SampleReadError") or error.is_outage or OUTAGE.search(error.line):
         return Fault(cause, may_pass=True)
+    if has_begun_validation:
+        return Fault(cause, identity, out_of_memory, may_pass=out_of_memory)
     lacks_file = error.is_a("OSError", "ModuleNotFoundError")
     lacks_resource = out_of_memory or lacks_file or verdict.exited in (USER_ERROR_STATUS, NOT_STARTED_STATUS)
     return Fault(cause, identity, out_of_memory, may_pass=lacks_resource or not suspects_program)

@@ -9,7 +9,8 @@ has timed out `SAME_ERRORS` times in the user's metrics or    never
   callbacks, in any pipelines, since its last progress
 has trained, and meets an obstacle before its first step:     by `BLOCKED` or `UNREACHABLE`,     no
   any other failure; after an edit, only a kill, a timeout,     for --wait-for-hosts
-  or the lack of a host, a device, memory or a file
+  or the lack of a host, a device, memory or a file; once
+  it validates its checkpoint, only these without the file
 has a diverged loss or an edited program, or a usage error    never
   before any progress
 fails after progress                                          at once                            yes
@@ -237,6 +238,10 @@ class Recovery:
         before = self.of(part)
         errors = before.errors
         if part.kind is Kind.JOB and fault.error and not saved:
+            was_last_error = before.fault is not None and before.fault.error == fault.error and not before.is_free
+            if was_last_error and not errors and worked_s is None:
+                # The last attempt has saved just before this error, as it does before its first validation.
+                errors = (fault.error,)
             errors = (*errors, fault.error)
         why_not = self._why_not(part, fault, restarts=before.restarts, same_errors=errors.count(fault.error))
         if why_not is not None:

@@ -4,6 +4,7 @@
     rank 1 reports failed(secondary=True)      secondary: it lost a peer; wait SETTLE_S for the peer's report
     rank 2 is killed by mpirun or heturun      secondary
     mpirun itself is killed                    primary: its processes ended only because of that
+    rank 1 vanishes after its host was silent  the cause, unless a rank reports an error: MPI has ended the others
 
 The first primary failure is reported; if none arrives within SETTLE_S, the first secondary one. A rank
 that hangs does not fail, so a timeout is reported with what the hang report has found (`hangs.py`).
@@ -57,6 +58,7 @@ class FailureRecord(NamedTuple):
         status: the exit status that the rank announced, or that of its killed launch command.
         reported: the rank itself reported it.
         explained: no better explanation will arrive.
+        fell_silent: the rank has vanished without an exit, and its host had stopped responding.
     """
 
     time: float
@@ -67,6 +69,7 @@ class FailureRecord(NamedTuple):
     reported: bool = False
     explained: bool = True
     error: ErrorReport | None = None
+    fell_silent: bool = False
 
 
 @dataclass(frozen=True)
@@ -79,12 +82,15 @@ class RankStates:
     failures: tuple[FailureRecord, ...] = ()
     closed: frozenset[int] = frozenset()
     killed: frozenset[int] = frozenset()  # exited ranks that heturun or mpirun ended
+    once_silent: frozenset[int] = frozenset()  # a host that has lost power responds again before its ranks are missed
 
     def after(self, event: JobEvent, now: float) -> RankStates:
         """Return the state after `event`, which arrived at time `now`; events of other ranks are ignored."""
         if isinstance(event, Lost):
             return self._lost(event, now)
-        if isinstance(event, HostUnresponsive | Signalled | AgentJoined) or event.rank not in self.ranks:
+        if isinstance(event, HostUnresponsive):
+            return replace(self, once_silent=self.once_silent | (frozenset(event.ranks) & frozenset(self.ranks)))
+        if isinstance(event, Signalled | AgentJoined) or event.rank not in self.ranks:
             return self
         if isinstance(event, Started):
             return replace(self, started=self.started | {event.rank})
@@ -116,8 +122,10 @@ class RankStates:
             victims = [rank for rank in ranks if rank not in self.exits and rank not in self.closed]
         if not victims:
             return known
-        failure = FailureRecord(now, victims[0], event.message, event.status is None, event.status)
-        return known._with_failure(failure._replace(explained=event.explained))
+        rank = next((rank for rank in victims if rank in self.once_silent), victims[0])
+        fell_silent = rank in self.once_silent and event.status is None
+        failure = FailureRecord(now, rank, event.message, event.status is None, event.status)
+        return known._with_failure(failure._replace(explained=event.explained, fell_silent=fell_silent))
 
     def _with_failure(self, failure: FailureRecord) -> RankStates:
         return replace(self, failures=(*self.failures, failure))
@@ -163,18 +171,23 @@ class RankStates:
     def primary(self) -> FailureRecord | None:
         """The first primary failure, ignoring the exit of a rank that had reported its failure as secondary."""
         excused = {c.rank for c in self.failures if c.secondary and c.message is not None}
+        has_lost_host = any(failure.fell_silent for failure in self.failures)
         for failure in self.failures:
+            if has_lost_host and not failure.reported:  # MPI ends the ranks of the other hosts, with any status
+                continue
             if not failure.secondary and (failure.message is not None or failure.rank not in excused):
                 return failure
         return None
 
     def _chosen(self, now: float) -> FailureRecord | None:
-        """Return the first primary failure or, once no better one can be expected, the first failure."""
-        if self.primary is not None:
-            return self.primary
+        """Return the first primary failure or, once no better one can be expected, a silent host's or the first."""
+        primary = self.primary
+        may_lose_host = bool(self.once_silent - self.closed)
+        if primary is not None and (primary.reported or not may_lose_host):
+            return primary
         known = self.over and all(failure.explained for failure in self.failures)
         if self.failures and (known or now >= self.failures[0].time + SETTLE_S):
-            return self.failures[0]
+            return primary or next((failure for failure in self.failures if failure.fell_silent), self.failures[0])
         return None
 
     @property

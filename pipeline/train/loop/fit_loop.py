@@ -22,7 +22,7 @@ from typing import Any
 from torch import Tensor
 from typing_extensions import override
 
-from pipeline.checkpointing.last_save import report_first_step, report_step
+from pipeline.checkpointing.last_save import report_first_step, report_resumed_validation, report_step
 from pipeline.cluster.hardware.cpu_limits import host_memory
 from pipeline.cluster.signals import current_watch
 from pipeline.cluster.snapshots.store import local_snapshot
@@ -513,6 +513,7 @@ class FitLoop(Worker):
         self.monitor.begin(self.batches)
         asked = TrainerControl(should_training_stop=self.monitor.ends_run)
         if self.checkpoints.unvalidated and self.step_schedule.validate_every:
+            report_resumed_validation(self.world)
             self._after_validation(self._run_validation(*self._own_shard()) or {})
             asked = self._save_validated(self.monitor.agree(TrainerControl()))
         if asked.should_training_stop:

@@ -47,15 +47,16 @@ def saved_step():
 class Job:
     """One command, which is given on w0 in the working directory."""
 
-    def __init__(self, net, stages, launcher_flags, script_flags):
+    def __init__(self, net, stages, launcher_flags, script_flags, *, across_hosts=False, deadlines=DEADLINES):
         self.net = net
+        self.deadlines = deadlines
         shutil.copy(counting_script.__file__, "train.py")
         nodes = [{"host": host, "workers": stages, "chief": host == "w0"} for host in NAMES]
         Path("hosts.yml").write_text(json.dumps({"nodes": nodes}))
-        Path("layout.py").write_text(
-            "from pipeline.placement import rcpu\n"
-            f"my_device = [[rcpu(host, stage) for host in {NAMES}] for stage in range({stages})]"
-        )
+        rows = f"[[rcpu(host, stage) for host in {NAMES}] for stage in range({stages})]"
+        if across_hosts:
+            rows = f"[[rcpu(host, pipeline) for pipeline in range({stages})] for host in {NAMES}]"
+        Path("layout.py").write_text(f"from pipeline.placement import rcpu\nmy_device = {rows}")
         self.command = (
             f"{sys.executable} -m heturun --max-restarts 20 {launcher_flags} -c hosts.yml -i {net.key} "
             f"--env HETURUN_DEADLINES python3 train.py {script_flags} --placement layout.py "
@@ -64,7 +65,7 @@ class Job:
 
     def start(self):
         path = f"{os.path.dirname(sys.executable)}:{os.environ['PATH']}"
-        env = clean_environment(PATH=path, HETURUN_DEADLINES=json.dumps(DEADLINES))
+        env = clean_environment(PATH=path, HETURUN_DEADLINES=json.dumps(self.deadlines))
         with open("log", "a") as log:
             self.process = self.net.run_in(
                 "w0", self.command, env=env, stdin=subprocess.DEVNULL, stdout=log, stderr=log
@@ -143,3 +144,31 @@ def test_every_sample_is_trained_through_all_faults(setting, tmp_path, monkeypat
         assert int((counts == 0).sum()) <= 10 * GLOBAL_BATCH
     else:
         assert Counter(counts.round().tolist()) == {1.0: SAMPLES}
+
+
+@thorough
+@pytest.mark.forkable
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("setting", ["zb-h1", "pipedream --preduce"])
+def test_pipelines_across_hosts_outlast_an_outage_if_elastic_and_blame_a_silent_host(setting, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with two_hosts(private=True) as net:
+        job = Job(net, 2, "", f"--pipeline {setting}", across_hosts=True, deadlines={"outage_s": 8})
+        job.after(job.start, " training ")
+        if "preduce" in setting:
+            job.worker_on("w1")
+            net.unplug("w1")
+            time.sleep(11)
+            net.plug("w1")
+            job.worker_on("w1")
+            assert "waits up to 300 s (--timeout)" in text_of("log")
+            assert " fault " not in text_of(JOURNAL), text_of("log")
+
+        job.cut_power("w1")
+        time.sleep(8)
+        net.switch_on("w1")
+        job.until(lambda: "the job starts again" in text_of(JOURNAL))
+        job.process.terminate()
+        job.process.wait(LIMIT_S)
+    blamed = re.findall(r"rank \d \((w\d), stage", text_of(JOURNAL))
+    assert set(blamed) == {"w1"}, text_of("log")

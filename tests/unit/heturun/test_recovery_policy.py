@@ -17,7 +17,7 @@ from heturun.launch.supervisor.saved_progress import SavedProgress
 from heturun.replan.policy import Decision, Ending, Situation, Step
 from heturun.replan.replanner import Launch
 from heturun.replan.speed_trial import Reading, SpeedMeter, SpeedTrials
-from pipeline.cluster.launcher_client import DIFFERS, FIRST_STEP, STOPPED
+from pipeline.cluster.launcher_client import DIFFERS, FIRST_STEP, STOPPED, VALIDATES
 from pipeline.cluster.snapshots.plan import SnapshotId, copies
 from pipeline.core.error_report import report_of
 from pipeline.core.resume_rule import Save
@@ -216,6 +216,32 @@ def test_any_error_at_the_start_is_waited_for_unless_it_may_be_the_programs(chan
     first = ended(replace(new, began_at=0.0), first_error, saved=True)
     second = ended(new.following(first, 0.0), "ValueError: empty", saved=False)
     assert second.recovery.of(JOB).is_free == waits
+
+
+@pytest.mark.parametrize(
+    ("error", "has_begun_validation", "ends"),
+    [
+        (KeyError("label"), True, True),
+        (FileNotFoundError("labels.json"), True, True),
+        (KeyError("label"), False, False),
+        (MemoryError(), True, False),
+        (ConnectionResetError("the metric's server"), True, False),
+    ],
+)
+def test_a_validation_that_fails_at_every_restart_ends_the_job_after_three_tries(error, has_begun_validation, ends):
+    def ended(state, *events, saved):
+        report = report_of(error)
+        for event in (Started(0), *events, Failed(0, report.line, secondary=False, status=1, error=report)):
+            state = state.after(event, 0.0)
+        return state.ended_by(state.fault(state.verdict(10.0)), 10.0, saved=saved)
+
+    new = SupervisorState.of([[0]], helpers=[], rules=FaultPolicy(max_restarts=9))
+    first = ended(new, Published(0, FIRST_STEP, ""), saved=True)
+    events = [Published(0, VALIDATES, "")] if has_begun_validation else []
+    second = ended(new.following(first, 0.0), *events, saved=False)
+    third = ended(new.following(second, 0.0), *events, saved=False)
+    assert not second.recovery.of(JOB).is_final
+    assert (third.recovery.of(JOB).is_final, third.recovery.of(JOB).is_free) == (ends, not ends)
 
 
 def test_an_edit_of_the_script_its_modules_or_its_config_changes_the_program_and_its_output_does_not(tmp_path):

@@ -201,6 +201,13 @@ def test_a_device_that_hangs_twice_is_left_out_but_not_one_whose_worker_is_kille
     assert left_out == [False, has_hung]
 
 
+@pytest.mark.parametrize(("may_pass", "step"), [(True, Step.REVERT), (False, Step.RELAUNCH)])
+def test_a_new_layout_is_not_blamed_for_a_validation_that_has_failed_on_the_old_one(may_pass, step) -> None:
+    state, _ = training(max_restarts=9).ended(Ending(Cause.SCRIPT_FAILED, "a", saved=True, error="KeyError"), 5.0)
+    again = Ending(Cause.SCRIPT_FAILED, "a", new_layout=True, error="KeyError", may_pass=may_pass, trained_hosts=AB)
+    assert state.launched(AB).ended(again, 9.0)[1].step is step
+
+
 def test_a_new_host_or_layout_that_does_not_start_does_not_end_the_job() -> None:
     starting = training().draining(5.0, optional=True).launched(frozenset("abc"))
     assert starting.ended(Ending(Cause.SCRIPT_FAILED, "c", new_layout=True), 9.0)[1].step is Step.EXPEL
