@@ -14,7 +14,7 @@ EPILOG = "It checks this machine, every host in the cluster file, and the links 
 
 
 def main(argv: Sequence[str]) -> int:
-    """Print the findings; return 1 if any needs fixing or the training check fails, else 0."""
+    """Print the findings; return 1 if any would stop a job or make it wrong, or if the training check fails, else 0."""
     parser = subcommand_parser(
         "doctor", usage="heturun doctor [--train] [-c FILE.yml] [-i KEYFILE]", about=__doc__, epilog=EPILOG
     )
