@@ -7,7 +7,8 @@
 torch's DataLoader cannot replace a process or withdraw a request, and its processes share a queue and locks, which a
 killed one leaves unusable. Here each process has its own pipe. Tensors travel through torch's shared memory.
 
-The processes are forks, unless a user's DataLoader has a `multiprocessing_context`.
+The processes are forks, unless a user's DataLoader has a `multiprocessing_context`. A fork may inherit a lock that
+another thread held at that moment. If its first read waits for such a lock (`stalls.py`), it is forked once more.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import cache
 from multiprocessing.connection import Connection
 from queue import SimpleQueue
 from threading import Event
@@ -40,17 +42,23 @@ from pipeline.core.log import get_logger
 from pipeline.core.stateless_rng import draw
 from pipeline.errors import SampleReadError, UserError, first_line
 from pipeline.loading.loader_options import IN_PROCESS, LoaderOptions
+from pipeline.loading.stalls import is_deadlocked, offer_stack, read_stack, waits_for_lock
 from pipeline.torch_internals import ExceptionWrapper, loader_worker
 
 logger = get_logger(__name__)
+job_logger = get_logger(__name__, rank_zero_only=True)
 
 MAX_REPLACEMENTS = 3  # of each process
 REPLACEMENT_WINDOW_S = 3600.0  # within this time
 POLL_S = 0.25  # between two checks that the other end of a pipe lives
-LONG_WAIT_S = 30.0  # for a micro-batch, after which a warning names what is being read
+LONG_WAIT_S = 30.0  # for a micro-batch, after which a warning shows where its process is
 EXIT_S = 2.0  # for the processes to finish their reads and exit
 SAMPLES_ON_GPU = (
     "the samples are on a GPU, which loader processes cannot use; give --workers 0, or keep them on the CPU"
+)
+_SPAWN_REMEDY = (
+    "give the DataLoader of a map-style data set multiprocessing_context='spawn', or a Trainer "
+    "dataloader_multiprocessing_context='spawn'"
 )
 _GPU_IN_FORK = ("Cannot re-initialize CUDA in forked subprocess", "CUDA error: initialization error")
 
@@ -70,6 +78,24 @@ def may_replace_loader(replaced_at: Sequence[float], now: float) -> bool:
     """
     recent = [time for time in replaced_at if now - time < REPLACEMENT_WINDOW_S]
     return len(recent) < MAX_REPLACEMENTS
+
+
+def programs_start_method() -> str:
+    """Return how `multiprocessing` would start a process, without keeping the program from choosing that later."""
+    return multiprocessing.get_start_method(allow_none=True) or _default_start_method()
+
+
+def _default_start_method() -> str:
+    return multiprocessing.get_all_start_methods()[0]
+
+
+@cache
+def _warn_once_of_ignored_start_method(method: str) -> None:
+    if method not in ("fork", _default_start_method()):
+        job_logger.warning(
+            f"warning: the program's start method is {method!r}, but heturun forks its loader processes; to change "
+            f"that for a map-style data set, give its DataLoader multiprocessing_context={method!r}"
+        )
 
 
 class Reader(Protocol):
@@ -105,6 +131,7 @@ class _Role(NamedTuple):
     number: int
     processes: int
     seed: int
+    follows_deadlock: bool = False  # whether an earlier process with this number has inherited a lock
 
 
 class LoaderProcesses:
@@ -137,6 +164,8 @@ class LoaderProcesses:
         self._replaced_at: list[list[float]] = [[] for _ in range(count)]
         self._processes: list[_Process] = []
         self.close = weakref.finalize(self, _end_all, self._processes, self._reads, os.getpid())
+        if options.context is None and options.dataset is not None:
+            _warn_once_of_ignored_start_method(programs_start_method())
         for number in range(count):
             role = _Role(reader, options, number, max(count, options.workers), seed + number)
             self._processes.append(_Process(role, received))
@@ -163,17 +192,18 @@ class LoaderProcesses:
         while not wait([read.future], POLL_S).done:
             if not is_long:
                 waited_s += POLL_S
-            if not self._processes[read.process].is_alive():
-                self._replace(read.process)
+            process = self._processes[read.process]
+            if not process.is_alive():
+                self._replace_dead(process)
+                waited_s = 0.0
+            elif not process.role.follows_deadlock and process.has_inherited_lock():
+                self._replace_deadlocked(process)
                 waited_s = 0.0
             elif 0 < self._timeout_s <= waited_s:
-                raise SampleReadError(
-                    f"the data loader processes sent nothing for {self._timeout_s:g} s; "
-                    f"{self._reader.describe_reads()}; "
-                    "is the file system responding? (--timeout gives it more time, --workers 0 reads without processes)"
-                )
+                raise SampleReadError(self._describe_timeout(process))
             elif waited_s == LONG_WAIT_S:
-                logger.warning(f"warning: waiting for data for {waited_s:g} s; {self._reader.describe_reads()}")
+                reads = self._reader.describe_reads()
+                logger.warning(f"warning: waiting for data for {waited_s:g} s; {reads}; {process.describe_stack()}")
         self._reads.remove(read)
         loaded = read.future.result()
         if isinstance(loaded, ExceptionWrapper):
@@ -184,9 +214,26 @@ class LoaderProcesses:
                 raise
         return loaded
 
-    def _replace(self, number: int) -> None:
-        """Start a successor of a dead process, and repeat the requests that are unanswered."""
-        dead = self._processes[number]
+    def _describe_timeout(self, process: _Process) -> str:
+        advice = "is the file system responding? (--timeout gives it more time, and 0 workers read without processes)"
+        if process.is_fork_at_lock():
+            advice = f"it waits for a lock or a thread, and a fork lacks the threads of its parent; {_SPAWN_REMEDY}"
+        return (
+            f"the data loader processes sent nothing for {self._timeout_s:g} s; {self._reader.describe_reads()}; "
+            f"{advice}; {process.describe_stack()}"
+        )
+
+    def _replace_deadlocked(self, stuck: _Process) -> None:
+        logger.warning(
+            f"warning: data loader process {stuck.role.number} waits for a lock that it has inherited, so a new one "
+            f"reads its batches; {stuck.describe_stack()}"
+        )
+        stuck.ask_to_exit()
+        stuck.end(monotonic())
+        self._start_successor(stuck.role._replace(follows_deadlock=True))  # with the same seed: nothing was sent
+
+    def _replace_dead(self, dead: _Process) -> None:
+        number = dead.role.number
         dead.ask_to_exit()
         dead.end(monotonic() + EXIT_S)
         death = f"data loader process {number} {dead.describe_end()}"
@@ -198,7 +245,11 @@ class LoaderProcesses:
             )
         logger.warning(f"warning: {death}; a new one reads its batches again")
         self._replaced_at[number].append(now)
-        role = dead.role._replace(seed=draw(dead.role.seed))  # or it would draw the same numbers again
+        self._start_successor(dead.role._replace(seed=draw(dead.role.seed)))  # or it would draw the same numbers again
+
+    def _start_successor(self, role: _Role) -> None:
+        """Start a process in place of one that has ended, and repeat the requests that are unanswered."""
+        number = role.number
         self._processes[number] = _Process(role, self._received)
         for read in self._reads:
             if read.process == number and not read.future.done():
@@ -214,18 +265,22 @@ class _Process:
         self._received = received
         self._requests: SimpleQueue[tuple[Read, Future[Any]] | None] = SimpleQueue()
         self._pipe_error = ""
+        self._first_asked_at: float | None = None
+        self._has_answered = False
         # Classes from a plugin file cannot be pickled for forkserver, the default from Python 3.14, or spawn.
         context = role.options.context or multiprocessing.get_context("fork")
         method = context.get_start_method()
         own_pipe, childs_pipe = context.Pipe()
         self._pipe: Connection = own_pipe
-        inherited_pipe = self._pipe if method == "fork" else None
+        self._stack_pipe, childs_stack_pipe = context.Pipe(duplex=False)
+        self._is_fork = method == "fork"
+        inherited_pipe = self._pipe if self._is_fork else None
         parent = None if method == "forkserver" else os.getpid()
         name = f"loader {role.number}"
         self._process = context.Process(
-            target=_serve, args=(role, childs_pipe, inherited_pipe, parent), name=name, daemon=True
+            target=_serve, args=(role, childs_pipe, childs_stack_pipe, inherited_pipe, parent), name=name, daemon=True
         )
-        with childs_pipe:
+        with childs_pipe, childs_stack_pipe:
             try:
                 self._process.start()
             except (pickle.PicklingError, AttributeError, TypeError) as error:
@@ -247,6 +302,27 @@ class _Process:
     def is_alive(self) -> bool:
         return self._process.is_alive() and self._thread.is_alive()
 
+    def is_fork_at_lock(self) -> bool:
+        return self._is_fork and waits_for_lock(self._pid)
+
+    def has_inherited_lock(self) -> bool:
+        """Return whether it is a fork whose first request is old, and can never be answered."""
+        if not self._is_fork or self._has_answered or self._first_asked_at is None:
+            return False
+        return monotonic() - self._first_asked_at >= LONG_WAIT_S and is_deadlocked(self._pid)
+
+    def describe_stack(self) -> str:
+        """Name its innermost frame, and list all frames in further lines."""
+        frames = read_stack(self._pid, self._stack_pipe, outermost=_serve.__name__)
+        if not frames:
+            return f"process {self.role.number} does not show where it is"
+        return "\n".join([f"process {self.role.number} is at {frames[0].strip()}, called from:", *frames[1:]])
+
+    @property
+    def _pid(self) -> int:
+        assert self._process.pid is not None
+        return self._process.pid
+
     def ask_to_exit(self) -> None:
         self._requests.put(None)
 
@@ -255,6 +331,7 @@ class _Process:
         self._process.join(max(0.0, deadline - monotonic()))
         self._process.kill()
         self._process.join(POLL_S)  # not for ever: it may be blocked on a dead file system
+        self._stack_pipe.close()
         with suppress(RuntimeError):  # a garbage collection may call this on the thread itself
             self._thread.join(POLL_S)
 
@@ -283,9 +360,11 @@ class _Process:
 
     def _ask(self, read: Read, future: Future[Any]) -> None:
         started = perf_counter()
+        self._first_asked_at = self._first_asked_at or monotonic()
         self._pipe.send(read.keys)
         try:
             loaded = self._pipe.recv()
+            self._has_answered = True
             if not isinstance(loaded, ExceptionWrapper):
                 loaded = self._received(loaded)
         except (OSError, EOFError):
@@ -309,8 +388,11 @@ def _end_all(processes: Sequence[_Process], reads: Sequence[Read], owner: int) -
         process.end(deadline)
 
 
-def _serve(role: _Role, pipe: Connection, inherited_pipe: Connection | None, parent: int | None) -> None:
+def _serve(
+    role: _Role, pipe: Connection, stack_pipe: Connection, inherited_pipe: Connection | None, parent: int | None
+) -> None:
     """Answer requests until the training process ends; `parent` is its id, unless a fork server stands between."""
+    offer_stack(stack_pipe)
     if inherited_pipe is not None:
         inherited_pipe.close()
     parent = parent or os.getppid()

@@ -24,6 +24,7 @@ from pipeline.errors import PeerLost, Preempted, one_line
 
 ROUND_S = 0.2  # between two rounds
 POLL_S = 0.005
+WARM_UP_S = 1.0  # the longest wait of the training thread for the first round
 
 
 class BatchGate:
@@ -127,6 +128,7 @@ class EarlyStop:
         self._watch = watch
         self._due = due
         self._end_of_update = end_of_update
+        self._is_warm = threading.Event()
         self._finished = threading.Event()
         self._abandoned = threading.Event()
         self.signalled = False
@@ -137,6 +139,7 @@ class EarlyStop:
         thread = threading.Thread(target=self._run, name="early stop", daemon=True)
         thread.start()
         try:
+            self._is_warm.wait(WARM_UP_S)
             yield
         except BaseException as error:
             if not isinstance(error, Preempted):
@@ -149,6 +152,9 @@ class EarlyStop:
 
     def _run(self) -> None:
         try:
+            # The first call of a torch function takes a lock of glibc, which a loader's fork must not inherit.
+            self._maximum([0])
+            self._is_warm.set()
             while True:
                 finished = self._finished.wait(ROUND_S)
                 local = [self._watch.number, self._due(), self._watch.is_out_of_time(), not finished]

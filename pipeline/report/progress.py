@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import builtins
+import os
 import sys
 import time
+from contextlib import ExitStack, redirect_stderr, redirect_stdout
 from typing import Any, Protocol, TextIO
+
+from typing_extensions import override
 
 
 class ProgressSink(Protocol):
@@ -43,7 +47,12 @@ class LauncherProgress:
 
 
 class BarProgress:
-    """Draws a bar in the terminal's last line."""
+    """Draws a bar in the terminal's last line, at most every `INTERVAL_S`; what the process prints appears above it.
+
+    It has no thread, which could hold the lock of the bar or of the stream when a loader process is forked.
+    """
+
+    INTERVAL_S = 0.1
 
     def __init__(self, stream: TextIO) -> None:
         from rich.console import Console
@@ -52,18 +61,47 @@ class BarProgress:
 
         text = TextColumn("{task.description}", markup=False)
         columns = (BarColumn(), MofNCompleteColumn(), TimeRemainingColumn(), text)
-        self._bar = Bar(*columns, console=Console(file=stream))
+        self._bar = Bar(*columns, console=Console(file=stream), auto_refresh=False)
         self._task: Any = None
+        self._due = 0.0
+        self._redirections = ExitStack()
 
     def show(self, done: int, total: int, text: str) -> None:
         if self._task is None:
+            self._redirections.enter_context(redirect_stdout(_above_bar(self._bar.console, sys.stdout)))
+            self._redirections.enter_context(redirect_stderr(_above_bar(self._bar.console, sys.stderr)))
             self._bar.start()
             self._task = self._bar.add_task(text, total=total)
         self._bar.update(self._task, completed=done, total=total, description=text)
+        if time.monotonic() >= self._due or done == total:
+            self._due = time.monotonic() + self.INTERVAL_S
+            self._bar.refresh()
 
     def close(self) -> None:
         if self._task is not None:
             self._bar.stop()
+            self._redirections.close()
+
+
+def _above_bar(console: Any, stream: TextIO) -> Any:
+    """Return a stand-in for a standard stream, which rich then uses in place of its own. Forks write past the bar."""
+    from rich.file_proxy import FileProxy
+
+    owner = os.getpid()
+
+    class AboveBar(FileProxy):
+        @override
+        def write(self, text: str) -> int:
+            return super().write(text) if os.getpid() == owner else stream.write(text)
+
+        @override
+        def flush(self) -> None:
+            if os.getpid() == owner:
+                super().flush()
+            else:
+                stream.flush()
+
+    return AboveBar(console, stream)
 
 
 class NotebookProgress:
