@@ -19,6 +19,7 @@ import math
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
+from dataclasses import replace
 from functools import partial
 from itertools import pairwise
 from typing import Annotated, Any, NamedTuple
@@ -116,6 +117,7 @@ class TrainingData:
         `by_index` is a checksum of those, and of a few from all over the data set, in their order.
         """
         options = options_of_loader(self._trainer.args, self._trainer.callback_handler.train_dataloader)
+        options = replace(options, timeout_s=options.timeout_s + READ_S)
         return read_aside(options, partial(_describe_samples, options.dataset))
 
 

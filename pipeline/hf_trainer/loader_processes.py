@@ -15,12 +15,17 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from pipeline.core.hidden_rank import RankHidingInit, hide_rank_from
+from pipeline.frontend.options import resolve_options
+from pipeline.hf_trainer.checks import options_of
 from pipeline.loading.loader_options import LoaderOptions
-from pipeline.loading.processes import become_worker
+from pipeline.loading.processes import become_worker, programs_start_method
 from pipeline.loading.startup_process import StartupProcess
 from pipeline.models.global_rng import kept_generators
+from pipeline.train.run import deadline
 
 T = TypeVar("T")
+
+SAMPLES_PER_TIMEOUT = 256  # a call that reads more samples gets a longer timeout, in proportion
 
 
 @dataclass
@@ -68,14 +73,21 @@ def _hiding_rank(dataset: Any, worker_init_fn: Any) -> Any:
 
 def options_of_arguments(args: Any, dataset: Any) -> LoaderOptions:
     """Return the options of one process like those of Trainer's own loader of a data set, or of none."""
-    method = args.dataloader_multiprocessing_context
     return LoaderOptions(
         workers=min(1, args.dataloader_num_workers),  # as one of several, it would get only a share of a stream
+        timeout_s=deadline(resolve_options(options_of(args), []).settings),
         seed=args.seed,
         dataset=dataset,
         worker_init_fn=_hiding_rank(dataset, None),
-        context=multiprocessing.get_context(method) if isinstance(method, str) else method,
+        context=_context_like_torch(args.dataloader_multiprocessing_context),
     )
+
+
+def _context_like_torch(given: Any) -> Any:
+    """Return the context in which a DataLoader with this `multiprocessing_context` starts its workers; None to fork."""
+    if given is None and programs_start_method() != "fork":
+        given = programs_start_method()
+    return multiprocessing.get_context(given) if isinstance(given, str) else given
 
 
 def options_of_loader(args: Any, loader: Any) -> LoaderOptions:
@@ -85,10 +97,16 @@ def options_of_loader(args: Any, loader: Any) -> LoaderOptions:
         return options
     init = _hiding_rank(loader.dataset, loader.worker_init_fn)
     workers = min(1, loader.num_workers)
-    return replace(options, workers=workers, worker_init_fn=init, context=loader.multiprocessing_context)
+    context = _context_like_torch(loader.multiprocessing_context)
+    return replace(options, workers=workers, worker_init_fn=init, context=context)
+
+
+def with_time_for(options: LoaderOptions, samples: int) -> LoaderOptions:
+    """Return the options of a process that reads this many samples in one call, as of a large job's global batch."""
+    return replace(options, timeout_s=options.timeout_s * max(1.0, samples / SAMPLES_PER_TIMEOUT))
 
 
 def read_aside(options: LoaderOptions, read: Callable[[], T]) -> T:
     """Return the result of a function that reads samples; it gets a process of its own, if the loader has any."""
     with closing(StartupProcess(options, [read])) as process:
-        return process.call(read, is_long=True)
+        return process.call(read)
