@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import copy
 import math
-from collections import UserDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, pairwise
@@ -24,7 +23,7 @@ import torch
 from typing_extensions import override
 
 from pipeline.errors import UserError
-from pipeline.loading.collate import mapping_like
+from pipeline.hf_trainer.kept_samples import copies_of, sealed
 from pipeline.loading.counting import Count, LabelCount
 from pipeline.models.replay.rows import Rows
 from pipeline.unchanged.trainer_program import SPLIT_REMEDY
@@ -58,10 +57,21 @@ class StandIn:
 
 
 class KeepingCollator(StandIn):
-    """Adds its samples to a batch that has no row per sample, such as packed sequences or pairs of answers."""
+    """Adds its samples to a batch that has no row per sample, such as packed sequences or pairs of answers.
+
+    Args:
+        seals: whether to keep deep copies, as the raw samples of a stream need.
+    """
+
+    _seals: bool
+
+    def __init__(self, collator: Any, *, seals: bool) -> None:
+        super().__init__(collator)
+        vars(self)["_seals"] = seals
 
     def __call__(self, samples: Sequence[Any]) -> Any:
-        copies = copies_of(samples)
+        copies = sealed(samples) if self._seals else None
+        copies = copies or copies_of(samples)
         batch = self._original(samples)
         if not isinstance(batch, Mapping):
             return batch
@@ -73,18 +83,6 @@ class KeepingCollator(StandIn):
 
 def without_samples(inputs: Mapping[str, Any]) -> dict[str, Any]:
     return {key: value for key, value in inputs.items() if key != SAMPLES}
-
-
-def copies_of(samples: Sequence[Any]) -> list[Any]:
-    """Return samples that a collator may remove keys from, and whose lists it may extend."""
-    return [_copy_of(sample) if isinstance(sample, Mapping) else sample for sample in samples]
-
-
-def _copy_of(sample: Mapping[Any, Any]) -> Any:
-    values = {key: value.copy() if type(value) is list else value for key, value in sample.items()}
-    if isinstance(sample, UserDict):  # such as a tokenizer's output, whose methods a collator may use
-        return mapping_like(sample, values)
-    return values
 
 
 class Batch:

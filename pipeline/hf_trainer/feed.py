@@ -136,7 +136,7 @@ class Feed:
         if self._why_whole is not None:
             return None
         if has_stream(loader):
-            return StreamRows(loader, trainer.data_collator, trainer.args)
+            return StreamRows(loader, trainer.data_collator, trainer.args, is_resumed=trainer.state.global_step > 0)
         return IndexedRows(loader, trainer.data_collator, trainer.args)
 
     def close(self) -> None:

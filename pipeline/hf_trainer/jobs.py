@@ -9,6 +9,7 @@ from typing import Any
 
 import transformers
 from accelerate.optimizer import AcceleratedOptimizer
+from torch.utils.data import IterableDataset
 
 from pipeline.cluster.world import World
 from pipeline.core import patches
@@ -163,12 +164,11 @@ class Jobs:
         """Return the loader that a single process would have for the batches of all pipelines."""
         trainer = self._trainer
         size = self.running.settings.global_batch_size(self.world.num_pipelines)
+        collator = KeepingCollator(trainer.data_collator, seals=isinstance(trainer.train_dataset, IterableDataset))
         with (
             patches.GLOBAL_LOADER.applied(trainer.args, per_device_train_batch_size=size),
             patches.AS_PROCESS_ZERO.applied(trainer.args.distributed_state, process_index=0),
-            patches.GLOBAL_LOADER.applied(
-                trainer, _train_batch_size=size, data_collator=KeepingCollator(trainer.data_collator)
-            ),
+            patches.GLOBAL_LOADER.applied(trainer, _train_batch_size=size, data_collator=collator),
         ):
             loader = make_loader()
         hide_rank_in_loader(loader)

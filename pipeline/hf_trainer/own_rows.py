@@ -1,8 +1,8 @@
 """The loaders that give a pipeline its rows of the training batches: of a data set with indices, or of a stream.
 
 A loader reads ahead. Meanwhile the pipeline's portion may change, at the start of the job or when the ranks turn to one
-rank's batches. A data set's loader then starts again at the batch at hand. A stream cannot, so each of its batches
-brings all its raw samples along, to be collated again.
+rank's batches. A data set's loader then starts again at the batch at hand. A stream's loader processes start again from
+the beginning and skip, as in a resume. A stream without such processes goes on, since its samples are still at hand.
 """
 
 from __future__ import annotations
@@ -12,19 +12,21 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain, islice
-from time import perf_counter
+from time import monotonic, perf_counter
 from typing import Any, NamedTuple, TypeVar
 
 import torch
-from torch.utils.data import get_worker_info
 from typing_extensions import override
 
-from pipeline.hf_trainer.batches import Batch, copies_of, shares
-from pipeline.hf_trainer.loader_processes import WorkerInit, options_of_loader
+from pipeline.core.log import get_logger
+from pipeline.hf_trainer.batches import Batch, shares
+from pipeline.hf_trainer.kept_samples import sealed
+from pipeline.hf_trainer.loader_processes import WorkerInit, options_of_loader, with_time_for
 from pipeline.hf_trainer.row_reading import (
     Request,
     Requests,
     RowReader,
+    checksum_of_order,
     digests_alone,
     loader_like,
     prepared_like,
@@ -32,11 +34,16 @@ from pipeline.hf_trainer.row_reading import (
     seed_of,
     spread_over,
 )
-from pipeline.hf_trainer.stream_collating import StreamCollator, packed_samples, unpacked_samples
+from pipeline.hf_trainer.stream_collating import StreamCollator
 from pipeline.loading.copies import sample_digest
 from pipeline.loading.startup_process import StartupProcess
 
+logger = get_logger(__name__)
+
 T = TypeVar("T")
+
+# An unseeded stream may begin alike on all ranks by chance, as with few shards. It then soon begins that way again.
+SAME_START_S = 10.0
 
 
 class Portion(NamedTuple):
@@ -67,7 +74,9 @@ class OwnRows(ABC):
 
     def __init__(self, global_loader: Any, reader: object, args: Any) -> None:
         self._global_loader = global_loader
-        self._side = StartupProcess(options_of_loader(args, global_loader), [reader])
+        batch_size = getattr(global_loader.batch_sampler, "batch_size", None) or 1
+        self._side = StartupProcess(with_time_for(options_of_loader(args, global_loader), batch_size), [reader])
+        self._iterator: Iterator[Any] | None = None  # the loop's, or that of a loader that has started again
         self._has_used_side = False  # in the current update
         self._portion = EVERYTHING
         self._epoch_key: tuple[int, ...] = ()
@@ -75,6 +84,7 @@ class OwnRows(ABC):
     def begin_epoch(self, epoch_key: tuple[int, ...], worker_seed: int) -> None:
         """Take what the seeds of the epoch's batches depend on, and the seed of this pipeline's processes."""
         self._epoch_key = epoch_key
+        self._iterator = None
         if not self._global_loader.persistent_workers:  # the program may have changed its data set
             self._side.close()
 
@@ -92,6 +102,12 @@ class OwnRows(ABC):
 
     def close(self) -> None:
         self._side.close()
+        self._iterator = None
+        self.loader = None
+
+    def _end_iterator(self) -> None:
+        if isinstance(self._iterator, Generator):  # such as Accelerate's; that ends its processes
+            self._iterator.close()
 
     def _aside(self, function: Callable[..., T], *arguments: Any) -> T:
         self._has_used_side = True
@@ -128,7 +144,6 @@ class IndexedRows(OwnRows):
         self._sampled: Iterator[tuple[int, Sequence[Any]]] = iter(())
         read_ahead = global_loader.num_workers * (global_loader.prefetch_factor or 0) + 1  # Accelerate keeps one more
         self._latest = deque[Request](maxlen=args.gradient_accumulation_steps + read_ahead)
-        self._iterator: Iterator[Any] | None = None
         self._is_first_update = True
         self._restore_generators = saved_generators(global_loader)
         self._make_loader()
@@ -144,19 +159,12 @@ class IndexedRows(OwnRows):
     def begin_epoch(self, epoch_key: tuple[int, ...], worker_seed: int) -> None:
         super().begin_epoch(epoch_key, worker_seed)
         self._init.seed = worker_seed
-        self._iterator = None
         self._latest.clear()
 
     @override
     def end_update(self) -> None:
         super().end_update()
         self._is_first_update = False
-
-    @override
-    def close(self) -> None:
-        super().close()
-        self._iterator = None
-        self.loader = None
 
     def _begin_sampling(self) -> Iterator[Request]:
         self._sampled = enumerate(self._global_loader.batch_sampler)
@@ -187,8 +195,7 @@ class IndexedRows(OwnRows):
 
     def _start_again(self, number: int) -> None:
         """Go on with a new loader, from the batch with this number."""
-        if isinstance(self._iterator, Generator):  # Accelerate's; that ends its processes
-            self._iterator.close()
+        self._end_iterator()
         outdated = [(request.number, request.indices) for request in self._latest if request.number >= number]
         self._latest.clear()
         self._sampled = chain(outdated, self._sampled)
@@ -218,20 +225,40 @@ class IndexedRows(OwnRows):
 
 
 class StreamRows(OwnRows):
-    """Reads all raw samples of a stream, so that their order is that of one process, and collates only some."""
+    """Reads all raw samples of a stream, so that their order is that of one process, and collates only some.
 
-    def __init__(self, global_loader: Any, collator: Any, args: Any) -> None:
-        self._collator = _PortionCollator(global_loader, collator)
+    Args:
+        is_resumed: whether the loop may skip batches before its first one.
+    """
+
+    def __init__(self, global_loader: Any, collator: Any, args: Any, *, is_resumed: bool) -> None:
+        self._collator = _PortionCollator(global_loader, collator, seals_all=is_resumed)
         super().__init__(global_loader, self._collator, args)
-        batching = {"batch_size": global_loader.batch_size, "drop_last": global_loader.drop_last}
-        base = loader_like(global_loader, global_loader.dataset, collate_fn=self._collator, **batching)
-        self.loader = prepared_like(global_loader, base)
+        self._first_place: _Place | None = None  # where the loop has begun this epoch
+        self._checksum = 0  # covers the raw samples of the epoch's batches so far
+        # For each batch of the current update, that checksum as it was before the batch.
+        self._checksums_before = deque[tuple[_Place, int]](maxlen=args.gradient_accumulation_steps)
+        self._seeding = global_loader.generator or torch.default_generator  # gives the loader's processes their seeds
+        self._seeding_state = self._seeding.get_state()
+        self._make_loader()
+
+    def _make_loader(self) -> Any:
+        loader = self._global_loader
+        batching = {"batch_size": loader.batch_size, "drop_last": loader.drop_last}
+        base = loader_like(loader, loader.dataset, collate_fn=self._collator, **batching)
+        self.loader = prepared_like(loader, base)
+        return base
 
     @override
     def begin_epoch(self, epoch_key: tuple[int, ...], worker_seed: int) -> None:
         """The processes keep torch's seeds, since all pipelines need the same stream."""
         super().begin_epoch(epoch_key, worker_seed)
         self._collator.epoch_seed.fill_(seed_of(*epoch_key))
+        self._collator.skipped.fill_(0)
+        self._seeding_state = self._seeding.get_state()
+        self._first_place = None
+        self._checksum = 0
+        self._checksums_before.clear()
 
     @override
     def take_portion(self, portion: Portion) -> None:
@@ -240,17 +267,70 @@ class StreamRows(OwnRows):
         super().take_portion(portion)
 
     @override
-    def close(self) -> None:
-        super().close()
-        self.loader = None
-
-    @override
     def batches(self, of_loop: Iterator[Any]) -> Iterator[tuple[Any, Request]]:
-        for inputs, request in of_loop:
+        if self._iterator is None:
+            self._iterator = of_loop
+            if isinstance(of_loop, Generator):  # it starts its processes only now, after a resume has set the generator
+                self._seeding_state = self._seeding.get_state()
+        return self._further_batches()
+
+    def _further_batches(self) -> Iterator[tuple[Any, Request]]:
+        while self._iterator is not None and (loaded := next(self._iterator, None)) is not None:
+            inputs, request = loaded
+            if self._first_place is None:
+                self._first_place = request.place
+                self._collator.seals_all.fill_(0)
             if self._is_outdated(request):
+                if self._needs_new_loader(request):
+                    self._start_again(request.place)
+                    continue
                 request = self._for_portion(request)
                 inputs = self._collate_again(request)
+            self._checksums_before.append((request.place, self._checksum))
+            self._add_to_checksum(request)
             yield inputs, request
+
+    def _needs_new_loader(self, request: Request) -> bool:
+        """Whether other rows of this batch, and of those that have been read ahead, must be read again."""
+        assert isinstance(request, _StreamRequest)
+        return self._global_loader.num_workers > 0 and request.whole_batch is None
+
+    def _start_again(self, first: _Place, *, patience_s: float = 0.0) -> None:
+        """Go on with new loader processes, which get the seeds of the old ones, from the batch at this place.
+
+        Args:
+            patience_s: for how long to start the stream yet again, if it begins with other samples than before.
+        """
+        self._end_iterator()
+        self._collator.skipped.fill_(first.turn)
+        expected = dict(self._checksums_before).get(first, self._checksum)
+        deadline = monotonic() + patience_s
+        self._skip_to(first)
+        while self._checksum != expected and monotonic() < deadline:
+            self._skip_to(first)
+        if self._checksum != expected:
+            logger.warning(
+                "warning: the stream was started again to divide its batches anew, and has yielded other samples than "
+                "before, so this epoch may miss or repeat some; seed what shuffles the stream"
+            )
+
+    def _skip_to(self, first: _Place) -> None:
+        self._iterator = iter(())
+        base = self._make_loader()
+        base.generator = torch.Generator().set_state(self._seeding_state)
+        loaded = iter(base)
+        base.generator = self._global_loader.generator
+        self._checksum = 0
+        for inputs, request in loaded:
+            if request.place >= first:
+                self._iterator = chain([(inputs, request)], loaded)
+                return
+            self._add_to_checksum(request)
+
+    def _add_to_checksum(self, request: _StreamRequest) -> None:
+        assert self._first_place is not None
+        if request.place >= self._first_place:  # a resume has skipped the earlier batches unseen
+            self._checksum = checksum_of_order([[self._checksum], request.order])
 
     def _for_portion(self, request: Request) -> Request:
         return replace(request, rows=self._portion.rows_of(len(request.indices)), read_s=0.0)
@@ -268,13 +348,24 @@ class StreamRows(OwnRows):
     @override
     def digests(self, request: Request) -> list[int | None]:
         assert isinstance(request, _StreamRequest)
-        if request.whole_batch is not None:
+        if request.samples is None:
             return []
         return self._aside(_PortionCollator.digests, self._collator, request)
 
     @override
     def again(self, requests: Sequence[Request]) -> list[Any]:
-        return [self._collate_again(self._for_portion(request)) for request in requests]
+        if not any(map(self._needs_new_loader, requests)):
+            return [self._collate_again(self._for_portion(request)) for request in requests]
+        assert isinstance(requests[0], _StreamRequest)
+        self._start_again(requests[0].place, patience_s=SAME_START_S)
+        return [inputs for inputs, _ in islice(self._further_batches(), len(requests))]
+
+
+class _Place(NamedTuple):
+    """Where a batch comes in an epoch: a loader's processes yield in turn, until each has ended."""
+
+    turn: int
+    process: int
 
 
 @dataclass(frozen=True)
@@ -283,12 +374,13 @@ class _StreamRequest(Request):
 
     Attributes:
         raw_digests: of a few of all its samples.
-        samples: all of them; from a loader's process, as `packed_samples` returns them.
-        whole_batch: in their place if they cannot be pickled. A pipeline's rows are then taken from it.
+        samples: all of them, sealed or uncollated. A loader's process sends them only where an epoch may begin.
+        whole_batch: in their place if they cannot be sealed. A pipeline's rows are then taken from it.
     """
 
+    place: _Place = _Place(0, 0)  # noqa: RUF009
     raw_digests: tuple[int | None, ...] = ()
-    samples: Any = None
+    samples: list[Any] | None = None
     whole_batch: Any = None
 
     @property
@@ -301,42 +393,59 @@ class _PortionCollator(StreamCollator):
     """Collates a pipeline's rows of each training batch.
 
     Attributes:
-        epoch_seed, portion: shared with the loader's processes.
+        epoch_seed, portion: shared with the loader's processes, like the next two.
+        skipped: how many batches each process leaves uncollated, after the loader has started again.
+        seals_all: whether any batch may be the loop's first, whose samples the trials and comparisons need.
     """
 
-    def __init__(self, loader: Any, collator: Any) -> None:
+    def __init__(self, loader: Any, collator: Any, *, seals_all: bool) -> None:
         super().__init__(loader, collator)
         self.own_collator = collator
         self.epoch_seed = self._shared(0)
         self.portion = self._shared(EVERYTHING)
+        self.skipped = self._shared(0)
+        self.seals_all = self._shared(seals_all)
+        self._could_seal = True  # if not, later batches are tried too, so that `seals_all` changes no result
 
     def __call__(self, samples: list[Any]) -> tuple[Any, Request]:
         started = perf_counter()
         request = self._request_for(samples)
-        if request.samples is None:
-            whole_batch = self._collate(samples, request.whole())
-            return whole_batch, replace(request.whole(), whole_batch=whole_batch)
+        if request.place.turn < int(self.skipped):
+            return None, request
+
+        is_first = request.place.turn == 0 or bool(self.seals_all)
+        if is_first or not self._could_seal or not self._has_processes:
+            kept = sealed(samples) if is_first or self._has_processes else _with_sealed(samples, request.own_indices)
+            self._could_seal = kept is not None
+            if kept is None:
+                whole_batch = self._collate(samples, request.whole())
+                return whole_batch, replace(request.whole(), whole_batch=whole_batch)
+            request = replace(request, samples=kept)
         batch = self._collate(samples, request)
         return batch, replace(request, read_s=perf_counter() - started)
 
     def _request_for(self, samples: list[Any]) -> _StreamRequest:
         epoch_seed = int(self.epoch_seed)
-        process, count = self._count_batch(epoch_seed)
-        seed = seed_of(epoch_seed, process, count)
-
+        process, turn = self._count_batch(epoch_seed)
+        seed = seed_of(epoch_seed, process, turn)
         rows = Portion(*self.portion.tolist()).rows_of(len(samples))
-        if get_worker_info() is None:
-            kept: Any = list(samples)
-            for row in rows or range(1):  # the collator may change these
-                (kept[row],) = copies_of([samples[row]])
-        else:
-            kept = packed_samples(samples)
         digests = tuple(map(sample_digest, spread_over(samples)))
-        return _StreamRequest(tuple(range(len(samples))), rows, seed, raw_digests=digests, samples=kept)
+        return _StreamRequest(tuple(range(len(samples))), rows, seed, place=_Place(turn, process), raw_digests=digests)
 
     def again(self, request: _StreamRequest) -> Any:
-        return self._collate(unpacked_samples(request.samples), request)
+        assert request.samples is not None
+        return self.collate_copies(request.samples, request)
 
     def digests(self, request: _StreamRequest) -> list[int | None]:
-        samples = unpacked_samples(request.samples)
-        return digests_alone(lambda alone: self._collate(samples, alone), spread_over(request.indices))
+        samples = request.samples
+        assert samples is not None
+        return digests_alone(lambda alone: self.collate_copies(samples, alone), spread_over(request.indices))
+
+
+def _with_sealed(samples: list[Any], rows: Sequence[int]) -> list[Any] | None:
+    """Return the samples with those of these rows sealed; None if they cannot be."""
+    of_rows = sealed([samples[row] for row in rows])
+    if of_rows is None:
+        return None
+    by_row = dict(zip(rows, of_rows, strict=True))
+    return [by_row.get(row, sample) for row, sample in enumerate(samples)]

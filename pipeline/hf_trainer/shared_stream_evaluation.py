@@ -7,20 +7,19 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cache
 from itertools import chain, islice, pairwise
 from typing import Any
 
 import torch
-from torch import Tensor
 from torch.utils.data import get_worker_info
 from transformers.trainer_pt_utils import find_batch_size
 from transformers.trainer_utils import has_length
 from typing_extensions import override
 
-from pipeline.hf_trainer.batches import copies_of
 from pipeline.hf_trainer.evaluation_batches import EvaluationBatches
+from pipeline.hf_trainer.kept_samples import sealed
 from pipeline.hf_trainer.loader_processes import options_of_loader
 from pipeline.hf_trainer.row_reading import (
     Request,
@@ -34,7 +33,7 @@ from pipeline.hf_trainer.row_reading import (
     spread_over,
 )
 from pipeline.hf_trainer.shared_evaluation import Round, SharedEvaluation, assign, inform_of_unshared
-from pipeline.hf_trainer.stream_collating import StreamCollator, packed_samples, unpacked_samples
+from pipeline.hf_trainer.stream_collating import StreamCollator
 from pipeline.loading.copies import sample_digest
 from pipeline.loading.startup_process import StartupProcess
 
@@ -48,19 +47,13 @@ class _RawBatch:
     Attributes:
         pipeline: whose turn it is.
         digests: of a few of its samples.
-        samples: from a loader's process, as `packed_samples` returns them.
+        samples: sealed, unless they stay in the training process uncollated; None if they cannot be sealed.
     """
 
     pipeline: int
     request: Request
     digests: tuple[int | None, ...]
     samples: Any
-
-    def in_private_memory(self) -> _RawBatch:
-        """Return a batch that can be kept: the shared memory of a container may be small."""
-        if isinstance(self.samples, Tensor):
-            return replace(self, samples=self.samples.clone())
-        return self
 
 
 Loaded = tuple[Any, _RawBatch]  # the first is the collated batch, or None
@@ -81,7 +74,7 @@ class SharedStreamEvaluation(SharedEvaluation):
         loader = self._own_loader()
         collator: _TakingTurns = collate_of(loader)
         collator.begin(self._loading_seed, self._job.batch_sizes)
-        loaded = ((inputs, raw.in_private_memory()) for inputs, raw in loader)
+        loaded = iter(loader)
 
         ahead: list[Loaded] = []  # a round's batches, and the one after them
         problem = self._known_problem()
@@ -141,7 +134,7 @@ class SharedStreamEvaluation(SharedEvaluation):
                 assert present is not None
                 inputs, raw = present
                 if inputs is None:
-                    inputs = side.call(_TakingTurns.again, collator, raw)
+                    inputs = side.call(_TakingTurns.collate_copies, collator, raw.samples, raw.request)
                 self._last = number if following is None else None
                 with self._at_batch(number):
                     self._note_size(find_batch_size(inputs))  # type: ignore[no-untyped-call]
@@ -202,17 +195,13 @@ class _TakingTurns(StreamCollator):
         pipeline = turns[(count + process) % len(turns)]
         request = Request.for_all(range(len(samples)), seed_of(seed, process, count))
 
-        is_loader_process = get_worker_info() is not None
         digests = tuple(map(sample_digest, spread_over(samples)))
-        raw = _RawBatch(pipeline, request, digests, packed_samples(samples) if is_loader_process else samples)
-        if pipeline != self._pipeline and raw.samples is not None:
+        is_own = pipeline == self._pipeline
+        kept = sealed(samples) if is_own or get_worker_info() is not None else samples
+        raw = _RawBatch(pipeline, request, digests, kept)
+        if not is_own and kept is not None:
             return None, raw
-        if not is_loader_process:  # the collator may change them
-            samples = copies_of(samples)
         return self._collate(samples, request), raw
-
-    def again(self, raw: _RawBatch) -> Any:
-        return self._collate(unpacked_samples(raw.samples), raw.request)
 
 
 @cache

@@ -1,11 +1,7 @@
-"""What the loaders of a Trainer's streams share, in training and in evaluations: seeds, and raw samples that are kept.
-
-A stream cannot be read again. So each batch brings its raw samples along, in case other rows of it must be collated.
-"""
+"""What the loaders of a Trainer's streams share, in training and in evaluations: the count of batches, and seeds."""
 
 from __future__ import annotations
 
-import pickle
 from collections.abc import Sequence
 from typing import Any
 
@@ -13,11 +9,8 @@ import torch
 from torch import Tensor
 from torch.utils.data import get_worker_info
 
-from pipeline.hf_trainer.batches import copies_of
+from pipeline.hf_trainer.kept_samples import copies_of, sealed
 from pipeline.hf_trainer.row_reading import Request, RowCollator
-from pipeline.loading.startup_process import pickled
-
-PIPED_BYTES = 1 << 16  # more raw samples go through shared memory, which the training process need not read
 
 
 class StreamCollator:
@@ -50,21 +43,8 @@ class StreamCollator:
         with self._rows.drawing(request):
             return self._rows.collate([samples[index] for index in request.own_indices])
 
-
-def packed_samples(samples: list[Any]) -> bytes | Tensor | None:
-    """Return samples in a form that costs the training process nothing to receive; None if they cannot be pickled."""
-    try:
-        data = pickled(samples)
-    except Exception:  # a sample's own class may raise anything
-        return None
-    if len(data) <= PIPED_BYTES:
-        return data
-    return torch.frombuffer(bytearray(data), dtype=torch.uint8)
-
-
-def unpacked_samples(kept: list[Any] | bytes | Tensor) -> list[Any]:
-    """Return samples that a collator may change."""
-    if isinstance(kept, list):
-        return copies_of(kept)
-    samples: list[Any] = pickle.loads(kept if isinstance(kept, bytes) else kept.numpy().data)
-    return samples
+    def collate_copies(self, kept: Sequence[Any], request: Request) -> Any:
+        """Collate samples that are sealed or that no collator has got, and leave them as they are."""
+        samples = [kept[index] for index in request.own_indices]
+        with self._rows.drawing(request):
+            return self._rows.collate(copies_of(sealed(samples) or samples))

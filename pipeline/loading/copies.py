@@ -6,8 +6,10 @@ masks and unequal shares, so the ranks compare samples that have not been collat
 
 from __future__ import annotations
 
+import io
 import os
 import zlib
+from collections import UserDict
 from collections.abc import Mapping, Sequence
 from contextlib import closing
 from dataclasses import fields, is_dataclass
@@ -18,6 +20,7 @@ from typing import Any
 import numpy as np
 import torch
 from PIL.Image import Image
+from PIL.ImageFile import ImageFile
 from torch import Tensor
 from typing_extensions import override
 
@@ -33,10 +36,13 @@ logger = get_logger(__name__)
 
 REPEATED_READS = 3  # of one index
 _MAX_OBJECTS = 64  # in a sample, whose attributes are looked into
+_DIGESTED_BYTES = 1 << 16  # the start of an image's file that tells it from others
 
 
 def sample_digest(sample: Any) -> int | None:
     """Return a checksum of a sample in any format, the same in every process; None unless all of it can be read.
+
+    It never raises, decodes an image, moves in a file or runs the `__getitem__` of a lazy mapping. It is never stored.
 
     >>> sample_digest({"a": [1, 2], "b": "text"}) == sample_digest({"b": "text", "a": [1, 2]})
     True
@@ -47,8 +53,29 @@ def sample_digest(sample: Any) -> int | None:
     False
     """
     walker = _Digest()
-    walker.add(sample)
+    try:
+        walker.add(sample)
+    except Exception as error:  # a sample's own class may raise anything
+        logger.debug("a sample has no checksum: %r", error)
+        return None
     return walker.crc if walker.is_whole else None
+
+
+def is_undecoded_image(value: Any) -> bool:
+    """Return whether this is a result of `Image.open` whose pixels have yet to be read from its file."""
+    if not issubclass(type(value), ImageFile) or getattr(value, "fp", None) is None:
+        return False
+    return bool(value.tile) or vars(value).get("_im") is None  # WebP has no tiles before it is decoded
+
+
+def encoded_bytes(image: Any, limit: int = -1) -> bytes:
+    """Return the content of an undecoded image's file, up to `limit` bytes, and keep the file's position."""
+    position = image.fp.tell()
+    image.fp.seek(0)
+    try:
+        return bytes(image.fp.read(limit))
+    finally:
+        image.fp.seek(position)
 
 
 class _Digest(SampleWalker):
@@ -58,6 +85,15 @@ class _Digest(SampleWalker):
 
     def _add_bytes(self, data: bytes) -> None:
         self.crc = zlib.crc32(data, zlib.crc32(b"%d:" % len(data), self.crc or 0))
+
+    @override
+    def add_mapping(self, values: Mapping[Any, Any]) -> None:
+        if isinstance(values, UserDict):
+            self.add(values.data)
+        elif isinstance(values, dict):
+            super().add_mapping(dict(dict.items(values)))
+        else:
+            self._add_object(values)
 
     @override
     def add_sequence(self, values: Sequence[Any], column: str) -> None:
@@ -77,6 +113,10 @@ class _Digest(SampleWalker):
     def add_other(self, value: Any, column: str) -> None:
         if isinstance(value, np.ndarray) and value.dtype.hasobject:
             self.add(value.tolist())
+        elif is_undecoded_image(value):
+            self._add_bytes(encoded_bytes(value, _DIGESTED_BYTES))
+        elif isinstance(value, io.BytesIO):
+            self._add_bytes(value.getvalue())
         elif isinstance(value, Image | np.ndarray | np.generic):
             self._add_bytes(value.tobytes())
         elif isinstance(value, bytes | bytearray | memoryview):
@@ -85,7 +125,7 @@ class _Digest(SampleWalker):
             self.add(os.fspath(value))
         elif value is None or isinstance(value, str | Number | Enum | torch.dtype):
             self._add_bytes(repr(value).encode(errors="replace"))
-        elif hasattr(value, "iloc"):  # a row or a frame of pandas
+        elif hasattr(type(value), "iloc"):  # a row or a frame of pandas
             self.add_other(np.asarray(value), column)
         else:
             self._add_object(value)

@@ -165,7 +165,7 @@ class _Caller:
         if self.memory is not None:
             with suppress(Exception):  # it is too large, or `pickled` reports the error
                 self.memory.seek(0)
-                _ResultPickler(self.memory, pickle.HIGHEST_PROTOCOL).dump(result)
+                ResultPickler(self.memory, pickle.HIGHEST_PROTOCOL).dump(result)
                 return self.memory.tell()
         return pickled(result)
 
@@ -222,7 +222,7 @@ def pickled(value: Any) -> bytes:
     """Return a batch or a sample as bytes, for `pickle.loads` in the process that has started this one."""
     file = io.BytesIO()
     try:
-        _ResultPickler(file, pickle.HIGHEST_PROTOCOL).dump(value)
+        ResultPickler(file, pickle.HIGHEST_PROTOCOL).dump(value)
     except (pickle.PicklingError, TypeError) as error:
         raise UserError(
             f"a batch cannot be sent from a loader process ({error}); keep only tensors and plain values in it, or "
@@ -231,7 +231,7 @@ def pickled(value: Any) -> bytes:
     return file.getvalue()
 
 
-class _ResultPickler(pickle.Pickler):
+class ResultPickler(pickle.Pickler):
     """Pickles a tensor without the rest of its storage, and also classes and functions that cannot be imported."""
 
     @override

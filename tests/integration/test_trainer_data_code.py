@@ -1,6 +1,7 @@
 """Where and how often a Trainer's pipelines run the code of a data set or a stream, against plain loops."""
 
 import gc
+import io
 import json
 import os
 import random
@@ -12,6 +13,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from PIL import Image
 from torch.testing import assert_close
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
@@ -284,6 +286,42 @@ def test_a_pipeline_collates_only_its_rows_of_a_stream(layout, workers):
     further.subtract([*own, SAMPLES - 1, *range(8)])  # the first batch is also collated whole
     assert min(further.values()) == 0 and further.total() == COMPARED_SAMPLES
     assert {in_loader for _, in_loader in noted("decoded")} == {bool(workers)}
+
+
+class Consumed(IterableDataset):
+    """Yields what can be collated only once. The images of the samples 2 and 19 are truncated."""
+
+    def __iter__(self):
+        for index in range(SAMPLES):
+            picture = io.BytesIO()
+            Image.frombytes("L", (32, 32), random.Random(index).randbytes(1024)).save(picture, "JPEG")
+            image = Image.open(io.BytesIO(picture.getvalue()[: 600 if index % 17 == 2 else None]))
+            yield {"file": io.BytesIO(bytes([index])), "meta": {"index": index}, "image": image}
+
+
+def consume(samples):
+    indices = [sample["meta"].pop("index") for sample in samples]
+    for index, sample in zip(indices, samples, strict=True):
+        assert sample["file"].read() == bytes([index])
+        try:
+            sample["image"].load()
+        except OSError:
+            assert index % 17 == 2
+    return collate([row(index) for index in indices])
+
+
+@scenario("2x2")
+@thorough(except_cases=["2x2-0"])
+@pytest.mark.parametrize(("layout", "workers"), [("2x2", 0), ("1x4", 1)])
+def test_a_collator_may_use_up_a_streams_samples(layout, workers):
+    with in_layout(layout), logged_lines() as lines:
+        trainer = build(Consumed(), collator=consume, max_steps=12, dataloader_num_workers=workers)
+        loss = trainer.evaluate(Consumed())["eval_loss"]
+        trainer.train()
+        trainer.end()
+    assert loss == pytest.approx(plain_loss(Rows()), abs=1e-5)
+    assert_close(trainer.model.state_dict(), plain_loop(epochs=2)[0])
+    assert not [line for line in lines if "warning" in line or READS_ALL in line or EVALUATES_ALL in line]
 
 
 def evaluated(layout, data, **arguments):

@@ -23,7 +23,7 @@ EXEMPT_FILES = {
 }  # these read files, through their own restricted unpickler
 EXEMPT_FILES.add("pipeline/split/pickling.py")  # it reads only from a line under the launcher's key; see test_lines.py
 EXEMPT_FILES |= {
-    "pipeline/hf_trainer/stream_collating.py",
+    "pipeline/hf_trainer/kept_samples.py",
     "pipeline/loading/processes.py",
     "pipeline/loading/startup_process.py",
     "pipeline/loading/stream_processes.py",
