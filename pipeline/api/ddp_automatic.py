@@ -1,7 +1,7 @@
 """What `--ddp --compressor int8` does in a rank: every DDP model gets the int8 hook, and a slow rank is named.
 
-    the wrapper is made          one with its own group, or with the Python reducer, is left alone
-    first training forward       the ranks connect, before the activations fill the memory
+    the wrapper is made          one with its own group, or with the Python reducer, is left alone. For the first of the
+                                 others the ranks connect, before activations fill the memory
     first gradient               the hook is registered, unless the program has registered one by then
 
 Frameworks register hooks as late as in their first step, and some programs call `forward` directly. A parameter's
@@ -20,15 +20,16 @@ from torch.distributed import GradBucket  # type: ignore[attr-defined]
 from torch.nn.parallel import DistributedDataParallel
 from typing_extensions import override
 
+from pipeline.api.ddp_connection import connect
 from pipeline.api.ddp_hook import HookState, comm_hook
 from pipeline.api.ddp_speeds import SpeedReport
-from pipeline.api.ddp_wrappers import hook_name
+from pipeline.api.ddp_wrappers import constructor_is_collective, hook_name, trained_parameters
 from pipeline.core.log import get_logger
 from pipeline.torch_internals import private, without_dynamo
 
 logger = get_logger(__name__)
 
-# Of the wrappers that may get the hook; None until their first pass with gradients.
+# The wrappers that this module has seen, with their states once they have the hook.
 _states: weakref.WeakKeyDictionary[DistributedDataParallel, _TimedState | None] = weakref.WeakKeyDictionary()
 
 
@@ -44,12 +45,17 @@ class AutomaticHooks:
 
     def watch(self, wrapper: DistributedDataParallel, model: nn.Module) -> None:
         """Take note of a wrapper that is being made."""
-        if wrapper.process_group is not dist.group.WORLD:
-            self._leave(wrapper, model, "has a process group of its own")
+        trained = [each for each in trained_parameters(wrapper) if not nn.parameter.is_lazy(each)]
+        if not _is_like_default_group(wrapper.process_group, wrapper.device_type):
+            self.has_met_a_model = True
+            _leave(wrapper, model, "has a process group of only some ranks, or with another backend")
             return
         if private(wrapper, "_use_python_reducer"):
-            self._leave(wrapper, model, "uses DDP's Python reducer")
+            self.has_met_a_model = True
+            _leave(wrapper, model, "uses DDP's Python reducer")
             return
+        if trained and constructor_is_collective(wrapper):  # otherwise, the first bucket connects the ranks
+            connect(wrapper.process_group, trained[0].device)
         _states[wrapper] = None
         wrapper.register_forward_pre_hook(_before_forward, with_kwargs=True)
         reference = weakref.ref(wrapper)
@@ -60,22 +66,18 @@ class AutomaticHooks:
             if (living := reference()) is not None:
                 self._register(living)
 
-        trained = [each for each in model.parameters() if each.requires_grad and not nn.parameter.is_lazy(each)]
         handles = [each.register_hook(on_first_gradient) for each in trained]  # type: ignore[no-untyped-call]
 
     def _register(self, wrapper: DistributedDataParallel) -> None:
-        if obstacle := _obstacle(wrapper):
-            del _states[wrapper]
-            self._leave(wrapper, wrapper.module, obstacle)
-            return
-        wrapper.register_comm_hook(_state_of(wrapper), comm_hook)
         self.has_met_a_model = True
-
-    def _leave(self, wrapper: DistributedDataParallel, model: nn.Module, reason: str) -> None:
-        self.has_met_a_model = True
-        if wrapper.process_group.rank() == 0:
-            name = type(model).__name__
-            logger.warning(f"warning: --compressor int8 leaves the DDP model {name} as it is, since it {reason}")
+        if not hasattr(wrapper, "reducer"):
+            _leave(wrapper, wrapper.module, "delays the all-reduce of all its parameters")
+        elif (name := hook_name(wrapper)) is None:
+            state = _TimedState(wrapper)
+            _states[wrapper] = state
+            wrapper.register_comm_hook(state, comm_hook)
+        elif not any(hook is comm_hook for hook, _ in private(wrapper, "_comm_hooks")):
+            _leave(wrapper, wrapper.module, f"has the hook {name}")
 
 
 class _TimedState(HookState):
@@ -83,39 +85,48 @@ class _TimedState(HookState):
 
     def __init__(self, wrapper: DistributedDataParallel) -> None:
         super().__init__(wrapper)
+        # A model may refer to its wrapper, and Python cannot collect a cycle through DDP's reducer.
+        self._model = weakref.proxy(wrapper.module)
+        self._wrapper = weakref.ref(wrapper)
         self.speeds = SpeedReport(wrapper.device)
 
     @override
     def __getstate__(self) -> dict[str, Any]:
-        return {**super().__getstate__(), "speeds": None}
+        return {**super().__getstate__(), "_model": None, "speeds": None}
 
     @override
     def _average(self, bucket: GradBucket) -> torch.futures.Future[Tensor]:
         self.speeds.on_bucket(bucket)
         return super()._average(bucket)
 
-
-def _obstacle(wrapper: DistributedDataParallel) -> str | None:
-    if not hasattr(wrapper, "reducer"):
-        return "delays the all-reduce of all its parameters"
-    if name := hook_name(wrapper):
-        return f"has the hook {name}"
-    return None
+    @override
+    def _compare_settings(self, group: dist.ProcessGroup, device: torch.device) -> None:
+        """Make no collective, since all ranks have the default settings."""
 
 
-def _state_of(wrapper: DistributedDataParallel) -> _TimedState:
-    state = _states[wrapper] or _TimedState(wrapper)
-    _states[wrapper] = state
-    return state
+def _is_like_default_group(group: dist.ProcessGroup, device_type: str) -> bool:
+    """Return whether a group has all ranks, and the default group's backend for this type of device."""
+
+    def backends(of_group: dist.ProcessGroup | None) -> list[str]:
+        return [entry for entry in dist.get_backend_config(of_group).split(",") if entry.startswith(f"{device_type}:")]
+
+    return group.size() == dist.get_world_size() and backends(group) == backends(None)
+
+
+def _leave(wrapper: DistributedDataParallel, model: nn.Module, reason: str) -> None:
+    if wrapper.process_group.rank() == 0:
+        name = type(model).__name__
+        logger.warning(f"warning: --compressor int8 leaves the DDP model {name} as it is, since it {reason}")
 
 
 @without_dynamo
 def _before_forward(wrapper: DistributedDataParallel, args: Any, kwargs: Any) -> None:
-    """Connect the ranks, and start the clock. This is no method, since copies of the wrapper take their hooks along."""
-    if wrapper not in _states or not torch.is_grad_enabled():
+    """Start the clock. This is no method, since copies of the wrapper take their hooks along."""
+    if not torch.is_grad_enabled():
         return
-    if _states[wrapper] is None and _obstacle(wrapper):
-        return
-    state = _state_of(wrapper)
-    state.before_forward(wrapper)
-    state.speeds.before_forward(wrapper, (args, kwargs))
+    if wrapper not in _states and wrapper.training:
+        _states[wrapper] = None
+        if any(parameter.requires_grad for parameter in wrapper.parameters()):
+            _leave(wrapper, wrapper.module, "is a copy of a wrapper; copy the inner model, and wrap that")
+    if state := _states.get(wrapper):
+        state.speeds.before_forward(wrapper, (args, kwargs))

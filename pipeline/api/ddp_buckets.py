@@ -7,44 +7,31 @@ DDP's buckets mix matrices and vectors, without padding. Each is therefore copie
                     '------------------- int8 --------------------'------- exact -------'
 
 The copy is made piece by piece, since DDP's first bucket is the whole model. The result is written into DDP's own
-buffer, as `gradient_as_bucket_view` needs. Under NCCL the host only launches the exchange on a side stream; under Gloo
-a thread makes it.
+buffer, as `gradient_as_bucket_view` needs.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed import GradBucket  # type: ignore[attr-defined]
 
-from pipeline.cluster.json_collectives import gather_values
+from pipeline.api.ddp_connection import Connection
 from pipeline.core.all_reduce_codecs import BLOCK, INT8, describe_exact_limit, exact_limit
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
-from pipeline.replicas.all_reduce import BucketSpec, has_nccl
-from pipeline.replicas.buckets import int8_unit, round_up, two_level_traffic
-from pipeline.replicas.host_reduce.rendezvous import HostRendezvous
-from pipeline.replicas.int8_mean import Int8Exchange, exchange_stream, largest_part
+from pipeline.replicas.all_reduce import BucketSpec
+from pipeline.replicas.buckets import flat_traffic, two_level_traffic
 from pipeline.replicas.rounding_watch import Matrix, RoundingWatch
-from pipeline.sync.compression.int8_rows import is_quantised, trained_matrices
-from pipeline.torch_internals import group_timeout
+from pipeline.sync.compression.int8_rows import is_quantised
 
 logger = get_logger(__name__)
-
-
-def gather_from_ranks(value: Any, device: torch.device) -> list[Any]:
-    """Return every rank's value. It passes through the device only if the group takes no others' tensors."""
-    if "cpu:" in dist.get_backend_config():
-        device = torch.device("cpu")
-    return gather_values(value, dist.group.WORLD, device=device)
 
 
 def is_capturing(device: torch.device) -> bool:
@@ -128,50 +115,23 @@ class _Layout:
 
 
 class Int8Buckets:
-    """Exchanges DDP's buckets between hosts, one after another. All ranks make it at the same time."""
+    """Exchanges the buckets of one model, of which DDP averages the parameters `trained`.
 
-    def __init__(self, model: nn.Module, hosts: Sequence[str], device: torch.device) -> None:
-        matrices = trained_matrices(model.parameters())
-        sizes = [numel for numel, _ in matrices]
+    Attributes:
+        bytes_between_hosts: what all ranks have sent to other hosts so far.
+    """
+
+    def __init__(self, model: nn.Module, trained: Sequence[Tensor], connection: Connection) -> None:
+        matrices = [(each.numel(), each.dtype.itemsize) for each in trained if is_quantised(each.shape, each.dtype)]
         self._limit = exact_limit(matrices)
         self._names: dict[Tensor, str] = {parameter: name for name, parameter in model.named_parameters()}
-        self._hosts = hosts
-        self._unit = int8_unit(hosts)
+        self._connection = connection
+        self._hosts = connection.hosts
         self._layouts: dict[int, _Layout] = {}  # by the bucket's index
         self.bytes_between_hosts = 0
-
-        world: Any = dist.group.WORLD
-        timeout = group_timeout(world, device)
-        rendezvous = HostRendezvous(
-            rank=world.rank(),
-            stage=0,
-            host=hosts[world.rank()],
-            gather=partial(gather_from_ranks, device=device),
-            new_group=lambda ranks, backend: dist.new_group(list(ranks), timeout, backend),
-        )
-        nccl = has_nccl(world, device)
-        groups = rendezvous.host_groups(is_wanted=True, nccl=nccl)
-        assert groups is not None
-        largest = round_up(sum(round_up(numel, BLOCK) for numel in sizes), self._unit)
-        self._piece_size = largest_part(groups)
-        self._exchange_device = device if nccl else torch.device("cpu")
-        self._exchange = Int8Exchange(groups, largest, self._exchange_device)
-        self._stream = exchange_stream(device) if device.type == "cuda" else None
-        # Python joins this thread at exit. A daemon could be inside torch then, which aborts the process.
-        self._thread = None if nccl else ThreadPoolExecutor(1, "the exchange of int8 gradients")
-        if nccl:
-            self._warm_up(device, has_matrices=bool(sizes))
-        if world.rank() == 0:
-            logger.info(f"heturun's hook sends int8 between {groups.hosts} hosts")
-            logger.info(describe_exact_limit(self._limit, sizes))
-
-    def _warm_up(self, device: torch.device, *, has_matrices: bool) -> None:
-        """Make each collective once, since NCCL allocates its buffers only then."""
-        with self._on_side_stream(torch.cuda.current_stream(device).record_event()):
-            zeros = torch.zeros(self._unit, dtype=torch.float32, device=device)
-            self._exchange.average(zeros, None)
-            if has_matrices:
-                self._exchange.average(zeros, INT8)
+        if dist.get_rank() == 0:
+            logger.info(f"heturun's hook sends int8 between {len(set(self._hosts))} hosts")
+            logger.info(describe_exact_limit(self._limit, [numel for numel, _ in matrices]))
 
     def start(self, bucket: GradBucket, weight: float) -> torch.futures.Future[Tensor]:
         buffer = bucket.buffer()
@@ -180,47 +140,21 @@ class Int8Buckets:
             spec = BucketSpec(piece.numel, buffer.dtype, piece.codec)
             traffic = two_level_traffic(spec, self._hosts, passes_messages_on=True)
             self.bytes_between_hosts += traffic.between_hosts * len(self._hosts)
+        return self._connection.start(partial(self._average, buffer, layout, weight), buffer)
 
-        filled = torch.cuda.current_stream(buffer.device).record_event() if buffer.is_cuda else None
-        # With its device, a future makes the stream that waits for it wait for the one that has set its result.
-        mean: torch.futures.Future[Tensor] = torch.futures.Future(devices=[buffer.device] if buffer.is_cuda else None)
-
-        def average() -> None:
-            with self._on_side_stream(filled):
-                self._average(buffer, layout, weight)
-                mean.set_result(buffer)
-
-        def average_or_fail() -> None:
-            try:
-                average()
-            except Exception as error:
-                mean.set_exception(error)  # type: ignore[arg-type]
-
-        if self._thread is None:
-            average()
-            return mean
-        outcome = mean.then(lambda done: done.wait())  # DDP would take a bare exception for the result
-        self._thread.submit(average_or_fail)
-        return outcome
+    def stock_bytes(self, buffer: Tensor) -> int:
+        """Return what DDP's own all-reduce of a bucket sends between hosts."""
+        traffic = flat_traffic(BucketSpec(buffer.numel(), buffer.dtype, None), self._hosts, nccl=self._connection.nccl)
+        return traffic.between_hosts * len(self._hosts)
 
     def _layout_of(self, bucket: GradBucket) -> _Layout:
         """Return a bucket's layout. DDP rebuilds its buckets after the first update."""
         parameters = bucket.parameters()
         layout = self._layouts.get(bucket.index())
         if layout is None or layout.key != [id(parameter) for parameter in parameters]:
-            layout = _Layout(parameters, self._names, self._limit, self._unit, self._piece_size)
+            layout = _Layout(parameters, self._names, self._limit, self._connection.unit, self._connection.piece_size)
             self._layouts[bucket.index()] = layout
         return layout
-
-    @contextmanager
-    def _on_side_stream(self, filled: torch.cuda.Event | None) -> Iterator[None]:
-        if self._stream is None or filled is None:
-            yield
-            return
-        # Leaving a stream restores that of the thread's current device, which would get a context if it is another.
-        with torch.cuda.device(self._stream.device), torch.cuda.stream(self._stream):
-            self._stream.wait_event(filled)
-            yield
 
     def _average(self, buffer: Tensor, layout: _Layout, weight: float) -> None:
         """Replace the buffer by the mean. All that this allocates stays on its stream."""
@@ -238,7 +172,7 @@ class Int8Buckets:
     def _average_piece(self, piece: _Piece, buffer: Tensor, layout: _Layout, weight: float) -> None:
         is_divided = buffer.dtype == torch.float16  # as under DDP, since a sum could overflow
         factor = weight / len(self._hosts) if is_divided else weight
-        with layout.copy_of(piece, buffer, self._exchange_device) as packed:
+        with layout.copy_of(piece, buffer, self._connection.device) as packed:
             if factor != 1:
                 packed.mul_(factor)
-            self._exchange.average(packed, piece.codec, is_divided=is_divided)
+            self._connection.exchange.average(packed, piece.codec, is_divided=is_divided)

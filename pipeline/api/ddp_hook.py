@@ -5,13 +5,9 @@ DDP itself deals with `no_sync` and unused parameters. `ddp_buckets.py` exchange
 
 # Without postponed annotations, since DDP compares those of a hook with its own classes.
 
-import os
-import socket
-import time
-from collections import Counter
+import weakref
 from functools import cache
 from multiprocessing.context import get_spawning_popen
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -21,28 +17,25 @@ from torch.distributed import GradBucket  # type: ignore[attr-defined]
 from torch.nn.parallel import DistributedDataParallel
 from typing_extensions import override
 
-from pipeline.api.ddp_buckets import Int8Buckets, gather_from_ranks
+from pipeline.api.ddp_buckets import Int8Buckets, is_capturing
+from pipeline.api.ddp_connection import connect, gather_from_ranks
+from pipeline.api.ddp_report import WeightWatch
 from pipeline.api.ddp_sampler import ShareSampler
-from pipeline.api.ddp_wrappers import existing_wrappers, hook_name, may_join, when_wrapping
-from pipeline.core.all_reduce_codecs import INT8, PRETEND_HOSTS
+from pipeline.api.ddp_wrappers import existing_wrappers, may_join, trained_parameters, when_wrapping
+from pipeline.core.all_reduce_codecs import INT8
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
-from pipeline.torch_internals import default_store, private, without_dynamo
+from pipeline.torch_internals import private, without_dynamo
 
 logger = get_logger(__name__)
 
-BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
-EARLY_WAIT_S = 30.0  # for the other ranks' first forward pass
-POLL_S = 0.01
 _WEIGH = "leave out sampler=, and write loss = sampler.weigh(loss, len(labels))"
-
-_meetings = Counter[int]()
 
 
 class HookState:
-    """The state of `comm_hook`, for one model on the default process group.
+    """The state of `comm_hook`, for one model that all ranks replicate.
 
-    It may be made before that group, since the ranks connect in their first training pass.
+    It may be made before the process group, since the ranks connect in their first backward pass.
 
     Args:
         model: the model, with or without its DDP wrapper.
@@ -54,8 +47,12 @@ class HookState:
         UserError: an argument is of another kind, or the model is replicated over only some of the ranks.
     """
 
-    _sampler: ShareSampler | None = None  # also in a pickle of an earlier release
-    _has_tried_early = False  # to connect
+    # A pickle of an earlier release lacks these.
+    _sampler: ShareSampler | None = None
+    _wrapper: weakref.ref[DistributedDataParallel] | None = None  # the one last seen with this state
+    _world: weakref.ref[Any] | None = None  # the default group under which the ranks have connected
+    _group: weakref.ref[Any] | None = None  # the wrapper's group
+    _weights: WeightWatch | None = None
 
     def __init__(self, model: nn.Module, *, compressor: str | None = INT8, sampler: ShareSampler | None = None) -> None:
         if not isinstance(model, nn.Module):
@@ -65,7 +62,6 @@ class HookState:
         self._model = model.module if isinstance(model, DistributedDataParallel) else model
         self._compressor = compressor
         self.sampler = sampler
-        self._is_connected = False
         self._has_checked_shares = False
         self._int8: Int8Buckets | None = None
         self._pass = (0, 0)  # identifies a sampler, and its pass over the data
@@ -85,7 +81,8 @@ class HookState:
         """Leave out the connections and the sampler's data, since DDP is copied and pickled with its hook."""
         is_for_a_new_rank = get_spawning_popen() is not None  # as under Lightning's ddp_spawn
         sampler = self.sampler if is_for_a_new_rank else None
-        return {**vars(self), "_is_connected": False, "_int8": None, "_sampler": sampler}
+        left_out = dict.fromkeys(["_wrapper", "_world", "_group", "_weights", "_int8"])
+        return {**vars(self), **left_out, "_sampler": sampler}
 
     @property
     def sampler(self) -> ShareSampler | None:
@@ -106,48 +103,84 @@ class HookState:
         return 0 if self._int8 is None else self._int8.bytes_between_hosts
 
     def before_forward(self, wrapper: DistributedDataParallel) -> None:
-        """Connect the ranks before a training pass, while the GPU has room for NCCL's buffers."""
+        """Check the wrapper before a pass with gradients, and sample its weights if that is due."""
         _check_wrapper(wrapper)
-        if self._is_connected or self._has_tried_early or not wrapper.training or may_join(wrapper):
-            return
-        self._check_shares()
-        self._has_tried_early = True
-        if _all_ranks_come(self._model):  # otherwise, the first bucket connects them
-            self._connect(wrapper.device)
+        self._wrapper = weakref.ref(wrapper)
+        if wrapper.training:
+            self._check_shares()
+        if weights := self._weight_watch():
+            weights.sample_if_due()
 
     def _average(self, bucket: GradBucket) -> torch.futures.Future[Tensor]:
         buffer = bucket.buffer()
-        if not self._is_connected:
-            _check_wrappers_of(bucket.parameters()[0])
-            self._connect(buffer.device)
+        if self._world is None or self._world() is not dist.group.WORLD:
+            self._connect(bucket)
         weight = self._weight()
         if bucket.is_last():
             self._updates += 1
-        if self._int8 is not None and not buffer.is_sparse and not bucket.parameters()[0].is_complex():
-            return self._int8.start(bucket, weight)
 
+        earlier_bytes = self.bytes_between_hosts
+        if self._int8 is not None and not buffer.is_sparse and not bucket.parameters()[0].is_complex():
+            stock_bytes = self._int8.stock_bytes(buffer)
+            mean = self._int8.start(bucket, weight)
+        else:
+            stock_bytes = 0
+            mean = self._average_exactly(buffer, weight)
+        if weights := self._weight_watch():
+            weights.on_bucket(self.bytes_between_hosts - earlier_bytes, stock_bytes, is_last=bucket.is_last())
+        return mean
+
+    def _average_exactly(self, buffer: Tensor, weight: float) -> torch.futures.Future[Tensor]:
+        assert self._group is not None
         divisor: float = dist.get_world_size()
         if weight > 1 and buffer.dtype == torch.float16:  # the product could overflow
             divisor /= weight
         elif weight != 1:
             buffer.mul_(weight)
         buffer.div_(divisor)  # before the sum, as in torch's own hook
-        work: Any = dist.all_reduce(buffer, async_op=True)
+        work: Any = dist.all_reduce(buffer, group=self._group(), async_op=True)
         mean: torch.futures.Future[Tensor] = work.get_future().then(lambda done: done.value()[0])
         return mean
 
-    def _connect(self, device: torch.device) -> None:
+    def _weight_watch(self) -> WeightWatch | None:
+        """Return the watch, unless a rank that has joined may keep old weights, or a CUDA graph is being captured."""
+        wrapper = self._wrapper and self._wrapper()
+        if wrapper is None or may_join(wrapper) or is_capturing(wrapper.device):
+            return None
+        return self._weights
+
+    def _connect(self, bucket: GradBucket) -> None:
+        """Prepare the exchange at the model's first bucket under this default group."""
+        device = bucket.buffer().device
+        wrapper = (self._wrapper and self._wrapper()) or _checked_wrapper_of(bucket.parameters()[0])
+        group: Any = dist.group.WORLD
+        if wrapper is None:
+            trained: list[Tensor] = [parameter for parameter in self._model.parameters() if parameter.requires_grad]
+        else:
+            self._wrapper = weakref.ref(wrapper)
+            group = wrapper.process_group
+            trained = trained_parameters(wrapper)
+        self._compare_settings(group, device)
+
+        self._int8 = None
+        if self._compressor == INT8:
+            connection = connect(group, device)
+            if connection.spans_hosts:
+                self._int8 = Int8Buckets(self._model, trained, connection)
+            elif dist.get_rank() == 0:
+                logger.info("heturun's hook compresses nothing, since all ranks share one host")
+            if group.size() > 1:
+                self._weights = WeightWatch(trained, self._model.__class__.__name__, connection.new_store_key())
+        self._group = weakref.ref(group)
+        self._world = weakref.ref(dist.group.WORLD)
+
+    def _compare_settings(self, group: dist.ProcessGroup, device: torch.device) -> None:
         shares = None if self.sampler is None else self.sampler.describe()
         settings = f"compressor {self._compressor or 'none'} and {shares or 'no sampler'}"
-        hosts, all_settings = zip(*gather_from_ranks([_host_name(), settings], device), strict=True)
+        all_settings = gather_from_ranks(settings, group, device)
         for rank, other in enumerate(all_settings):
             if other != all_settings[0]:
                 raise UserError(f"rank 0's hook has {all_settings[0]}, but rank {rank}'s {other}; give all the same")
-        if self._compressor == INT8 and len(set(hosts)) > 1:
-            self._int8 = Int8Buckets(self._model, hosts, device)
-        elif self._compressor == INT8 and dist.get_rank() == 0:
-            logger.info("heturun's hook compresses nothing, since all ranks share one host")
-        self._is_connected = True
 
     def _check_shares(self) -> None:
         if self._has_checked_shares or self.sampler is None or not self.sampler.is_unequal:
@@ -195,13 +228,16 @@ def _check_wrapper(wrapper: DistributedDataParallel) -> None:
         raise UserError("heturun's hook averages over all ranks; give DDP no process_group of only some")
 
 
-def _check_wrappers_of(parameter: Tensor) -> None:
-    """Check the wrappers with a hook that train a parameter, for a program whose forward pass has not been seen."""
+def _checked_wrapper_of(parameter: Tensor) -> DistributedDataParallel | None:
+    """Return the wrapper with a hook that trains a parameter, if there is just one, and check all that do."""
+    found = []
     for wrapper in existing_wrappers():
         # `hook_name` would wait for the reducer's lock, which this thread holds while a hook runs.
         has_hook = bool(private(wrapper, "_comm_hooks"))  # perhaps the program's own, which calls ours
         if has_hook and any(parameter is each for each in wrapper.parameters()):
             _check_wrapper(wrapper)
+            found.append(wrapper)
+    return found[0] if len(found) == 1 else None
 
 
 @cache
@@ -210,6 +246,7 @@ def _watch_later_wrappers() -> None:
 
 
 def _watch(wrapper: DistributedDataParallel) -> None:
+    trained_parameters(wrapper)
     if not private(wrapper, "_use_python_reducer") and _before_forward not in wrapper._forward_pre_hooks.values():
         wrapper.register_forward_pre_hook(_before_forward)
 
@@ -220,31 +257,5 @@ def _before_forward(wrapper: DistributedDataParallel, _: Any) -> None:
     if not torch.is_grad_enabled():
         return
     for _hook, state in getattr(wrapper, "_comm_hooks", ()):
-        if isinstance(state, HookState) and not state._is_connected and hook_name(wrapper):
+        if isinstance(state, HookState):
             state.before_forward(wrapper)
-
-
-def _all_ranks_come(model: nn.Module) -> bool:
-    """Return the same on all ranks: whether they are here at one time. One may run a pass alone, as for a summary."""
-    store = default_store()
-    size = sum(parameter.numel() for parameter in model.parameters())  # it tells a program's models apart
-    _meetings[size] += 1
-    key = f"heturun/first forward/{size}/{_meetings[size]}"
-    deadline = time.monotonic() + EARLY_WAIT_S
-    try:
-        is_last = store.add(f"{key}/ranks", 1) == dist.get_world_size()
-    except RuntimeError:  # a group over MPI has no store
-        return False
-    while not is_last and not store.check([key]) and time.monotonic() < deadline:
-        time.sleep(POLL_S)
-    return bool(store.compare_set(key, "", "all" if is_last else "some") == b"all")  # the first verdict stands
-
-
-def _host_name() -> str:
-    """Return a name that the ranks of one host share. Containers may have equal names on different hosts."""
-    node_rank = os.environ.get("GROUP_RANK") or os.environ.get("NODE_RANK", "")
-    boot_id = BOOT_ID.read_text() if os.access(BOOT_ID, os.R_OK) and not node_rank else ""
-    name = f"{socket.gethostname()} {node_rank} {boot_id}"
-    if pretended := os.environ.get(PRETEND_HOSTS):
-        name += f" {dist.get_rank() * int(pretended) // dist.get_world_size()}"
-    return name

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import gc
+import inspect
+import weakref
 from collections.abc import Callable
+from itertools import compress
 
-from torch import nn
+from torch import Tensor, nn
 from torch.nn.modules.module import register_module_module_registration_hook
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.hooks import RemovableHandle
 
 from pipeline.torch_internals import private
+
+_is_trained: weakref.WeakKeyDictionary[DistributedDataParallel, list[bool]] = weakref.WeakKeyDictionary()
 
 
 def existing_wrappers() -> list[DistributedDataParallel]:
@@ -29,6 +34,30 @@ def when_wrapping(callback: Callable[[DistributedDataParallel, nn.Module], None]
             callback(parent, child)
 
     return register_module_module_registration_hook(on_registration)
+
+
+def constructor_is_collective(wrapper: DistributedDataParallel) -> bool:
+    """Return whether all ranks are making this wrapper. Call this from a callback of `when_wrapping`.
+
+    DDP keeps `init_sync` in no attribute, so it is read from the constructor's frame.
+    """
+    frame = inspect.currentframe()
+    while frame is not None:
+        if frame.f_code.co_name == "__init__" and frame.f_locals.get("self") is wrapper:
+            return bool(frame.f_locals.get("init_sync"))
+        frame = frame.f_back
+    return False
+
+
+def trained_parameters(wrapper: DistributedDataParallel) -> list[Tensor]:
+    """Return the parameters that DDP averages: those that needed gradients when this was first asked.
+
+    DDP chooses them when the wrapper is made, so ask then. A GAN freezes and unfreezes them later.
+    """
+    parameters = private(wrapper, "_module_parameters")  # without those that DDP is told to ignore
+    if not any(_is_trained.get(wrapper, ())):
+        _is_trained[wrapper] = [parameter.requires_grad for parameter in parameters]
+    return list(compress(parameters, _is_trained[wrapper]))
 
 
 def hook_name(wrapper: DistributedDataParallel) -> str | None:

@@ -157,7 +157,7 @@ def test_under_ddp_the_compute_stream_waits_for_the_exchange_and_the_host_does_n
 
 
 def time_on_the_stand_in():
-    """Return the warnings, the NCCL launches of the first forward pass, and the host's waits after the first update."""
+    """Return the warnings, the NCCL launches of the first pass, and the host's waits after the first update."""
     rank = int(os.environ["RANK"])
     torch.cuda.set_device(rank)
     dist.init_process_group("cpu:gloo,cuda:nccl")
@@ -167,9 +167,8 @@ def time_on_the_stand_in():
     wrapped = nn.parallel.DistributedDataParallel(model, init_sync=False, find_unused_parameters=True)
     inputs = torch.zeros(32, 512, device="cuda")
     before = cuda_stand_in.counts()
-    loss = wrapped(inputs).sum()
+    wrapped(inputs).sum().backward()
     launches = cuda_stand_in.counts().since(before).nccl_launches
-    loss.backward()
 
     before = cuda_stand_in.counts()
     with logged_lines() as lines:
@@ -181,10 +180,11 @@ def time_on_the_stand_in():
 
 
 @pytest.mark.xdist_group("cuda_stand_in")
-def test_the_first_forward_connects_nccl_and_a_slow_gpu_is_named_without_a_wait_of_the_host():
+def test_the_first_bucket_warms_nccl_up_and_a_slow_gpu_is_named_without_a_wait_of_the_host():
     lines, launches, waits = zip(
         *cuda_stand_in.run_ranks(2, time_on_the_stand_in, env={PRETEND_HOSTS: "2"}), strict=True
     )
-    assert all(launches) and waits == (0, 0)
+    assert launches == (4 + 2, 4 + 2)  # two sizes, exact and as int8; then the matrix and the bias
+    assert waits == (0, 0)
     (warning,) = [line for line in lines[0] + lines[1] if "computes" in line]
     assert re.match(r"warning: rank 1 \(host .+, GPU 1, .+\) computes .* in place of \[32, 32\]", warning)

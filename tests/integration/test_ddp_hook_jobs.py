@@ -39,10 +39,10 @@ RANKS = 4
 
 
 @contextmanager
-def process_group(hosts):
+def process_group(hosts, store="store"):
     """Make the default group, with a letter for each rank's host, and yield this rank."""
     rank = int(os.environ["RANK"])
-    dist.init_process_group("gloo", f"file://{Path('store').resolve()}", rank=rank, world_size=RANKS)
+    dist.init_process_group("gloo", f"file://{Path(store).resolve()}", rank=rank, world_size=RANKS)
     with mock.patch.dict(os.environ, GROUP_RANK=hosts[rank]):
         yield rank
     dist.barrier()
@@ -128,9 +128,9 @@ def test_one_host_gets_the_bits_of_ddp_and_sparse_gradients_are_exact_between_ho
             model(*batch).backward()
         torch.testing.assert_close(*([each.grad for each in model.parameters()] for model in models), rtol=0, atol=0)
 
-        with mock.patch.dict(os.environ, GROUP_RANK="aabb"[rank]):
-            embedding = hooked(nn.Embedding(4, 8192, sparse=True))
-            embedding(torch.tensor([rank])).sum().backward()
+    with process_group("aabb", "second store"):
+        embedding = hooked(nn.Embedding(4, 8192, sparse=True))
+        embedding(torch.tensor([rank])).sum().backward()
         assert embedding.module.weight.grad.to_dense().eq(1 / RANKS).all()
 
 
@@ -138,19 +138,19 @@ def test_one_host_gets_the_bits_of_ddp_and_sparse_gradients_are_exact_between_ho
 @pytest.mark.parametrize(("hosts", "dtype"), [("aabb", torch.float32), ("abcc", torch.float64)])
 def test_a_large_bucket_is_copied_in_pieces_which_changes_no_bit(hosts, dtype):
     shapes = {"first": (301, 211), "vector": (5000,), "second": (299, 203), "head": (3, 5)}
-    with process_group(hosts) as rank:
-        generator = torch.Generator().manual_seed(rank)
-        gradients = {name: torch.randn(shape, generator=generator).round().to(dtype) for name, shape in shapes.items()}
-        means = []
-        for blocks in (int8_mean.MAX_BLOCKS, 12):
-            model = GivenGradients(shapes).to(dtype)
-            with (
-                mock.patch.object(int8_mean, "MAX_BLOCKS", blocks),
-                mock.patch.object(Int8Exchange, "average", autospec=True, side_effect=Int8Exchange.average) as average,
-            ):
-                wrapped = hooked(model)
-                wrapped(gradients).backward()
-            means.append(model.take_gradients())
+    generator = torch.Generator().manual_seed(int(os.environ["RANK"]))
+    gradients = {name: torch.randn(shape, generator=generator).round().to(dtype) for name, shape in shapes.items()}
+    means = []
+    for blocks in (int8_mean.MAX_BLOCKS, 12):
+        model = GivenGradients(shapes).to(dtype)
+        with (
+            process_group(hosts, f"store for {blocks}"),
+            mock.patch.object(int8_mean, "MAX_BLOCKS", blocks),
+            mock.patch.object(Int8Exchange, "average", autospec=True, side_effect=Int8Exchange.average) as average,
+        ):
+            wrapped = hooked(model)
+            wrapped(gradients).backward()
+        means.append(model.take_gradients())
     assert max(call.args[1].untyped_storage().nbytes() for call in average.call_args_list) == 12 * 256 * dtype.itemsize
     torch.testing.assert_close(*means, rtol=0, atol=0)
 
@@ -168,7 +168,7 @@ def test_fp16_gradients_whose_sum_would_overflow_have_their_mean():
 
 @scenario("2x2")
 @pytest.mark.parametrize("given", ["wrapper", "model before", "model after", "container"])
-def test_the_ranks_connect_in_the_first_training_forward_and_a_sub_group_is_refused(given):
+def test_the_ranks_connect_at_the_first_bucket_and_a_sub_group_is_refused(given):
     def wrap(**options):
         model = Model()
         state = HookState(model) if given == "model before" else None
@@ -183,10 +183,10 @@ def test_the_ranks_connect_in_the_first_training_forward_and_a_sub_group_is_refu
         if rank == 0:
             with torch.no_grad():
                 wrapped(*batch)
-        assert not lines
-        loss = wrapped(*batch)
+            wrapped(*batch)
+        dist.barrier()
+        wrapped(*batch).backward()
         assert ("heturun's hook sends int8 between 2 hosts" in lines) == (rank == 0)
-        loss.backward()
         assert not patching.called
 
         half, _ = dist.new_subgroups(2)
@@ -198,10 +198,26 @@ def test_the_ranks_connect_in_the_first_training_forward_and_a_sub_group_is_refu
 
 
 @scenario("2x2")
+def test_a_state_outlives_its_default_group():
+    gradients = torch.randn(RANKS, 300, 128, generator=torch.Generator().manual_seed(0))
+    exact = gradients.mean(dim=0)
+    model = GivenGradients({"matrix": exact.shape})
+    state = HookState(model)
+    for hosts in ("aabb", "abcc"):
+        with process_group(hosts, hosts) as rank:
+            wrapped = DistributedDataParallel(model)
+            wrapped.register_comm_hook(state, comm_hook)
+            wrapped({"matrix": gradients[rank]}).backward()
+            assert 0.001 < (model.take_gradients()["matrix"] - exact).norm() / exact.norm() < 0.02
+            del wrapped
+
+
+@scenario("2x2")
 def test_containers_of_one_name_are_told_apart_by_their_node_rank():
     with process_group([""] * RANKS) as rank, logged_lines() as lines:
         os.environ["NODE_RANK"] = str(rank // 2)  # until the group ends
-        hooked(Model())(*make_data()[:2])
+        wrapped = hooked(Model())
+        wrapped(*make_data()[:2]).backward()
     assert rank or "heturun's hook sends int8 between 2 hosts" in lines
 
 

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import copy
+import gc
 import re
 import subprocess
 import sys
+import threading
 import time
 import venv
+import weakref
 from contextlib import contextmanager
 from importlib.metadata import PackageNotFoundError, distribution
 from unittest import mock
@@ -21,7 +24,8 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import default_collate
 
-from pipeline.api import ddp_hook
+from heturun.ddp import HookState, comm_hook
+from pipeline.api import ddp_report
 from pipeline.api.ddp_automatic import AutomaticHooks
 from pipeline.api.ddp_speeds import SpeedReport
 from pipeline.api.ddp_wrappers import when_wrapping
@@ -38,11 +42,11 @@ OPTION = ("--ddp", "--compressor", "int8")
 
 
 @contextmanager
-def automatic_hooks(hosts="aabb"):
+def automatic_hooks(hosts="aabb", store="store"):
     """Yield this rank, and its warnings once the body has ended."""
     warnings = []
     with (
-        process_group(hosts) as rank,
+        process_group(hosts, store) as rank,
         when_wrapping(AutomaticHooks().watch),
         mock.patch.object(SpeedReport, "_has_reported", False),
         logged_lines() as lines,
@@ -78,19 +82,182 @@ def test_a_model_gets_the_hook_in_its_first_training_pass(habit):
                 < error_of_the_mean(model, rank, forward=model.forward if habit == "calls forward" else None)
                 < 0.02
             )
-            if habit == "copies":
-                assert error_of_the_mean(copy.deepcopy(model), rank) < 1e-5
-    assert not warnings
+        if habit == "copies":
+            assert error_of_the_mean(copy.deepcopy(model), rank) < 1e-5
+    assert ["is a copy of a wrapper" in line for line in warnings] == [True] * (habit == "copies" and rank == 0)
 
 
 @scenario("2x2")
 def test_one_rank_may_run_a_training_forward_alone_while_the_others_wait_at_a_barrier():
-    with automatic_hooks() as (rank, _), mock.patch.object(ddp_hook, "EARLY_WAIT_S", 0.1):
+    with automatic_hooks() as (rank, _):
         model = DistributedDataParallel(Model())
         if rank == 0:
             model(*make_data()[:2])
         dist.barrier()
         assert 0.001 < error_of_the_mean(model, rank) < 0.02
+
+
+@scenario("2x2")
+def test_rank_0_may_evaluate_first_while_the_others_begin_to_train():
+    with automatic_hooks() as (rank, _):
+        model = Model()
+        model.register_buffer("broadcast", torch.zeros(1))
+        model = DistributedDataParallel(model)
+        if rank == 0:
+            with torch.no_grad():
+                model(*make_data()[:2])
+        assert 0.001 < error_of_the_mean(model, rank) < 0.02
+
+
+@scenario("2x2")
+def test_a_model_that_is_frozen_in_its_first_pass_gets_int8_once_it_trains():
+    with automatic_hooks() as (rank, _), logged_lines() as lines:
+        model = DistributedDataParallel(Model()).requires_grad_(False)
+        numbers, inputs, labels = make_data()[:2]
+        model(numbers, inputs.clone().requires_grad_(), labels).backward()
+        assert 0.001 < error_of_the_mean(model.requires_grad_(True), rank) < 0.02
+    assert not any("so small" in line for line in lines)
+
+
+@scenario("2x2")
+def test_models_share_one_connection_and_leave_nothing_behind_and_a_new_default_group_gets_another():
+    for hosts in ("aabb", "abcc"):
+        with automatic_hooks(hosts, hosts) as (rank, _):
+            earlier_threads = set(threading.enumerate())
+            with torch.inference_mode():
+                DistributedDataParallel(nn.Linear(2, 2))  # the buffers must not depend on this first model
+            groups = dist.get_pg_count()
+            assert groups > 1
+            for _ in range(3):
+                model = DistributedDataParallel(Model())
+                model.module.owner = [model]
+                assert 0.001 < error_of_the_mean(model, rank) < 0.02
+                dist.barrier()
+                inner = weakref.ref(model.module)
+                del model
+            gc.collect()
+            assert inner() is None
+            assert dist.get_pg_count() == groups
+            assert len(set(threading.enumerate()) - earlier_threads) == 1
+
+
+@scenario("2x2")
+def test_without_init_sync_one_rank_may_wrap_a_model_alone():
+    with automatic_hooks() as (rank, _):
+        if rank == 0:
+            DistributedDataParallel(Model(), init_sync=False)
+        model = DistributedDataParallel(Model(), init_sync=False)
+        assert dist.get_pg_count() == 1
+        assert 0.001 < error_of_the_mean(model, rank) < 0.02
+
+
+class Chain(nn.Module):
+    """Matrices that are applied one at a time, so that the buckets of two chains can alternate."""
+
+    def __init__(self, seed):
+        super().__init__()
+        torch.manual_seed(seed)
+        self.layers = nn.ModuleList(nn.Linear(192, 192, bias=False) for _ in range(3))
+
+    def forward(self):
+        return [layer.weight for layer in self.layers]
+
+
+@scenario("2x2")
+@pytest.mark.parametrize("groups", ["default", "own"])
+def test_two_models_whose_backward_passes_interleave_get_their_own_means(groups):
+    def loss_of(models, rank):
+        inputs = torch.randn(4, 192, generator=torch.Generator().manual_seed(rank))
+        is_reversed = groups == "own" and rank % 2  # on separate groups, the ranks need not agree on an order
+        for pair in zip(*(model() for model in models), strict=True):
+            first, second = pair[::-1] if is_reversed else pair
+            inputs = inputs + (inputs @ first @ second).tanh()
+        return inputs.square().mean()
+
+    plain = [Chain(0), Chain(1)]
+    for rank in range(RANKS):
+        (loss_of(plain, rank) / RANKS).backward()
+    with automatic_hooks() as (rank, warnings):
+        models = []
+        for seed in range(2):
+            group = dist.new_group() if groups == "own" else None
+            models.append(DistributedDataParallel(Chain(seed), process_group=group, bucket_cap_mb=0.1))
+        for _ in range(3):  # DDP rebuilds its buckets after the first pass
+            nn.ModuleList(models).zero_grad()
+            loss_of(models, rank).backward()
+            for found, expected in zip(*(nn.ModuleList(each).parameters() for each in (models, plain)), strict=True):
+                assert 0.001 < (found.grad - expected.grad).norm() / expected.grad.norm() < 0.02
+    assert not warnings
+
+
+@scenario("2x2")
+def test_the_hook_by_hand_gets_no_warning():
+    with automatic_hooks() as (rank, warnings):
+        model = DistributedDataParallel(Model())
+        model.register_comm_hook(HookState(model), comm_hook)
+        assert 0.001 < error_of_the_mean(model, rank) < 0.02
+    assert not warnings
+
+
+def train_with_a_habit(habit, rank):
+    model = DistributedDataParallel(Model())
+    weight = model.module.layers[0].weight
+    if habit == "one rank resumes" and rank == 2:
+        weight.data.mul_(1.5)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    with model.join(enable=habit == "join"):
+        for update in range(2 if habit == "ends early" else 6):
+            rate = {"no update": 0, "warm-up": 0.1 * (update > 2)}.get(habit, 0.1)
+            if rank == 2 and (habit == "other rate" or (habit == "parts late" and update > 4)):
+                rate *= 2
+            optimizer.param_groups[0]["lr"] = rate
+            optimizer.zero_grad()
+            if habit == "SAM":
+                with model.no_sync():
+                    model(*make_data()[rank::8]).backward()
+                unperturbed = weight.detach().clone()
+                weight.data.add_(weight.grad)
+            model(*make_data()[rank::8]).backward()
+            if habit == "SAM":
+                weight.data.copy_(unperturbed)
+            optimizer.step()
+            if habit == "other rounding" and rank == 2:
+                weight.data.copy_(weight.nextafter(torch.randn_like(weight)))
+    if habit == "parts late":
+        for _ in range(4):
+            model(*make_data()[rank::8]).backward()
+
+
+VERDICTS = {
+    "other rounding": "are equal",
+    "warm-up": "are equal",
+    "SAM": "are equal",
+    "ends early": "are equal",
+    "no update": "have not moved enough to be compared",
+    "other rate": "differ",
+    "one rank resumes": "differ",
+    "parts late": "are equal",
+    "join": None,
+}
+
+
+@scenario("2x2")
+@pytest.mark.parametrize("habit", VERDICTS)
+def test_the_job_says_once_what_int8_has_sent_and_whether_the_weights_are_equal(habit):
+    gc.collect()  # the reports of earlier scenarios
+    with mock.patch.object(ddp_report, "_said", set()), logged_lines() as lines:
+        with automatic_hooks("abcd") as (rank, warnings):
+            train_with_a_habit(habit, rank)
+        gc.collect()
+    said = [line for line in lines if line.startswith("int8 has sent")]
+    assert len(said) == (rank == 0 and habit != "join"), lines
+    for line in said:
+        found = re.fullmatch(r".* ([\d.]+) MB between hosts in place of ([\d.]+) MB, in (\d) .* weights (.*)", line)
+        stock_mb = int(found[3]) * 2 * (RANKS - 1) * sum(each.nbytes for each in Model().parameters()) / 1e6
+        assert [float(found[1]), float(found[2])] == pytest.approx([0.26 * stock_mb, stock_mb], rel=0.06)
+        assert found[4] == VERDICTS[habit]
+    has_parted = habit in ("other rate", "one rank resumes", "parts late")
+    assert ["differ between rank 0 and rank 2" in line for line in warnings] == [True] * (has_parted and rank == 0)
 
 
 @scenario("2x2")
@@ -168,10 +335,8 @@ def test_unchanged_programs_send_a_quarter_of_the_bytes_and_the_recipes_equal_on
         done = subprocess.run(net.command("w0", words), capture_output=True, text=True, **options)
     assert done.returncode == 0, done.stderr[-6000:]
     assert done.stdout.count("all recipes equal one process") == 2
-    assert (
-        re.findall("warning: (.*)", done.stderr)
-        == ["--compressor int8 leaves the DDP model Sequential as it is, since it has the hook comm_hook"] * 2
-    )
+    assert not re.findall("warning: (.*)", done.stderr)
+    assert len(re.findall("int8 has sent .* the replicas' weights are equal", done.stdout)) == 1
 
     data = programs.make_data()
     initial = programs.Model().state_dict()

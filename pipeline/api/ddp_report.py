@@ -1,0 +1,232 @@
+"""Says once what int8 has saved a DDP job, and whether the weights of its replicas are equal.
+
+Each rank samples a model's weights in its first exchange, and again after 1, 2, 4, 8, ... exchanges. It leaves a few
+sums of each sample in the store, and rank 0 compares them once all are there, or at its exit. So no rank waits for
+another, and no host for its GPU.
+
+The sums have random signs, so two ranks' sums differ by about the distance between their samples. Unlike processors
+round differently, so that distance is measured against how far the weights have moved.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import weakref
+from collections import deque
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from pipeline.core.io.formatting import human_bytes, plural
+from pipeline.core.log import get_logger
+from pipeline.torch_internals import default_store
+
+logger = get_logger(__name__)
+
+SAMPLES = 64  # of each parameter
+SUMS = 8
+TOLERANCE = 0.02  # of the distance that the weights have moved
+MIN_EPSILON = 1e-6  # the samples are float32, and processors may draw initial weights that differ in their last bits
+MIN_EXCHANGES = 4  # before a running job calls the weights equal; momentum and schedules do not show in the first
+
+_reports: weakref.WeakKeyDictionary[dist.ProcessGroup, Report] = weakref.WeakKeyDictionary()  # by default group
+_said: set[str] = set()  # the subjects on which this process has spoken
+
+
+class Fingerprint(NamedTuple):
+    """One rank's sample of a model's weights.
+
+    Attributes:
+        moved: its distance from the first sample.
+        rounding: its distance from a sample in which every weight has another last bit.
+    """
+
+    sums: Sequence[float]
+    moved: float
+    rounding: float
+
+    @staticmethod
+    def of(first: Tensor, current: Tensor, epsilon: float) -> Fingerprint:
+        weights = current.double()
+        signs = torch.randint(2, (SUMS, len(weights)), generator=torch.Generator().manual_seed(0), device="cpu") * 2 - 1
+        sums = (signs * weights).sum(dim=1).tolist()
+        return Fingerprint(sums, float((weights - first).norm()), epsilon * float(weights.norm()))
+
+    def distance(self, other: Fingerprint) -> float:
+        return math.dist(self.sums, other.sums) / math.sqrt(SUMS)
+
+
+def parted_rank(fingerprints: Sequence[Fingerprint]) -> int | None:
+    """Return the first rank whose weights are further from rank 0's than rounding explains."""
+    first = fingerprints[0]
+    for rank, other in enumerate(fingerprints):
+        if first.distance(other) > TOLERANCE * max(first.moved, other.moved) + first.rounding:
+            return rank
+    return None
+
+
+def are_equal(fingerprints: Sequence[Fingerprint]) -> bool:
+    """Return whether the weights have moved, and all ranks' alike. While they have hardly moved, it cannot be told."""
+    first = fingerprints[0]
+    return all(first.distance(other) < TOLERANCE * first.moved for other in fingerprints)
+
+
+class _Sample(NamedTuple):
+    """A model's first and current sample on the host, which are valid once the event `copied` has happened."""
+
+    key: str
+    model_name: str
+    exchanges: int
+    values: Tensor
+    epsilon: float
+    copied: torch.cuda.Event | None
+
+
+class Report:
+    """Counts the bytes of all models under one default group, and compares their samples."""
+
+    def __init__(self) -> None:
+        self.exchanges = 0
+        self.sent_bytes = 0
+        self.stock_bytes = 0  # what DDP's own all-reduce would have sent between hosts
+        self.unpublished: deque[_Sample] = deque()  # the GPU may not have copied them
+        self._unjudged: deque[_Sample] = deque()  # other ranks may not have published them
+        self._store = default_store()  # None once the report has ended
+        self._rank = dist.get_rank()
+        self._ranks = dist.get_world_size()
+        self._pid = os.getpid()
+        self._has_seen_equal = False
+
+    @staticmethod
+    def current() -> Report:
+        """Return the report of the default group. It ends when that group is freed, or else at exit."""
+        world = dist.group.WORLD
+        assert world is not None
+        if world not in _reports:
+            _reports[world] = Report()
+            weakref.finalize(world, _reports[world].finish)
+        return _reports[world]
+
+    @contextmanager
+    def ending_on_errors(self) -> Iterator[None]:
+        """End the report, and not the job, if the store has gone or a weight cannot be sampled."""
+        try:
+            yield
+        except Exception as error:
+            self._store = None
+            logger.debug(f"the replicas' weights are not compared: {error!r}")
+
+    @property
+    def has_ended(self) -> bool:
+        return self._store is None
+
+    def poll(self) -> None:
+        """Publish the samples that have reached the host, and judge those that all ranks have published."""
+        while self.unpublished:
+            sample = self.unpublished[0]
+            if sample.copied is not None and not sample.copied.query():  # type: ignore[no-untyped-call]
+                break
+            self.unpublished.popleft()
+            fingerprint = Fingerprint.of(sample.values[0], sample.values[1], sample.epsilon)
+            self._store.set(f"{sample.key}/{self._rank}", json.dumps(fingerprint))
+            if self._rank == 0:
+                self._unjudged.append(sample)
+        while self._unjudged:
+            keys = [f"{self._unjudged[0].key}/{rank}" for rank in range(self._ranks)]
+            if not self._store.check(keys):
+                break
+            fingerprints = [Fingerprint(*json.loads(text)) for text in self._store.multi_get(keys)]
+            self._judge(self._unjudged.popleft(), fingerprints)
+
+    def finish(self) -> None:
+        """Say what is known, and release the store, whose port a new default group may need."""
+        if self.has_ended or os.getpid() != self._pid:  # a loader process must not use its parent's socket
+            return
+        with self.ending_on_errors():
+            self.poll()
+            if self._has_seen_equal:
+                self._say_gain("are equal")
+            elif self._rank == 0 and self.exchanges:
+                self._say_gain("have not moved enough to be compared")
+        self._store = None
+
+    def _judge(self, sample: _Sample, fingerprints: Sequence[Fingerprint]) -> None:
+        rank = parted_rank(fingerprints)
+        if rank is None and are_equal(fingerprints):
+            self._has_seen_equal = True
+            if sample.exchanges >= MIN_EXCHANGES:
+                self._say_gain("are equal")
+        elif rank is not None and "parting" not in _said:
+            _said.add("parting")
+            self._say_gain("differ")
+            logger.warning(
+                f"warning: the replicas have parted: the weights of {sample.model_name} differ between rank 0 and rank "
+                f"{rank} after {plural(sample.exchanges, 'exchange')} of gradients. The usual causes are environment "
+                "variables or a script that differ between hosts; give all hosts the same"
+            )
+
+    def _say_gain(self, verdict: str) -> None:
+        if "gain" in _said:
+            return
+        _said.add("gain")
+        gain = "nothing between hosts"
+        if self.sent_bytes:
+            gain = f"{human_bytes(self.sent_bytes)} between hosts in place of {human_bytes(self.stock_bytes)}"
+        exchanges = plural(self.exchanges, "exchange")
+        logger.info(f"int8 has sent {gain}, in {exchanges} of gradients; the replicas' weights {verdict}")
+
+
+class WeightWatch:
+    """Samples the trained weights of one model for the report. Do not call it under `join` or a graph's capture."""
+
+    def __init__(self, parameters: Sequence[Tensor], model_name: str, key: str) -> None:
+        self._parameters = [parameter for parameter in parameters if parameter.is_floating_point()]
+        self._model_name = model_name
+        self._key = key
+        self._report = Report.current()
+        self._first: Tensor | None = None
+        self._exchanges = 0
+        self._due = 0  # the number of exchanges after which the next sample is taken
+
+    def sample_if_due(self) -> None:
+        """Call this before a forward pass: by a later one of the same update, SAM gives each rank other weights."""
+        if self._exchanges < self._due or self._report.has_ended:
+            return
+        self._due = max(1, 2 * self._exchanges)
+        with self._report.ending_on_errors():
+            current = self._sample()
+            if self._first is None:
+                self._first = current
+                return
+            both = torch.stack([self._first, current])
+            on_host = torch.empty(both.shape, dtype=both.dtype, device="cpu", pin_memory=both.is_cuda)
+            on_host.copy_(both, non_blocking=both.is_cuda)
+            copied = torch.cuda.current_stream(both.device).record_event() if both.is_cuda else None
+            epsilon = max(MIN_EPSILON, *(torch.finfo(parameter.dtype).eps for parameter in self._parameters))
+            key = f"{self._key}/{self._exchanges}"
+            self._report.unpublished.append(_Sample(key, self._model_name, self._exchanges, on_host, epsilon, copied))
+
+    def on_bucket(self, sent_bytes: int, stock_bytes: int, *, is_last: bool) -> None:
+        """Count a bucket whose exchange has begun."""
+        self.sample_if_due()  # a program that calls `forward` itself passes the forward hooks by
+        self._report.sent_bytes += sent_bytes
+        self._report.stock_bytes += stock_bytes
+        if is_last and not self._report.has_ended:
+            self._exchanges += 1
+            self._report.exchanges += 1
+            with self._report.ending_on_errors():
+                self._report.poll()
+
+    def _sample(self) -> Tensor:
+        device = self._parameters[0].device
+        samples = []
+        for parameter in self._parameters:
+            stride = parameter.numel() // SAMPLES | 1  # an even one might stay in one column
+            samples.append(parameter.detach().flatten()[::stride].to(device, torch.float32, copy=True))
+        return torch.cat(samples)
