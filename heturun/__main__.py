@@ -6,6 +6,7 @@ import contextlib
 import os
 import signal
 import sys
+import traceback
 from collections.abc import Sequence
 
 from heturun.commands import COMMANDS
@@ -23,6 +24,12 @@ def main(argv: Sequence[str] | None = None) -> int:
     except UserError as error:
         with contextlib.suppress(OSError):  # stderr is unusable; the exit status remains
             print(f"heturun: {error}", file=sys.stderr)
+        return 2
+    except ModuleNotFoundError as error:
+        *_, (importer, _) = traceback.walk_tb(error.__traceback__)
+        if str(importer.f_globals.get("__name__")).partition(".")[0] not in ("heturun", "pipeline"):
+            raise  # an import in the user's own code
+        print(f"heturun: this command needs {error.name}; install heturun again, without --no-deps", file=sys.stderr)
         return 2
     except KeyboardInterrupt:  # running jobs handle SIGINT themselves
         return 128 + signal.SIGINT

@@ -5,8 +5,11 @@ python3 -m heturun.ddp_int8 (SCRIPT | -m MODULE | CONSOLE_SCRIPT) [ARGUMENTS]
 
 from __future__ import annotations
 
+import atexit
 import os
 import sys
+import threading
+import time
 from collections.abc import Sequence
 from typing import Any
 
@@ -23,6 +26,62 @@ logger = get_logger("pipeline.api.ddp_automatic")
 
 AUTOMATIC_HOOKS = RegistryEntry(entry_point="pipeline.api.ddp_automatic:AutomaticHooks", help="runs in the workers")
 WHEN_WRAPPING = RegistryEntry(entry_point="pipeline.api.ddp_wrappers:when_wrapping", help="runs in the workers")
+PATIENCE_S = 60.0  # for a DDP model, once the program seems to train without one
+POLL_S = 1.0
+
+
+class ModelWatch:
+    """Hands the program's DDP models to `AutomaticHooks`, and warns once if there are none."""
+
+    def __init__(self, program_name: str, *, may_warn: bool) -> None:
+        self._program_name = program_name
+        self._may_warn = may_warn
+        self._hooks: Any = None
+        self._step_hook: Any = None
+        self._has_stepped = False
+
+    def on_torch(self, _: object) -> None:
+        """Register with torch, once the program has imported it."""
+        load(WHEN_WRAPPING)(self._on_wrapper)
+        self._step_hook = sys.modules["torch.optim.optimizer"].register_optimizer_step_post_hook(self._on_step)
+
+    def _on_wrapper(self, wrapper: Any, model: Any) -> None:
+        if self._hooks is None:
+            self._hooks = load(AUTOMATIC_HOOKS)()  # not with torch, whose importer may be the hook's own module
+            self._step_hook.remove()
+        self._hooks.watch(wrapper, model)
+
+    def _on_step(self, *_: object) -> None:
+        self._has_stepped = True
+
+    def wait_for_a_model(self) -> None:
+        """Warn if the program steps an optimiser or has child processes for too long without a model. This blocks."""
+        waited_s = 0.0
+        while self._may_warn and self._hooks is None:
+            waited_s = waited_s + POLL_S if self._has_stepped or _has_children() else 0.0
+            if waited_s > PATIENCE_S:
+                self.warn_if_unused(" so far")
+            time.sleep(POLL_S)
+
+    def warn_if_unused(self, when: str = "") -> None:
+        if not self._may_warn or (self._hooks is not None and self._hooks.has_met_a_model):
+            return
+        self._may_warn = False
+        logger.warning(
+            f"warning: --compressor int8 has had no effect{when}, since {self._program_name} has trained no "
+            "DistributedDataParallel model in its own process; FSDP, DeepSpeed and ranks that the program starts "
+            "itself are not covered"
+        )
+
+
+def _has_children() -> bool:
+    if not hasattr(os, "waitid"):  # macOS
+        return False
+    try:
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)  # it neither blocks nor reaps
+    except ChildProcessError:
+        return False
+    return True
 
 
 def main(words: Sequence[str]) -> None:
@@ -33,31 +92,17 @@ def main(words: Sequence[str]) -> None:
     program.set_import_path()
     ignore_root_logger()
     order_communicators(os.environ)  # the hook's communicators run beside the program's
-    hooks: Any = None
-
-    def watch(wrapper: Any, model: Any) -> None:
-        nonlocal hooks
-        hooks = hooks or load(AUTOMATIC_HOOKS)()  # not with torch, whose importer may be the hook's own module
-        hooks.watch(wrapper, model)
-
-    when_imported("torch", lambda _: load(WHEN_WRAPPING)(watch))  # the program may first set torch's variables
-
-    def warn_if_unused() -> None:
-        has_met_a_model = hooks is not None and hooks.has_met_a_model
-        asks_for_help = {"-h", "--help"} & set(program.arguments)
-        if not has_met_a_model and not asks_for_help and os.environ.get("RANK", "0") == "0":
-            logger.warning(
-                f"warning: --compressor int8 has had no effect, since {program.name} has trained no "
-                "DistributedDataParallel model in its own process; FSDP and DeepSpeed are not covered"
-            )
+    asks_for_help = bool({"-h", "--help"} & set(program.arguments))
+    watch = ModelWatch(program.name, may_warn=os.environ.get("RANK", "0") == "0" and not asks_for_help)
+    when_imported("torch", watch.on_torch)  # the program may first set torch's variables
+    threading.Thread(target=watch.wait_for_a_model, name="the wait for a DDP model", daemon=True).start()
 
     try:
         program.run()
     except SystemExit as stop:
-        if stop.code in (None, 0):
-            warn_if_unused()
-        raise
-    warn_if_unused()
+        if stop.code not in (None, 0):
+            raise
+    atexit.register(watch.warn_if_unused)  # one of the program's threads may still train
 
 
 if __name__ == "__main__":

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import builtins
 import os
+import pkgutil
 import runpy
 import shutil
 import subprocess
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
+from importlib.machinery import SourceFileLoader
 from importlib.util import find_spec
 from pathlib import Path
+from types import ModuleType
 
 from heturun.name_clash import exit_if_library_is_hidden
 from pipeline.core.frame_stack import with_room_for_callees
@@ -55,7 +59,7 @@ class Program:
             sys.path[0] = os.getcwd()
         else:
             sys.path[0] = str(Path(self.name).resolve().parent)
-        exit_if_library_is_hidden(sys.path[0])
+        exit_if_library_is_hidden(sys.path[0], module=self.name if self.is_module else "")
 
     def source_file(self) -> Path | None:
         """Return the program's file, if it can be found without importing anything."""
@@ -71,14 +75,29 @@ class Program:
 
     @with_room_for_callees
     def run(self) -> None:
-        """Run the program as `__main__`."""
+        """Run the program as `__main__`. It stays that, for threads and exit handlers that pickle its classes."""
         sys.argv = [self.name, *self.arguments]
-        if not self.is_module:
-            runpy.run_path(os.path.abspath(self.name), run_name="__main__")
-        elif _has_module(self.name):
-            runpy.run_module(self.name, run_name="__main__", alter_sys=True)
-        else:
+        if self.is_module and not _has_module(self.name):
             raise UserError(f"there is no module {self.name}; check its name, and install it on every host")
+        main = ModuleType("__main__")
+        vars(main)["__builtins__"] = builtins
+        sys.modules["__main__"] = main
+        # runpy's public functions put the earlier `__main__` back when they return.
+        run_as_main = runpy._run_module_as_main  # type: ignore[attr-defined]
+        if self.is_module:
+            run_as_main(self.name)
+            return
+
+        path = os.path.abspath(self.name)
+        sys.argv[0] = path
+        if pkgutil.get_importer(path) is not None:  # a directory or a zip file
+            sys.path.insert(0, path)
+            run_as_main("__main__", alter_argv=False)
+            return
+        with open(path, "rb") as file:
+            code = pkgutil.read_code(file) or compile(Path(path).read_bytes(), path, "exec", dont_inherit=True)
+        vars(main).update(__file__=path, __cached__=None, __loader__=SourceFileLoader("__main__", path))
+        exec(code, vars(main))
 
 
 def find_program(words: Sequence[str], entry: str = TRAINER_ENTRY) -> Program:

@@ -36,3 +36,17 @@ def test_the_clash_is_named_with_its_remedy(tmp_path, own_file, script, named):
 def test_a_directory_without_python_files_is_no_clash(tmp_path):
     (tmp_path / "pipeline").mkdir()
     assert run_script(tmp_path, "train.py").stdout == "imported\n"
+
+
+@pytest.mark.parametrize(
+    "line", ["from pipeline.loading import rows", "from pipeline import loading", "import pipeline.errors"]
+)
+def test_a_folder_without_an_init_file_is_a_clash_only_if_the_project_imports_from_it(tmp_path, line):
+    (tmp_path / "pipeline").mkdir()
+    (tmp_path / "pipeline/loading.py").write_text("rows = []")
+    (tmp_path / "data.py").write_text(line)
+    done = run_script(tmp_path, "train.py")
+    if "loading" in line:
+        assert done.returncode == 2 and "rename it, for example to my_pipeline," in done.stderr
+    else:
+        assert done.stdout == "imported\n"

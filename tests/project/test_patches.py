@@ -51,6 +51,7 @@ NO_PATCHES = {
     "cluster/standby/hook/sitecustomize.py": "__file__",
     "cluster/standby/server.py": "* __builtins__ __cached__ __file__ __loader__ executable orig_argv tempdir",
     "loading/processes.py": "excepthook",
+    "heturun/worker/program.py": "__builtins__ __cached__ __file__ __loader__",
     # of an exception, which is marked with where it arose
     "core/error_report.py": "*",
     # of a copy that is being built
