@@ -26,14 +26,14 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from queue import Empty
 from typing import IO, NamedTuple
 
 from heturun.agent import mpi_cleanup
-from heturun.agent.output import read_lines
+from heturun.agent.output import open_terminal, read_lines
 from heturun.agent.send_queue import SendQueue
 from heturun.launch.event_queue import EventQueue
 from pipeline.cluster.addresses import resolve
@@ -78,9 +78,12 @@ class StopRequest(NamedTuple):
 class Child:
     """One rank's process and its termination state."""
 
-    def __init__(self, rank: int, process: subprocess.Popen[bytes] | ForkedProcess) -> None:
+    def __init__(
+        self, rank: int, process: subprocess.Popen[bytes] | ForkedProcess, terminals: Mapping[str, IO[bytes]]
+    ) -> None:
         self.rank = rank
         self.process = process
+        self.streams = {"stdout": process.stdout, "stderr": process.stderr, **terminals}
         self.killed = False
         self.kill_at: float | None = None
 
@@ -228,21 +231,29 @@ class Agent:
         env = with_threads(_merged({**changes, **spec["env"]}))
         if "HETURUN_HELPER" in env:
             env.pop(STANDBY, None)
+        reading_ends: dict[str, IO[bytes]] = {}
+        writing_ends: dict[str, IO[bytes]] = {}
+        with contextlib.suppress(OSError):  # a host without pseudo-terminals gives pipes
+            for stream, columns in spec.get("terminals", {}).items():
+                reading_ends[stream], writing_ends[stream] = open_terminal(columns)
         try:
             process = self._fork(rank, spec["command"], directory, env, ignored) or subprocess.Popen(
                 spec["command"],
                 cwd=directory,
                 env=with_recorder(spec["command"], env),
                 stdin=None if rank == self.program_rank else subprocess.DEVNULL,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.PIPE,
+                stdout=writing_ends.get("stdout", subprocess.PIPE),
+                stderr=writing_ends.get("stderr", subprocess.PIPE),
                 start_new_session=True,
                 preexec_fn=partial(_prepare_worker, ignored),
             )
         except OSError as error:
             self._report_spawn_error(rank, f"heturun: {explain_spawn_error(error, spec['command'], directory)}")
             return
-        self.children[rank] = Child(rank, process)
+        finally:
+            for end in writing_ends.values():
+                end.close()
+        self.children[rank] = Child(rank, process, reading_ends)
         self.send_queue.put({"type": "started", "rank": rank, "pid": process.pid})
 
     def _fork(
@@ -264,10 +275,9 @@ class Agent:
 
     def _follow(self, child: Child) -> None:
         """Forward a process's output, wait for its exit, then kill the rest of its process group."""
-        streams = {"stdout": child.process.stdout, "stderr": child.process.stderr}
         readers = [
             threading.Thread(target=self._forward_output, args=(child.rank, *item), daemon=True)
-            for item in streams.items()
+            for item in child.streams.items()
         ]
         for reader in readers:
             reader.start()

@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+import errno
+import fcntl
 import os
+import re
 import select
+import struct
+import termios
 import time
+import tty
 from collections.abc import Iterator
 from typing import IO
 
@@ -12,54 +18,113 @@ LONGEST_LINE_BYTES = 1 << 16
 SHORTEST_PAUSE_S = 3.0  # between two states of a bar
 LONGEST_PAUSE_S = 60.0
 PAUSE_SHARE = 0.05  # of the bar's age, which keeps the log of a long one short
+TERMINAL_ROWS = 24
+
+# What a live display, such as a bar from rich, writes to begin, to erase its last line and each one above, and to end.
+_HIDE_CURSOR = b"\x1b[?25l"
+_ERASE_LINE = b"\r\x1b[2K"
+_ERASE_ABOVE = b"\x1b[1A\x1b[2K"
+_SHOW_CURSOR = b"\x1b[?25h"
+_SEPARATORS = re.compile(
+    b"(\n|%b)" % b"|".join(map(re.escape, (_HIDE_CURSOR, _ERASE_LINE, _ERASE_ABOVE, _SHOW_CURSOR)))
+)
+_CURSOR_CODES = re.compile(r"\x1b\[[0-9;?]*[A-Za-ln-z]")  # all but those for colours, which end in m
+_CONTROL_CODES = re.compile(r"\x1b(\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(\x07|\x1b\\)|[ -/]*[0-~])?|[\x07\x08]")
 
 
 class LineBuffer:
     """Splits output into lines. Times are passed in.
 
     Of a line that is rewritten with carriage returns, it gives the last state, and before that one from time to time.
-    A line longer than 64 KiB is split.
+    A live display of several lines is treated likewise. A line longer than 64 KiB is split.
     """
 
     def __init__(self) -> None:
         self._rest = b""
+        self._is_live = False
+        self._above: list[bytes] = []  # finished lines that the live display is likely to erase
+        self._height = 0  # how many lines it has erased above its last one, the last time
         self._began_at = 0.0  # the unfinished line
         self._shown_at = 0.0
-        self._shown = ""
+        self._shown: list[str] = []
 
     def add(self, chunk: bytes, now: float) -> list[str]:
         """Take some output, and return the lines that it completes."""
-        is_new_line = not self._rest or b"\n" in chunk
-        *lines, rest = (self._rest + chunk).split(b"\n")
-        self._rest = rest[max(0, rest.rstrip(b"\r").rfind(b"\r")) :]  # without the earlier states
+        is_new_line = not self._is_live and (not self._rest or b"\n" in chunk)
+        lines = []
+        rest, *parts = _SEPARATORS.split(self._rest + chunk)
+        for separator, text in zip(parts[::2], parts[1::2], strict=True):
+            if separator == b"\n":
+                self._above.append(rest)
+                rest = b""
+                lines += self._release(keep=self._height)
+            elif separator == _ERASE_LINE:
+                # A display ends in no newline. After one, the lines are another writer's, and must not be lost.
+                lines += self._release(keep=self._height if rest else 0)
+                self._height = 0
+                rest = b"\r"
+            elif separator == _ERASE_ABOVE and self._is_live:
+                del self._above[-1:]
+                self._height += 1
+            elif separator != _ERASE_ABOVE:
+                self._is_live = separator == _HIDE_CURSOR
+                self._height = 0
+                lines += self._release(keep=0)
+            rest += text
+        self._rest = rest
+        if not self._is_live:  # a live display's carriage return may begin a separator whose end is yet to come
+            self._rest = rest[max(0, rest.rstrip(b"\r").rfind(b"\r")) :]  # without the earlier states
         if len(self._rest) > LONGEST_LINE_BYTES:
-            lines.append(self._rest)
+            lines += [*self._release(keep=0), self._rest]
             self._rest = b""
         if is_new_line:
             self._began_at = self._shown_at = now
-            self._shown = ""
+            self._shown = []
         return [_last_state(line) for line in lines]
+
+    def _release(self, *, keep: int) -> list[bytes]:
+        """Remove and return the finished lines, but for the last `keep`."""
+        count = max(0, len(self._above) - keep)
+        released = self._above[:count]
+        del self._above[:count]
+        return released
 
     @property
     def due_at(self) -> float | None:
         """When the unfinished line's state is to be shown; None unless it is a bar's, and new."""
-        if b"\r" not in self._rest or _last_state(self._rest).strip() in ("", self._shown.strip()):
+        if not self._is_live and b"\r" not in self._rest:
+            return None
+        if "".join(self.rest()).strip() in ("", "".join(self._shown).strip()):
             return None
         pause_s = PAUSE_SHARE * (self._shown_at - self._began_at)
         return self._shown_at + min(max(pause_s, SHORTEST_PAUSE_S), LONGEST_PAUSE_S)
 
     def due_state(self, now: float) -> list[str]:
-        """Return that state as a line, if its time has come."""
+        """Return that state as lines, if its time has come."""
         due_at = self.due_at
         if due_at is None or now < due_at:
             return []
         self._shown_at = now
-        self._shown = _last_state(self._rest)
-        return [self._shown]
+        self._shown = self.rest()
+        return self.rest()
 
     def rest(self) -> list[str]:
-        """Return the line that the output has ended in, if any."""
-        return [_last_state(self._rest)] if self._rest else []
+        """Return the unfinished lines that the output has ended in, if any."""
+        lines = [*self._above, self._rest] if self._rest else self._above
+        return [_last_state(line) for line in lines]
+
+
+def open_terminal(columns: int) -> tuple[IO[bytes], IO[bytes]]:
+    """Return the reading and the writing end of a pseudo-terminal that passes all bytes on unchanged."""
+    reading, writing = os.openpty()
+    tty.setraw(writing)
+    fcntl.ioctl(writing, termios.TIOCSWINSZ, struct.pack("4H", TERMINAL_ROWS, columns, 0, 0))
+    return open(reading, "rb"), open(writing, "wb")
+
+
+def without_control_codes(line: str) -> str:
+    """Return a line without colours, links and other codes for a terminal."""
+    return _CONTROL_CODES.sub("", line)
 
 
 def read_lines(pipe: IO[bytes]) -> Iterator[list[str]]:
@@ -71,7 +136,7 @@ def read_lines(pipe: IO[bytes]) -> Iterator[list[str]]:
         due_at = buffer.due_at
         lines = []
         if due_at is None or readable.poll(1e3 * max(0.0, due_at - time.monotonic())):
-            chunk = os.read(pipe.fileno(), 1 << 16)
+            chunk = _read(pipe)
             if not chunk:
                 break
             lines = buffer.add(chunk, time.monotonic())
@@ -82,5 +147,14 @@ def read_lines(pipe: IO[bytes]) -> Iterator[list[str]]:
         yield buffer.rest()
 
 
+def _read(pipe: IO[bytes]) -> bytes:
+    try:
+        return os.read(pipe.fileno(), 1 << 16)
+    except OSError as error:
+        if error.errno != errno.EIO:  # which is the end of a pseudo-terminal's output
+            raise
+        return b""
+
+
 def _last_state(line: bytes) -> str:
-    return line.rstrip(b"\r").rpartition(b"\r")[2].decode(errors="replace")
+    return _CURSOR_CODES.sub("", line.rstrip(b"\r").rpartition(b"\r")[2].decode(errors="replace"))

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import os
+import re
 import secrets
 import shutil
 import sys
 from argparse import Namespace
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from pipeline.cluster.slurm_env import in_job
@@ -21,7 +24,9 @@ if TYPE_CHECKING:
     from heturun.launch.process_plan import ProcessPlan
 
 RUN_ID = "TORCHELASTIC_RUN_ID"  # by which torch and Lightning recognise a worker of torchrun
+DEFAULT_COLUMNS = 80
 
+_SET_BY_LOGIN = ("HOME", "USER", "LOGNAME", "SHELL", "PWD")
 _FOR_FIXED_RANKS = ("invite", "replan", "replan_after", "listen", "relay", "min_replicas")
 _ACCELERATE_SETTINGS = (
     ". Accelerate then reads no config file, so give its settings as ACCELERATE_* variables, such as "
@@ -106,3 +111,34 @@ def as_ddp_job(plan: ProcessPlan) -> ProcessPlan:
         own = {"GROUP_RANK": str(hosts.index(process.host)), "ROLE_RANK": str(process.rank)}
         processes.append(replace(process, env={**process.env, **own}))
     return replace(plan, is_ddp=True, processes=tuple(processes), env={**defaults, **plan.env, **shared}, notes=())
+
+
+def with_note_on_variables(plan: ProcessPlan, environ: Mapping[str, str]) -> ProcessPlan:
+    """Return the plan with a line on the variables that only this host has, and on those that the script mentions."""
+    if len(plan.nodes) == 1 or plan.allocation is not None:  # srun passes all variables on
+        return plan
+    quoted_words: set[str] = set()
+    for script in (word for word in plan.command if word.endswith(".py")):
+        with suppress(OSError):
+            text = Path(plan.directory, script).read_text(errors="replace")
+            quoted_words.update(re.findall(r"""["'](\w+)["']""", text))
+    on_all_hosts = {*plan.env, *plan.processes[0].env, *_SET_BY_LOGIN}
+    on_all_hosts |= set.intersection(*(set(node.env) for node in plan.nodes))
+    mentioned = sorted(quoted_words & environ.keys() - on_all_hosts)
+
+    note = "every host gets this shell's PATH, NCCL_*, HF_* and the like, but its other variables stay on this host"
+    if mentioned:
+        note += f", among them {', '.join(mentioned)}, which the script mentions"
+    return replace(plan, notes=(*plan.notes, f"{note}; pass one on with --env NAME"))
+
+
+def with_terminals(plan: ProcessPlan) -> ProcessPlan:
+    """Return the plan in which a rank's stdout and stderr are terminals where the launcher's are, as under torchrun."""
+    terminals = {}
+    for descriptor, stream in ((1, "stdout"), (2, "stderr")):
+        if os.isatty(descriptor):
+            terminals[stream] = os.get_terminal_size(descriptor).columns or DEFAULT_COLUMNS
+    if not terminals:
+        return plan
+    kind = {name: os.environ.get(name) for name in ("TERM", "COLORTERM")}
+    return replace(plan, terminals=terminals, env={**kind, **plan.env})

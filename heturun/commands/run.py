@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from heturun.commands import COMMANDS
-from heturun.commands.ddp_option import apply_ddp, as_ddp_job
+from heturun.commands.ddp_option import apply_ddp, as_ddp_job, with_note_on_variables, with_terminals
 from heturun.commands.parser import add_trainer_option, without_dashes, worker_command
 from heturun.commands.split_option import apply_split, with_program_on_first_host
 from pipeline.cluster.slurm_env import in_job, step_tasks
@@ -238,6 +238,8 @@ def planned(argv: Sequence[str]) -> tuple[argparse.Namespace, ProcessPlan]:
     options = _launcher_options(argv)
     allocation = _allocation(options)
     cluster_file = None if options.config is None else load_cluster(options.config)
+    if cluster_file is not None:
+        cluster_file = cluster_file.overridden_by(_given_environment(options.env, os.environ))
     command = options.command
     if options.ddp:  # all arguments are the program's
         options.guesses_layout = False
@@ -474,6 +476,8 @@ def _plan(
     if not options.print and options.workers is None:
         launcher = "ssh" if options.replan and options.launcher == "auto" else options.launcher  # it starts no steps
         process_plan = with_job_steps(process_plan, launcher, os.environ, allocation)
+    if options.ddp and not options.print:
+        process_plan = with_terminals(with_note_on_variables(process_plan, os.environ))
     check_encryption(process_plan, relay=options.relay)
     return _as_threads(process_plan) if options.launcher == "threads" else process_plan
 
@@ -570,7 +574,13 @@ def _cluster_variables(options: argparse.Namespace, plan: ProcessPlan) -> dict[s
             "hosts; give all the same tunnel, or none"
         )
     (tunnel,) = tunnels
-    return dict(plan.cluster.env) | ({TUNNEL_VARIABLE: tunnel} if tunnel else {})
+    node_variables = plan.nodes[0].env
+    if any(node.env != node_variables for node in plan.nodes):
+        raise UserError(
+            f"--print {options.print}: the hosts of {options.config} differ in `env`, but the scheduler chooses the "
+            "hosts; give all the same variables, in the top-level env:"
+        )
+    return {**plan.cluster.env, **node_variables} | ({TUNNEL_VARIABLE: tunnel} if tunnel else {})
 
 
 def _cluster(options: argparse.Namespace, script_options: ScriptOptions, allocation: Allocation | None) -> Cluster:

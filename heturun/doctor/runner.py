@@ -195,7 +195,7 @@ def check_nccl(
     nodes = {report.node.host: report.node for report in reports}
 
     def run(host: str, ranks: Sequence[int], size: int, init_method: str | None = None) -> NcclReport:
-        variables = dict(env)
+        variables = {**env, **nodes[host].env}
         if init_method is not None:
             variables |= _network_variables(nodes[host], str(infos[host].address))
         request = {"ranks": list(ranks), "size": size, "init_method": init_method, "env": variables}
@@ -286,7 +286,7 @@ def _with_inventory(report: HostReport, probes: Mapping[str, Probe], cluster: Cl
     if report.facts is None or not report.node.workers:
         return report
     env = common_environment(
-        os.environ, cluster=cluster, given={}, timeout_s=None, own_bin=os.path.dirname(sys.executable)
+        os.environ, cluster=cluster, given=report.node.env, timeout_s=None, own_bin=os.path.dirname(sys.executable)
     )
     if report.node.gpus == 0:  # the cluster file leaves them out, so it does not matter whether they work
         env |= {"CUDA_VISIBLE_DEVICES": "-1", "HIP_VISIBLE_DEVICES": "-1"}

@@ -12,6 +12,7 @@ nodes:
     port: 2222          # optional, for ssh
     gpus: 8             # optional: the GPU count, to check layouts; or, for `heturun plan`, a list:
                         #   [{name: V100, memory_gb: 16, speed: 1.5}, ...]
+    env: {CUDA_VISIBLE_DEVICES: '2,3'}  # optional: variables for this host, which override those below
   - {host: w1, workers: 8}
 env:                    # optional: variables for every process, exactly as typed
   NCCL_DEBUG: WARN
@@ -20,11 +21,12 @@ env:                    # optional: variables for every process, exactly as type
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from pipeline.core.extra_arguments import USER_ARGS
 from pipeline.core.io.safe_parse import parse_yaml
 from pipeline.core.io.text_files import read_text
 from pipeline.core.limits import (
@@ -92,6 +94,9 @@ class Node:
     port: int | None = None
     cards: tuple[GpuSpec, ...] | None = None
     tunnel: str | None = None  # if set, also the `interface`
+    env: Mapping[str, str] = field(
+        default_factory=dict, hash=False, repr=False
+    )  # overrides the cluster's; may be secret
 
     @property
     def gpus(self) -> int | None:
@@ -128,6 +133,13 @@ class Cluster:
     def node(self, host: str) -> Node:
         return next(node for node in self.nodes if node.host == host)
 
+    def overridden_by(self, names: Collection[str]) -> Cluster:
+        """Return the cluster without these variables in its nodes' `env`, since --env sets them for all hosts."""
+        nodes = []
+        for node in self.nodes:
+            nodes.append(replace(node, env={name: value for name, value in node.env.items() if name not in names}))
+        return replace(self, nodes=tuple(nodes))
+
 
 def this_machine(*, workers: int, servers: int) -> Cluster:
     """Return the single-host cluster that `-w` and `-s` describe."""
@@ -145,8 +157,8 @@ def load_cluster(path: Path) -> Cluster:
     )
     try:
         values = parse_yaml(text)
-        if isinstance(values, dict) and isinstance(values.get("env"), dict):
-            values["env"] = _as_typed(values["env"], parse_yaml(text, as_text=True)["env"])
+        if isinstance(values, dict):
+            _keep_variables_as_typed(values, parse_yaml(text, as_text=True))
     except ValueError as error:
         raise UserError(f"{path}: {error}; correct it, config/local.yml is an example") from None
     try:
@@ -155,9 +167,15 @@ def load_cluster(path: Path) -> Cluster:
         raise UserError(f"{path}: {error}") from None
 
 
-def _as_typed(values: dict[Any, Any], typed: dict[Any, Any]) -> dict[Any, Any]:
-    """Keep values as typed (3.10 is not 3.1), except booleans, which are rejected later: their spelling varies."""
-    return {name: values[name] if isinstance(values.get(name), bool) else text for name, text in typed.items()}
+def _keep_variables_as_typed(values: dict[Any, Any], typed: dict[Any, Any]) -> None:
+    """Put the typed text into each `env` (3.10 is not 3.1), except for booleans, which are rejected later."""
+    owners = [(values, typed)]
+    if isinstance(values.get("nodes"), list):
+        owners += zip(values["nodes"], typed["nodes"], strict=True)
+    for owner, typed_owner in owners:
+        if isinstance(owner, dict) and isinstance(parsed := owner.get("env"), dict):
+            texts = typed_owner["env"].items()
+            owner["env"] = {name: parsed[name] if isinstance(parsed.get(name), bool) else text for name, text in texts}
 
 
 def parse_cluster(values: object) -> Cluster:
@@ -231,6 +249,16 @@ def _environment(value: object) -> dict[str, str]:
     return {_variable(name): _value(name, content) for name, content in value.items()}
 
 
+def _node_environment(value: object, key: str) -> dict[str, str]:
+    try:
+        variables = _environment(value)
+    except UserError as error:
+        raise UserError(f"{key.removesuffix('env')}{error}") from None
+    if USER_ARGS in variables:
+        raise UserError(f"{key}.{USER_ARGS}: all hosts need the same options; move it to the top-level env:")
+    return variables
+
+
 def _variable(name: object) -> str:
     if not isinstance(name, str) or re.fullmatch(r"[A-Za-z_][A-Za-z0-9_]*", name) is None:
         raise UserError(f"env: {quoted(name)} is not a valid variable name; use letters, digits and _")
@@ -290,4 +318,5 @@ _CHECKS: dict[str, Callable[[object, str], Any]] = {
     "user": _name,
     "port": _number(1, 65535),
     "gpus": parse_gpus,
+    "env": _node_environment,
 }

@@ -19,6 +19,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, TextIO
 
+from heturun.agent.output import without_control_codes
 from heturun.launch.events import ProgressUpdate, RankOutput
 from heturun.launch.journal import Journal, Topic
 from heturun.launch.nonblocking_writer import NonBlockingWriter, write_to
@@ -98,7 +99,8 @@ class Console:
         """Print and log a rank's lines, and keep the tail of its stderr."""
         process = self._processes[event.rank]
         prefix = f"[{process.where}] "
-        for line in event.lines:
+        plain_lines = [without_control_codes(line) for line in event.lines]
+        for line in plain_lines:
             if line.startswith(WARNINGS):
                 self.journal.add_output(Topic.WARNING, line, where=process.where)
             elif isinstance(process, Helper):
@@ -109,18 +111,18 @@ class Console:
                 writer.put(*[prefix + line for line in event.lines])
             if event.stream == "stderr":
                 now = time.monotonic()
-                self._tails[event.rank].extend((now, line) for line in event.lines)
+                self._tails[event.rank].extend((now, line) for line in plain_lines)
             if event.rank in self._logs:
-                self._log(event)
+                self._log(event.rank, plain_lines)
 
-    def _log(self, event: RankOutput) -> None:
+    def _log(self, rank: int, lines: Sequence[str]) -> None:
         """Append to a rank's log file; a write error ends the log, not the job."""
-        log = self._logs[event.rank]
+        log = self._logs[rank]
         try:
-            log.writelines(line + "\n" for line in event.lines)
+            log.writelines(line + "\n" for line in lines)
             log.flush()
         except OSError as error:
-            del self._logs[event.rank]
+            del self._logs[rank]
             self.note(f"--log-dir: {log.name} cannot be written ({error.strerror}); this log ends here")
 
     def note(self, *lines: str, topic: Topic = Topic.NOTE, part: str = "", cause: str = "") -> None:

@@ -14,6 +14,7 @@ from collections.abc import Collection
 from dataclasses import replace
 
 from heturun.agent.main import explain_spawn_error
+from heturun.launch.cluster_config import Node
 from heturun.launch.hosts import is_local_without_dns
 from heturun.launch.process_plan import Process, ProcessPlan, shown
 from pipeline.cluster.hardware import nvidia
@@ -54,7 +55,13 @@ def memory(plan: ProcessPlan) -> int:
         )
         return 0
     first = plan.processes[0]
-    changes = {**plan.env, **first.env, "MASTER_ADDR": "127.0.0.1", "HETURUN_CONTROL": None}
+    changes = {
+        **plan.env,
+        **plan.node(first.host).env,
+        **first.env,
+        "MASTER_ADDR": "127.0.0.1",
+        "HETURUN_CONTROL": None,
+    }
     if not any(is_local_without_dns(node.host, node.address) for node in plan.nodes if node.host == first.host):
         changes["HETURUN_ELSEWHERE"] = "1"  # rank 0 is remote, so this machine's memory is irrelevant
     flags = [*plan.complete_command[len(plan.command) :], "--dry-run"]
@@ -83,7 +90,7 @@ def with_predicted_devices(plan: ProcessPlan, *, local_hosts: Collection[str]) -
     if plan.placement is None or not (option == "cpu" or (option in ("cuda", "auto") and plan.placement.is_shape)):
         return plan
     gpus_on = {
-        node.host: _local_gpus(plan, option) if node.host in local_hosts and option != "cpu" else node.gpus
+        node.host: _local_gpus(plan, node, option) if node.host in local_hosts and option != "cpu" else node.gpus
         for node in plan.nodes
     }
 
@@ -99,9 +106,9 @@ def with_predicted_devices(plan: ProcessPlan, *, local_hosts: Collection[str]) -
     return replace(plan, processes=tuple(replace(planned, device=label(planned)) for planned in plan.processes))
 
 
-def _local_gpus(plan: ProcessPlan, option: str) -> int:
+def _local_gpus(plan: ProcessPlan, node: Node, option: str) -> int:
     """Count the GPUs that workers on this machine see; for `auto`, none if the installed torch cannot use them."""
-    environ = {name: value for name, value in {**os.environ, **plan.env}.items() if value is not None}
+    environ = {name: value for name, value in {**os.environ, **plan.env, **node.env}.items() if value is not None}
     count = count_gpus(environ)
     if not count or option != "auto" or count_rocm_gpus(environ):
         return count

@@ -16,7 +16,7 @@ import shlex
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from typing_extensions import override
@@ -56,7 +56,7 @@ MIRRORED = ("PATH", "PYTHONPATH", "VIRTUAL_ENV", "CONDA_PREFIX")  # copied exact
 FORWARDED = re.compile(
     r"LD_LIBRARY_PATH|CONDA_DEFAULT_ENV|LANG|LC_.*|TZ|PYTHON.*|OMP_.*|MKL_.*|OPENBLAS_.*|KMP_.*|GOMP_.*|NCCL_.*|GLOO_.*"
     r"|UCX_.*|FI_.*|OMPI_MCA_(?!orte|ess|pmix|initial).*|TORCH.*|PYTORCH_.*|CUDA_(?!VISIBLE_DEVICES).*|HF_.*"
-    r"|TRANSFORMERS_.*|TOKENIZERS_.*|WANDB_(?!SERVICE$).*|MLFLOW_.*|IMAGENET_.*|HETURUN_.*"
+    r"|TRANSFORMERS_.*|TOKENIZERS_.*|ACCELERATE_.*|WANDB_(?!SERVICE$).*|MLFLOW_.*|IMAGENET_.*|HETURUN_.*"
 )
 OUTER_JOB_VARIABLES = re.compile(
     r"PMIX_.*|PMI_.*|PRTE_(?!MCA).*|OMPI_(COMM_WORLD|UNIVERSE|FILE|FIRST|NUM|APP)_.*|(LOCAL_|GROUP_)?(RANK|WORLD_SIZE)"
@@ -109,6 +109,7 @@ class ProcessPlan:
     outage_s: int = OUTAGE_S  # how long the connections of an elastic job outlast a host's silence
     allocation: Allocation | None = None  # the Slurm job, if the processes on its nodes run as job steps
     is_ddp: bool = False  # whether the command is a program for torchrun, under --ddp
+    terminals: Mapping[str, int] = field(default_factory=dict)  # widths of the ranks' streams that are to be terminals
 
     @property
     def nodes(self) -> tuple[Node, ...]:

@@ -17,6 +17,7 @@ from tests.helpers.heturun_jobs import HETURUN, JOB_LIMIT_S, LIMIT_S, clean_envi
 from tests.helpers.log_capture import logged_lines
 from tests.helpers.netns import two_hosts
 from tests.helpers.plugins.scenarios import is_first_rank, scenario
+from tests.integration.test_heturun_jobs import run_in_terminal
 
 DDP_SCRIPT = """
 import copy, sys, torch, torch.distributed as dist
@@ -111,6 +112,30 @@ def test_accelerate_and_lightning_see_all_ranks(tmp_path):
     (tmp_path / "frameworks.py").write_text(FRAMEWORKS)
     done = heturun("-w", "2", "--ddp", sys.executable, "frameworks.py", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
+
+
+BAR = """
+import sys, time
+from rich.progress import Progress
+assert sys.stdout.isatty() and sys.stderr.isatty()
+with Progress() as bars:
+    bars.add_task("training", completed=30)
+    bars.add_task("validation", completed=60)
+    deadline = time.monotonic() + 60
+    while "60%" not in open(sys.argv[1]).read():
+        assert time.monotonic() < deadline
+        time.sleep(0.1)
+"""
+
+
+@thorough
+def test_a_bar_from_rich_is_seen_on_a_terminal_while_it_runs_and_the_log_has_no_control_codes(tmp_path):
+    (tmp_path / "bar.py").write_text(BAR)
+    log = tmp_path / "rank0-localhost-stage0-pipeline0.log"
+    words = ["-w", "1", "--log-dir", str(tmp_path), "--ddp", sys.executable, str(tmp_path / "bar.py"), str(log)]
+    shown = run_in_terminal([*HETURUN, *words])
+    assert 2 <= shown.count("30%") == shown.count("60%") < 10
+    assert "\x1b" not in log.read_text()
 
 
 @thorough

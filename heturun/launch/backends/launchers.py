@@ -273,6 +273,7 @@ def _interfaces(plan: ProcessPlan, routes: Routes) -> tuple[str | None, str | No
     return routes.subnet, None
 
 
+MIN_COLUMNS = 40  # of a rank's terminal
 StartMessage = Callable[[Sequence[int], int], channel.ControlMessage]
 
 
@@ -297,14 +298,21 @@ def start_message(plan: ProcessPlan, routes: Routes, extra: Mapping[str, str]) -
             command = (*isolated_command("heturun.worker.ddp_rank"), *command)
         node = plan.node(first.host)
         alone = len(nodes) == 1
+        processes = []
+        for process in map(plan.who, ranks):
+            entry: dict[str, object] = {"rank": process.rank, "command": command, "env": {**process.env, **again}}
+            if plan.terminals:
+                prefix = len(f"[{process.where}] ")
+                entry["terminals"] = {name: max(MIN_COLUMNS, width - prefix) for name, width in plan.terminals.items()}
+            processes.append(entry)
         return {
             "type": "start",
             "directory": directory,
-            "env": {**extra, **plan.env},
+            "env": {**extra, **plan.env, **node.env},
             "address": LOOPBACK if alone else node.address,
             "interface": None if alone else node.interface,
             "program_rank": plan.program_rank,
-            "processes": [{"rank": r, "command": command, "env": {**plan.who(r).env, **again}} for r in ranks],
+            "processes": processes,
         }
 
     return message

@@ -1,10 +1,15 @@
 """How an agent turns output into lines."""
 
+import io
 import os
 from itertools import pairwise
 
+import pytest
+from rich.console import Console
+from rich.live import Live
+
 from heturun.agent import output
-from heturun.agent.output import LineBuffer, read_lines
+from heturun.agent.output import LineBuffer, open_terminal, read_lines, without_control_codes
 
 
 def test_a_bar_is_shown_every_few_seconds_and_more_rarely_as_it_ages():
@@ -39,3 +44,47 @@ def test_a_bar_that_stands_still_is_shown_without_further_output(monkeypatch):
         os.write(writing, b"\r2/2\n")
         os.close(writing)
         assert list(batches) == [["2/2"]]
+
+
+@pytest.mark.parametrize("chunk_size", [1, 7, 1000])
+@pytest.mark.parametrize("height", [1, 3])
+def test_a_live_display_is_shown_every_few_seconds_and_no_printed_line_is_lost(height, chunk_size):
+    screen = io.StringIO()
+    buffer = LineBuffer()
+    lines = []
+
+    def read(now):
+        written = screen.getvalue().encode()
+        screen.seek(screen.truncate(0))
+        for start in range(0, len(written), chunk_size):
+            lines.extend(buffer.add(written[start : start + chunk_size], now))
+        lines.extend(buffer.due_state(now))
+
+    def frame(step):
+        return "\n".join(f"[red]bar {row} at {step}[/]" for row in range(height))
+
+    console = Console(file=screen, force_terminal=True, color_system="standard", _environ={"TERM": "xterm"})
+    with Live(frame(0), console=console, auto_refresh=False, redirect_stdout=False, redirect_stderr=False) as live:
+        for step in range(8):
+            live.update(frame(step), refresh=True)
+            console.print(f"loss {step}")
+            if step == 4:
+                screen.write(" past rich\n")
+            read(step)
+    screen.write("done\n")
+    read(8)
+
+    plain = [without_control_codes(line).strip() for line in lines]
+    assert [line for line in plain if line.startswith("loss")] == [f"loss {step}" for step in range(8)]
+    assert [line[-1] for line in plain if line.startswith("bar 0") and line[-1] not in "04h"] == ["3", "6", "7"]
+    assert sum("past rich" in line for line in plain) == 1 and plain[-1] == "done"
+    assert not any("\x1b" in line for line in plain) and any("\x1b[31m" in line for line in lines)
+
+
+def test_a_pseudo_terminal_has_its_width_and_gives_all_lines_up_to_its_end():
+    reading, writing = open_terminal(70)
+    with reading:
+        with writing:
+            assert os.get_terminal_size(writing.fileno()).columns == 70
+            writing.write(b"one\ntwo")
+        assert [line for batch in read_lines(reading) for line in batch] == ["one", "two"]
