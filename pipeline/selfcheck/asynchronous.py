@@ -1,4 +1,4 @@
-"""PipeDream, alone and with partial reduce, against its recurrence in plain PyTorch."""
+"""PipeDream, alone, with predicted weights and with rounds of averaging, against its recurrence in plain PyTorch."""
 
 from __future__ import annotations
 
@@ -6,12 +6,15 @@ import copy
 import os
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 from typing_extensions import override
 
+from pipeline.api.fit import fit
+from pipeline.core.all_reduce_codecs import PRETEND_HOSTS
 from pipeline.report import event_log
 from pipeline.selfcheck.experiment import (
     BATCH_SIZE,
@@ -25,17 +28,24 @@ from pipeline.selfcheck.experiment import (
 from pipeline.selfcheck.replay import History, Replay, fault_in
 
 WIDTH = 32
+ROUNDED_WIDTH = 128  # smaller matrices would travel exactly
 LAYERS_PER_STAGE = 2
 STEPS = 12  # enough to fill a deep pipeline
+PREDICTED_UPDATES = 5
+ADAMW_RATE = 0.01
+ADAMW_EPS = 0.01  # near the size of a gradient, so that a step depends on its scale and not on its rounding
+ELASTIC = "--pipeline pipedream --heartbeat-timeout 30"
+PARTIAL_REDUCE = f"{ELASTIC} --preduce --connect-within 3"
+PAUSES = "--hetero random:probability=1,seconds=0.02"  # no update waits for a background round, so these make time
 
 
 class ResidualNetwork(nn.Module):
     """A regression model with the same weights every time."""
 
-    def __init__(self, num_stages: int) -> None:
+    def __init__(self, num_stages: int, width: int) -> None:
         super().__init__()
         torch.manual_seed(0)
-        self.layers = nn.ModuleList(nn.Linear(WIDTH, WIDTH) for _ in range(LAYERS_PER_STAGE * num_stages))
+        self.layers = nn.ModuleList(nn.Linear(width, width) for _ in range(LAYERS_PER_STAGE * num_stages))
 
     @override
     def forward(self, inputs: Tensor, labels: Tensor) -> dict[str, Tensor]:
@@ -50,11 +60,12 @@ class PipeDream(Experiment):
 
     flags = "--pipeline pipedream"
     steps = STEPS
+    width = WIDTH
     staleness_per_stage = 1
 
     @override
     def reference(self) -> Outcome:
-        model = ResidualNetwork(self.num_stages).to(self.device)
+        model = ResidualNetwork(self.num_stages, self.width).to(self.device)
         versions = []
         for step, batch in enumerate(DataLoader(self._rows(), self.global_batch_size)):  # type: ignore[arg-type]
             versions.append(copy.deepcopy(model))
@@ -70,21 +81,99 @@ class PipeDream(Experiment):
 
     @override
     def run(self) -> Outcome:
-        model = ResidualNetwork(self.num_stages)
+        model = ResidualNetwork(self.num_stages, self.width)
         initial = trained_weights(model)
         result = fit_with_sgd(model, self._rows(), partition=[LAYERS_PER_STAGE] * self.num_stages)
         return Outcome(updates_between(initial, result.weights), {})
 
+    def _num_rows(self) -> int:
+        return self.steps * self.global_batch_size
+
     def _rows(self) -> list[dict[str, Tensor]]:
         generator = torch.Generator().manual_seed(1)
-        pairs = torch.randn(self.steps * self.global_batch_size, 2, WIDTH, generator=generator)
+        pairs = torch.randn(self._num_rows(), 2, self.width, generator=generator)
         return [{"inputs": inputs, "labels": labels} for inputs, labels in pairs]
 
 
-class PartialReduce(PipeDream):
+class TrialStep(PipeDream):
+    """An update has as many batches as there are stages, so every stage has gradients for a trial step of AdamW.
+
+    Stage s of S starts an update's first S - 1 - s batches before the previous update. From the second update on, they
+    use the result of a trial step with the gradients that their pipeline has back by then.
+    """
+
+    flags = "--pipeline pipedream --predict-weights"
+
+    @override
+    def reference(self) -> Outcome:
+        model = ResidualNetwork(self.num_stages, self.width).to(self.device)
+        initial = trained_weights(model)
+        weights = nn.Parameter(nn.utils.parameters_to_vector(model.parameters()).detach())
+        optimizer = torch.optim.AdamW([weights], lr=ADAMW_RATE, eps=ADAMW_EPS, weight_decay=0)
+        accumulate = self.num_stages
+        delays = torch.arange(self.num_stages, device=self.device).flip(0)
+        delays = delays.repeat_interleave(len(weights) // self.num_stages)  # each weight has the delay of its stage
+        batches = iter(DataLoader(self._rows(), BATCH_SIZE))  # type: ignore[arg-type]
+        early_weights = [weights.detach().clone()] * self.num_pipelines
+        for update in range(PREDICTED_UPDATES):
+            total = torch.zeros_like(weights)
+            back_in_time = [torch.zeros_like(weights) for _ in range(self.num_pipelines)]
+            for position in range(accumulate):
+                for pipeline in range(self.num_pipelines):
+                    used_weights = torch.where(position < delays, early_weights[pipeline], weights.detach())
+                    gradient = self._gradient(model, used_weights, next(batches))
+                    total += gradient
+                    back_in_time[pipeline] += gradient * (position < accumulate - delays)
+            if update > 0:
+                early_weights = [self._stepped_copy(optimizer, back / (accumulate - delays)) for back in back_in_time]
+            weights.grad = total / (accumulate * self.num_pipelines)
+            optimizer.step()
+        nn.utils.vector_to_parameters(weights.detach(), model.parameters())
+        return Outcome(updates_between(initial, trained_weights(model)), {})
+
+    @override
+    def run(self) -> Outcome:
+        model = ResidualNetwork(self.num_stages, self.width)
+        initial = trained_weights(model)
+        rows = self._rows()
+        result = fit(
+            model,
+            rows,
+            sampler=range(len(rows)),
+            epochs=1,
+            batch_size=BATCH_SIZE,
+            accumulate=self.num_stages,
+            partition=[LAYERS_PER_STAGE] * self.num_stages,
+            optimizer="adamw",
+            learning_rate=ADAMW_RATE,
+            lr_schedule="constant",
+            adam_eps=ADAMW_EPS,
+            weight_decay=0,
+            argv=[],
+        )
+        return Outcome(updates_between(initial, result.weights), {})
+
+    @override
+    def _num_rows(self) -> int:
+        return PREDICTED_UPDATES * self.num_stages * self.global_batch_size
+
+    def _gradient(self, model: nn.Module, weights: Tensor, batch: Any) -> Tensor:
+        nn.utils.vector_to_parameters(weights, model.parameters())
+        loss = model(batch["inputs"].to(self.device), batch["labels"].to(self.device))["loss"]
+        return nn.utils.parameters_to_vector(torch.autograd.grad(loss, list(model.parameters())))
+
+    def _stepped_copy(self, optimizer: torch.optim.Optimizer, gradient: Tensor) -> Tensor:
+        """Return the weights after a step of a copy of the optimiser."""
+        trial = copy.deepcopy(optimizer)
+        weights: Tensor = trial.param_groups[0]["params"][0]
+        weights.grad = gradient
+        trial.step()
+        return weights.detach()
+
+
+class Averaging(PipeDream):
     """Timing decides which replica takes a batch and which ones average, so the reference replays the event logs."""
 
-    flags = "--pipeline pipedream --preduce --heartbeat-timeout 30 --connect-within 3"
     steps = 2 * STEPS
     replays = True
 
@@ -113,12 +202,50 @@ class PartialReduce(PipeDream):
         fault = fault_in(histories, batches=len(batches))
         if fault:
             raise RuntimeError(fault)
-        model = ResidualNetwork(self.num_stages)
+        model = ResidualNetwork(self.num_stages, self.width)
         final = Replay(model, batches, histories, learning_rate=LEARNING_RATE).final_weights()
         return Outcome(updates_between(trained_weights(model), final), {})
 
 
-class OverlappedPartialReduce(PartialReduce):
-    """No update waits for a round, so pauses make the run last for several of them."""
+class PartialReduce(Averaging):
+    """Every update waits for its round."""
 
-    flags = f"{PartialReduce.flags} --overlap-sync --hetero random:probability=1,seconds=0.02"
+    flags = f"{PARTIAL_REDUCE} --no-overlap-sync"
+
+
+class OverlappedPartialReduce(Averaging):
+    """Rounds run on a thread, part by part."""
+
+    flags = f"{PARTIAL_REDUCE} --overlap-sync {PAUSES}"
+
+
+class AdPsgd(Averaging):
+    """Pairs swap their weights on a thread."""
+
+    flags = f"{ELASTIC} --adpsgd {PAUSES}"
+
+
+class RoundedAveraging(Averaging):
+    """Every replica counts as a host. Rounding does not move their mean, so they must end near an exact replay."""
+
+    width = ROUNDED_WIDTH
+
+    @override
+    def run(self) -> Outcome:
+        os.environ[PRETEND_HOSTS] = str(self.num_pipelines)
+        try:
+            return super().run()
+        finally:
+            del os.environ[PRETEND_HOSTS]
+
+
+class Int8PartialReduce(RoundedAveraging):
+    """A group rounds its weights on the host."""
+
+    flags = f"{OverlappedPartialReduce.flags} --compressor int8"
+
+
+class Int8AdPsgd(RoundedAveraging):
+    """A pair's rounded swap has a path of its own."""
+
+    flags = f"{AdPsgd.flags} --compressor int8"

@@ -57,10 +57,10 @@ class Scenario(RegistryEntry):
 
 
 SCENARIOS = {
-    # These two are first, since they may need further workers, which then leave.
+    # These three are first, since they may need further workers, which then leave.
     "preduce": Scenario(
         entry_point="pipeline.selfcheck.asynchronous:PartialReduce",
-        help="PipeDream with partial reduce",
+        help="PipeDream with blocking partial reduce",
         spreads_over="both",
     ),
     "overlap-sync": Scenario(
@@ -68,7 +68,25 @@ SCENARIOS = {
         help="partial reduce with --overlap-sync",
         spreads_over="both",
     ),
+    "adpsgd": Scenario(
+        entry_point="pipeline.selfcheck.asynchronous:AdPsgd", help="PipeDream with AD-PSGD", spreads_over="both"
+    ),
+    "preduce-int8": Scenario(
+        entry_point="pipeline.selfcheck.asynchronous:Int8PartialReduce",
+        help="partial reduce in int8",
+        spreads_over="replicas",
+        tolerance=0.01,
+    ),
+    "adpsgd-int8": Scenario(
+        entry_point="pipeline.selfcheck.asynchronous:Int8AdPsgd",
+        help="AD-PSGD in int8",
+        spreads_over="replicas",
+        tolerance=0.01,
+    ),
     "pipedream": Scenario(entry_point="pipeline.selfcheck.asynchronous:PipeDream", help="PipeDream's stale weights"),
+    "trial-step": Scenario(
+        entry_point="pipeline.selfcheck.asynchronous:TrialStep", help="PipeDream with --predict-weights", tolerance=1e-4
+    ),
     "overlap": Scenario(entry_point="pipeline.selfcheck.overlap:Overlap", help="PipeDream with --extra-in-flight"),
     "resnet": Scenario(entry_point="pipeline.selfcheck.images:ResNet", help="fit: ResNet, loader processes"),
     DUPLEX_SCENARIO: Scenario(

@@ -89,3 +89,25 @@ def discard_averages() -> None:
 
     GroupMeanMixer._average_in_place = lambda self, x, group: None
     StageVector.add_span = lambda self, span, delta: None
+
+
+def spoil_trial_steps_swaps_and_rounding() -> None:
+    """Plant three faults, each of which only its own scenarios meet.
+
+    A trial step's gradient is 10 % too large, the passive side of an exact swap moves 10 % too far, and rounded weights
+    correct nothing.
+    """
+    from pipeline.stage import weight_prediction
+    from pipeline.sync.compression.rounded_weights import WeightRounding
+    from pipeline.sync.model_averaging.adpsgd import AdPsgd
+
+    trial_step = weight_prediction.trial_step
+    answer = AdPsgd.answer
+
+    def faulty_answer(*arguments):
+        reply, correction = answer(*arguments)
+        return reply, 1.1 * correction
+
+    weight_prediction.trial_step = lambda optimizer, parameters, factor: trial_step(optimizer, parameters, 1.1 * factor)
+    AdPsgd.answer = faulty_answer
+    WeightRounding.add_difference = lambda *arguments: None

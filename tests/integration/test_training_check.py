@@ -21,9 +21,9 @@ HELPERS = "from tests.helpers import training_check; training_check"
 def test_every_scenario_passes_on_cpus(tmp_path):
     done = run_check(tmp_path)
     assert verdicts(done.stdout) == ON_CPUS, done.stdout
-    assert "17 passed, 0 failed, 3 not tried" in done.stdout and "no GPU trained" in done.stdout
+    assert "21 passed, 0 failed, 3 not tried" in done.stdout and "no GPU trained" in done.stdout
     assert "of the transfers" in done.stdout
-    assert done.returncode == ("WRONG" in done.stdout)  # such as a container's small /dev/shm
+    assert done.returncode == 0, done.stdout
     assert not list(tmp_path.iterdir())
 
 
@@ -42,7 +42,7 @@ def test_every_scenario_passes_on_simulated_gpus(tmp_path, gpus):
 @thorough
 def test_every_kind_of_layout_passes_on_three_simulated_gpus(tmp_path):
     require_support()
-    names = ("preduce", "allreduce", "allreduce-int8", "v", "trainer")
+    names = ("preduce", "adpsgd-int8", "trial-step", "allreduce", "allreduce-int8", "v", "trainer")
     done = run_check(tmp_path, *names, prepare=f"{HELPERS}.simulate_gpus(3)")
     assert verdicts(done.stdout) == dict.fromkeys(names, "passed"), done.stdout
     assert " 0 failed" in done.stdout and "3 GPUs trained" in done.stdout, done.stdout
@@ -63,6 +63,14 @@ def test_rounds_that_change_no_weights_fail_partial_reduce(tmp_path):
     done = run_check(tmp_path, "preduce", "overlap-sync", prepare=f"{HELPERS}.discard_averages()")
     assert verdicts(done.stdout) == {"preduce": "FAILED", "overlap-sync": "FAILED"}, done.stdout
     assert len(re.findall(r"FAILED .* off by .* in layers", done.stdout)) == 2, done.stdout
+
+
+@thorough
+def test_a_wrong_trial_step_swap_or_rounding_fails_its_scenario(tmp_path):
+    failing = ("trial-step", "adpsgd", "preduce-int8", "adpsgd-int8")
+    done = run_check(tmp_path, "pipedream", *failing, prepare=f"{HELPERS}.spoil_trial_steps_swaps_and_rounding()")
+    assert verdicts(done.stdout) == {"pipedream": "passed", **dict.fromkeys(failing, "FAILED")}, done.stdout
+    assert len(re.findall(r"FAILED .* off by .* in layers", done.stdout)) == len(failing), done.stdout
 
 
 @thorough

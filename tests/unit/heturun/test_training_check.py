@@ -25,9 +25,9 @@ TWO_GPUS = Inventory(gpus=["T4", "T4"], vendor="NVIDIA", versions=VERSIONS)
 @pytest.mark.parametrize("count", range(1, 10))
 def test_every_layout_uses_all_devices_and_a_rank_keeps_its_own(count):
     devices = [gpu(index) for index in range(count)]
-    first, second, *others = (scenario.layout(devices) for scenario in SCENARIOS.values())
+    first, second, third, *others = (scenario.layout(devices) for scenario in SCENARIOS.values())
     assert first.num_stages > 1 and first.num_pipelines > 1
-    assert second.size == first.size
+    assert second.size == third.size == first.size
     assert {layout.size for layout in others} == {max(count, 2)}
     for layout in (first, *others):
         assert [worker.device.index for worker in layout.workers()] == [rank % count for rank in range(layout.size)]
