@@ -1,11 +1,12 @@
 """Gradient reduction over the static replicas of a stage, by bucketed all-reduce during the backward.
 
 Buckets are filled from the last parameter to the first, the order in which a backward finishes them. Every replica
-starts them in the same order, whichever of its gradients is ready first. Each section has buckets of its own. A worker
-starts those of its last section first, those of late parameters after all others, and waits only when all have started.
+starts them in the same order, whichever of its gradients is ready first. Each section (`core/sections.py`) has buckets
+of its own. A worker starts the buckets of its last section first, and the buckets of tied parameters, whose gradients
+are complete only after the backward, last. It waits only when all buckets have started.
 
-As in DDP, a parameter that some replicas used gets the mean over all of them, and one that none used keeps a gradient
-of None, so that the optimiser skips it. A section's last bucket ends with a usage flag per parameter.
+As in DDP, a parameter that some replicas used gets the mean over all replicas. A parameter that no replica used keeps a
+gradient of None, so that the optimiser skips it. A section's last bucket ends with a usage flag per parameter.
 
 A gradient moves into its bucket as soon as it exists, and later backwards accumulate there, as with DDP's
 `gradient_as_bucket_view`. So the buckets take the place of the gradients, and cost no further copy of the weights.
@@ -41,7 +42,7 @@ DEFAULT_BUCKET_BYTES = BUCKET_BYTES
 
 @dataclass
 class _Entry:
-    """A bucket, its number in its all-reduce, and the slots that it still lacks in the update under way."""
+    """A bucket, its number within its all-reduce, and the slots whose gradients it still lacks in this update."""
 
     bucket: Bucket
     all_reduce: AllReduce
@@ -67,10 +68,10 @@ class ReducedSection(NamedTuple):
     """Parameters that are averaged over one group.
 
     Attributes:
-        slots: their numbers in `weights.slots`.
-        group: their replicas; None on a rank that only takes part in the `rendezvous` of other workers' section.
+        slots: the parameters' numbers in `weights.slots`.
+        group: the replicas; None on a rank that only takes part in the `rendezvous` of other workers' section.
         description, rendezvous: as in `GradientReducer`.
-        hosts: that of each replica, as its rendezvous names it; none if they all share one.
+        hosts: the host of each replica, as the rendezvous names it; empty if all replicas share one host.
     """
 
     slots: Sequence[int]
@@ -84,18 +85,18 @@ class GradientReducer:
     """Averages `weights.gradients` over `group` by all-reduce, overlapped with the backward.
 
     Args:
-        group: the replicas of this stage, all with the same parameters; or else its sections in order, each with
-            replicas, a description and a rendezvous of its own.
+        group: the replicas of this stage, all with the same parameters. A stage with several sections passes those in
+            order, each with its own replicas, description and rendezvous.
         late: names of the (tied) parameters that receive more gradient after the backward, in any pipeline.
-        codec: the job's; a section has it where `codec_in_effect` says so.
+        codec: the job's compressor; `codec_in_effect` decides for each section whether it applies.
         exact_limit: under int8, matrices of up to this many elements travel exactly.
         timeout_s: how long to wait for the slowest replica.
         description: names the replicas in error messages.
         rendezvous: given on all ranks of the job or on none; lets the replicas of a host use shared memory.
-        link: the emulated link of --hetero, also on all ranks or on none.
+        link: the emulated link of --hetero; likewise given on all ranks or on none.
 
     Attributes:
-        updates_without_overlap: in this many further updates, buckets leave only with the backward's last gradient.
+        updates_without_overlap: for this many further updates, no bucket starts before the backward's last gradient.
         before_collective: under NCCL, is called with the name of a group before a collective of a step is queued there.
     """
 
@@ -118,9 +119,9 @@ class GradientReducer:
             group if isinstance(group, Sequence) else [ReducedSection(everything, group, description, rendezvous)]
         )
         last = next(section.group for section in reversed(sections) if section.group is not None)
-        # A weak reference: the group's threads must end with torch.distributed, before Python exits.
         self._weights = weights
         self._timeout_s = timeout_s
+        # A weak reference, since the group's threads must end with torch.distributed, before Python exits.
         self._group = weakref.ref(last)
         self._replicas = dist.get_world_size(last)
         self._late = late
@@ -135,8 +136,9 @@ class GradientReducer:
         if self._nccl and codec == INT8:
             self._side_stream = exchange_stream(weights.device)
         self._all_reduces: list[AllReduce] = []
-        self._flags: list[tuple[Tensor, dict[int, int]]] = []  # of each section, and slot -> the position of its flag
-        self._entries: list[_Entry] = []  # in the order of starting
+        # for each section: its usage flags, and slot -> position of that slot's flag
+        self._flags: list[tuple[Tensor, dict[int, int]]] = []
+        self._entries: list[_Entry] = []  # buckets in the order in which they start
         self.uses_shared_memory = False
         for section in reversed(sections):
             self._connect(section, Timeout(timeout_s, section.description))
@@ -153,7 +155,7 @@ class GradientReducer:
                 weights.on_gradient(index, partial(self._arrived, index))
 
     def _name_of(self, group: dist.ProcessGroup) -> str:
-        """Return a name that all members of a group give it; "" unless NCCL carries its collectives."""
+        """Return a name for a group that is equal on all its members; "" unless NCCL carries its collectives."""
         if not self._nccl:
             return ""
         return f"ranks {','.join(map(str, dist.get_process_group_ranks(group)))}"
@@ -252,7 +254,7 @@ class GradientReducer:
     def _fill(self, index: int, gradient: Tensor | None) -> Tensor:
         """Put a gradient into its bucket, unless it is there already, and return the view of it."""
         view = self._view(index)
-        if gradient is None:  # a section's last bucket leaves after its others, so its flags are still here
+        if gradient is None:  # a section's last bucket starts after its others, so its flags can still be set
             view.zero_()
             self._unused.append(index)
             used, positions = next(flags for flags in self._flags if index in flags[1])
@@ -289,8 +291,7 @@ class GradientReducer:
         return tuple(flat.div_(self._replicas))
 
     def finish(self) -> None:
-        """Wait for the all-reduces and leave the means in `weights.gradients`; None for parameters that no replica
-        used.
+        """Wait for the all-reduces, and leave the means in `weights.gradients`, or None where no replica had one.
 
         Raises:
             PeerLost: a replica did not take part in time.
@@ -310,7 +311,7 @@ class GradientReducer:
                 entry.watch.after(entry.buffer)
         for index in self._location:
             self._weights.gradients[index] = self._view(index)
-        if self._unused:  # else all were used, and the host need not wait for the device
+        if self._unused:  # if this replica used all parameters, the host need not wait for the device to read the flags
             used = {
                 index: flag for flags, slots in self._flags for index, flag in zip(slots, flags.tolist(), strict=True)
             }

@@ -1,12 +1,19 @@
-"""Passes over a compute order, each of which inserts one kind of action.
+"""Functions that turn an order of forward and backward passes into a program. Each inserts one kind of action.
 
     an order            F0 F1 B0 B1
     with_updates        F0 F1 B0 B1 U1
     with_reduce         F0 F1 B0 RO1 B1 R1 U1
     with_transfers      RA0 L0 F0 RA1 L1 F1 B0 SG0 RO1 B1 SG1 R1 U1      (on the last stage)
 
-They test an operation's traits rather than its identity, so they also serve a split backward: a gradient is sent after
-`BI`, while reductions, tied gradients and updates follow the last `BW`.
+The number is the micro-batch. `Op` in `core/actions.py` defines all letters; this file uses:
+
+    F, B, L, U    forward, backward, load data, update      RA, SG, RG    receive activations; send, receive gradients
+    RO, R         open, finish the gradients' reduction     J, W, X       join a group, wait for it, mix the weights
+    K, P, D       keep, predict, drop a weight version      C             wait until the weights are fresh enough
+    SN, RN        send, receive the gradient norm           BI, BW        backward for the inputs, for the weights
+
+The functions test an operation's traits rather than its identity, so they also serve a split backward: a gradient is
+sent after `BI`, while reductions, tied gradients and updates follow the last `BW`.
 """
 
 from __future__ import annotations
@@ -21,7 +28,7 @@ from pipeline.schedules.orders import Program
 from pipeline.schedules.pipeline_spec import PipelineSpec
 
 ALWAYS = repeat(True)
-_BESIDE_A_ROUND = frozenset(
+_BESIDE_A_ROUND = frozenset(  # operations that may run during a round of mixing, since they do not read the weights
     {Op.LOAD, Op.RECV_TIED_WEIGHT, Op.RECV_NORM} | {op for op in Op if op.traits.hop or op.traits.is_exchange}
 )
 _PASSES = frozenset({Op.FORWARD, Op.BACKWARD, Op.BACKWARD_INPUTS, Op.BACKWARD_WEIGHTS})
@@ -30,7 +37,7 @@ _PASSES = frozenset({Op.FORWARD, Op.BACKWARD, Op.BACKWARD_INPUTS, Op.BACKWARD_WE
 def with_updates(order: Iterable[Action], ends_update: Callable[[int], bool], *, stages: int = 1) -> Program:
     """Add an update after each backward for which `ends_update` holds, and a final one for any leftover gradients.
 
-    `stages` is how many the worker holds; a micro-batch's backward is complete once it has run on all of them.
+    `stages` is the number of stages on this worker; a micro-batch's backward is complete once it has run on all.
     """
     unapplied = -1
     missing: dict[int, int] = {}  # micro-batch -> local stages whose backward has yet to run
@@ -58,11 +65,11 @@ def with_reduce(order: Iterable[Action]) -> Program:
 
 
 def with_mixing(order: Iterable[Action], every: int = 1, made: int = 0, *, first_come: bool = False) -> Program:
-    """Add weight mixing after every `every` updates; `made` updates precede this order.
+    """Add a round of weight mixing after every `every` updates; `made` updates have preceded this order.
 
-    With `first_come`, groups form from the replicas that ask at the same time. They then wait for each other, so a
-    replica asks only after its backward. With known partners it asks earlier, and the reply arrives during the
-    backward.
+    With `first_come`, groups form from the replicas that ask at the same time. Members then wait for each other, so a
+    replica asks for a group only after its backward. With known partners it asks earlier, and the reply arrives during
+    the backward.
 
         RG5 B5 SG5 U5  ->  RG5 B5 SG5 J5 U5 W5 X5          first come
                            RG5 J5 B5 SG5 U5 W5 X5          all, or known pairs
@@ -79,12 +86,12 @@ def with_mixing(order: Iterable[Action], every: int = 1, made: int = 0, *, first
 def with_late_rounds(order: Iterable[Action]) -> Program:
     """Wait for each round of mixing only before the first action that needs the newest weights.
 
-    Transfers and loads do not need them, nor do the batches that use a kept version, as under 2BW:
+    Transfers and loads do not need those weights, nor do the batches that use a kept version, as under 2BW:
 
         U5 W5 X5 RA9 L9 F9           ->  U5 W5 X5 RA9 L9 C9 F9
         K5 U5 W5 X5 F6 B6 K7 U7      ->  K5 U5 W5 X5 F6 B6 C7 K7 U7
 
-    A backward on stashed weights waits too, since its gradients take the memory of the mean.
+    A backward on stashed weights waits too, since its gradients reuse the memory of the round's mean.
     """
     unfinished: Action | None = None
     keeps_version = False
@@ -188,11 +195,11 @@ def with_transfers(order: Iterable[Action], worker: int, spec: PipelineSpec) -> 
 
 
 def with_borrowed_weights(order: Iterable[Action], owner: Iterable[Action], link: int = 0) -> Program:
-    """Add the copy's side of a tied-weight link: send gradients at every update, and receive new weights.
+    """Add the borrower's side of a tied-weight link: send gradients at every update, and receive new weights.
 
     Each forward must use the weight version that the owner's forward used, which is found by following `owner`, the
-    owner's order. With several stages per worker, the two n-th forwards may be of different micro-batches, but they are
-    of the same batch.
+    owner's order. With several stages per worker, the n-th forwards of owner and borrower may belong to different
+    micro-batches, but always to the same batch.
     """
     forwards = _version_of_each_forward(owner)
     taken = 0
@@ -292,10 +299,10 @@ def with_predicted_weights(order: Iterable[Action], ends_update: Callable[[int],
 
 
 def with_lagged_norm(order: Iterable[Action], lag: int) -> Program:
-    """Send this worker's gradient norm before every update, and receive the others' `lag` updates later.
+    """Send this worker's gradient norm before every update, and receive the other workers' norms `lag` updates later.
 
-    They are received before the update's first backward, since they decide its loss scale. If `lag` is the number of
-    workers, the first stage of PipeDream has sent its norm before it began that micro-batch, so no worker waits.
+    The norms are received before the update's first backward, since they decide its loss scale. If `lag` is the number
+    of workers, PipeDream's first stage has sent its norm before it began that micro-batch, so no worker waits.
     """
     sent = deque[int]()
     for action in order:

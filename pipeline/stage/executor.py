@@ -59,10 +59,10 @@ class Hooks:
     Attributes:
         inputs: micro-batch -> inputs of the first stage.
         targets: micro-batch -> (targets, loss normalisers of its batch), for the last stage.
-        is_empty: micro-batch -> whether it has no samples. Training then sends empty messages in place of its results.
+        is_empty: micro-batch -> whether it has no samples. The stages then send empty messages in place of results.
         learning_rate: update number, from 0 -> learning rate.
         rate_at: micro-batch -> learning rate; takes precedence over `learning_rate`.
-        answered: called with a micro-batch whose gradient has come, which the last stage has therefore begun.
+        answered: called when a micro-batch's gradient has arrived, which shows that the last stage has processed it.
         computed_loss: called on the last stage after each micro-batch's forward in training.
         updated: called after each update with its last micro-batch.
         record: called with (action, start, end) for every action.
@@ -80,10 +80,10 @@ class Hooks:
 
 
 class HandBack(Protocol):
-    """Decides which work a job that must stop leaves undone. `stage` is as in `Action`."""
+    """Decides which work a job that must stop at once leaves undone. `stage` is as in `Action`."""
 
     def skips_inputs(self, microbatch: int) -> bool:
-        """Return whether the first stage is to get no inputs."""
+        """Return whether the first stage should not load this micro-batch."""
 
     def inputs_are_missing(self, microbatch: int, stage: int | None) -> None:
         """Note that a stage has got no inputs for a micro-batch that has samples."""
@@ -189,8 +189,12 @@ _POSTED = frozenset(op for op in Op if op.traits.receives and op.traits.hop)  # 
 class Executor:
     """Runs programs for worker `position` of the pipeline that `spec` describes.
 
+    `run` is the entry point, `_run` the loop, and `_handlers` maps each operation to its method. Only the first five
+    arguments are needed for a plain pipeline on CPUs.
+
     Args:
-        ties: the tied parameters that its links carry.
+        reducer: averages gradients with other replicas.
+        ties: the parameters that this worker shares with other workers of its pipeline.
         mixer: mixes weights with other replicas.
         guard: held while weights or optimiser state change, so that other threads can copy them safely.
         wrap: replaces the handlers for training, for example to emulate a straggler.
@@ -199,7 +203,7 @@ class Executor:
         run_ahead: limits how many forwards are queued on a GPU, in training and in validation.
         late_checks: lets a forward on a GPU check its labels without waiting for the result.
         before_exchange: is called with the peer, before transfers under NCCL are queued.
-        timeout_s: that of the other ranks, which the first slow passes and loads start again.
+        timeout_s: how long other ranks wait for this one. A first slow pass or load restarts their timeout.
     """
 
     def __init__(
@@ -239,7 +243,7 @@ class Executor:
         self.flight_recorder = FlightRecorder(position, spec)
         self.lagged_norm = LaggedNorm(stage, transport, position=position, workers=spec.workers)
         self._apply_update = True
-        self._empty: set[tuple[int, int | None]] = set()  # (micro-batch, stage), from its forward to its backward
+        self._empty: set[tuple[int, int | None]] = set()  # (micro-batch, stage) of the empty micro-batches in flight
         self._clock = clock
         self._checking_labels: Callable[[], AbstractContextManager[None]] = nullcontext
         if late_checks is not None:
@@ -285,7 +289,7 @@ class Executor:
         }
 
     def run(self, program: Program, hand_back: HandBack | None = None) -> None:
-        """Run a training program to its end. Work that is handed back yields empty messages, and no update.
+        """Run a training program to its end. Work that `hand_back` skips sends empty messages, and makes no update.
 
         Raises:
             PeerLost: a neighbour did not answer in time.
@@ -308,7 +312,7 @@ class Executor:
         return self.evaluate_parts([program])
 
     def evaluate_parts(self, programs: Iterable[Program]) -> dict[str, float]:
-        """Like `evaluate`, for several programs in turn; each is requested when the one before it has ended."""
+        """Like `evaluate`, for several programs in turn; each program is requested when the previous one has ended."""
         self.stage.train(False)
         training_sums = self.stage.take_sums()
         busy_s = self._busy_s
@@ -354,7 +358,7 @@ class Executor:
         assert not self.pending(), f"micro-batches were left unconsumed: {self.pending()}"
 
     def _after_waiting(self, action: Action, start: float) -> float:
-        """Return the action's start without its wait for weights, which is recorded as a separate span."""
+        """Return an action's start time without its wait for weights, which is recorded as a separate span."""
         waited_s = self.stage.waited_s
         self.stage.waited_s = 0.0
         if waited_s and self.hooks.record is not None:
@@ -368,9 +372,9 @@ class Executor:
         return buffered | ({"in flight": in_flight} if in_flight else {})
 
     def _run_exchanges(self, program: Program) -> Program:
-        """Run the exchanges of an ordered program, which traces omit, and yield its other actions.
+        """Launch the NCCL exchanges of an ordered program, which traces omit, and yield the program's other actions.
 
-        It must not read ahead: that may wait for a batch index which the first stage sends only after an exchange.
+        Reading ahead could deadlock: it may wait for a batch index that the first stage sends only after an exchange.
         """
         for action in program:
             traits = action.op.traits
@@ -385,7 +389,8 @@ class Executor:
     def _post_receives(self, program: Program) -> Program:
         """Yield the same actions, reading ahead to post the receives early."""
         ahead: deque[Action] = deque()
-        join = Op.JOIN if self.workers == self._look_ahead == 1 else None  # other workers could delay its update
+        # only a lone worker announces its request early, since other workers could delay its update
+        join = Op.JOIN if self.workers == self._look_ahead == 1 else None
         for action in program:
             op, microbatch, stage = action
             if op in _POSTED:
@@ -399,7 +404,7 @@ class Executor:
         yield from ahead
 
     def _handing_back(self, hand_back: HandBack) -> Handlers:
-        """Return the training handlers, which ask `hand_back` first. Skipped work meets no injected slowdown."""
+        """Return training handlers that ask `hand_back` first. Injected slowdowns do not apply to skipped work."""
         usual = self._training
 
         def forward(action: Action) -> None:
@@ -494,7 +499,7 @@ class Executor:
             self.stage.backward_weights(action.microbatch, chunk=self._buffers[action.stage].chunk)
 
     def _skips(self, backward: Action) -> bool:
-        """Return whether a backward is that of an empty micro-batch, which is forgotten after its last one."""
+        """Return whether a backward belongs to an empty micro-batch, and forget that micro-batch after its last one."""
         key = backward.microbatch, backward.stage
         is_empty = key in self._empty
         if is_empty and backward.op.traits.ends_graph:
@@ -518,14 +523,14 @@ class Executor:
         self._apply_update = self.lagged_norm.send(action.microbatch)
 
     def _update(self, action: Action) -> None:
-        with self._guard:  # a round in the background reads the weights together with their step
+        with self._guard:  # a background round must read the weights and their step together
             if self._apply_update:
                 self.stage.update(self._learning_rate(action.microbatch))
             self.mixer.updated()
         self._apply_update = True
 
     def _predict_weights(self, action: Action) -> None:
-        """The action has the number of the first batch after the pending update."""
+        """Predict the pending update, whose last batch is the one before the action's."""
         self.stage.predict_weights(lambda: self._learning_rate(action.microbatch - 1))
 
     def _learning_rate(self, microbatch: int) -> float:
@@ -577,7 +582,7 @@ class Executor:
         targets, _ = buffers.targets.pop(microbatch, ((), None))
         inputs = buffers.inputs.pop(microbatch)
         outputs: Tensors = ()
-        if inputs:  # else all its samples are damaged
+        if inputs:  # there are no inputs if all samples of the micro-batch are damaged
             outputs = self.stage.evaluate(inputs, targets, chunk=buffers.chunk)
         if not buffers.last:
             buffers.outputs[microbatch] = outputs

@@ -6,15 +6,15 @@
 A forward holds the newest version until its backward is over. An update writes in place if the newest version is not
 held, and into a copy otherwise (copy on write). So GPipe and 1F1B need one version, and PipeDream `stages - stage`,
 without configuration. Gradients of an old version are applied to the newest (PipeDream, section 3.3). Under 2BW the
-forwards hold a *kept* version instead, which may be older than the newest; that makes two.
+forwards hold a *kept* version instead, which may be older than the newest, so two versions exist.
 
 There is one flat buffer per dtype. A frozen parameter (`requires_grad=False`) has no versions and stays in its module,
 unless its block's code may unfreeze it later.
 
 The modules keep their Parameter objects, so hooks, closures and optimisers that refer to them stay valid. Installing a
 version points their `.data` at its buffer; a backward installs the version of its forward again. Each version also has
-private leaves over the same memory, by which the newest can be written while another is installed. An update whose
-gradients are still arriving is applied to each leaf when a forward reaches it (`DeferredUpdate`).
+private leaf tensors over the same memory, through which the newest version can be written while another is installed.
+An update whose gradients are still arriving is applied to each leaf when a forward reaches it (`DeferredUpdate`).
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from pipeline.errors import UserError
 from pipeline.models.tensor_access import views_of_others
 from pipeline.torch_internals import preserving_versions
 
-ForParameters = Callable[[Collection[int]], object]  # acts on the parameters with these slot numbers
+ForParameters = Callable[[Collection[int]], object]  # a function that acts on the parameters with these slot numbers
 
 
 ParameterRef = tuple[nn.Module, str]  # (module, attribute name) of a parameter
@@ -102,7 +102,8 @@ class Version:
 
     def __init__(self, flats: Mapping[torch.dtype, Tensor], slots: Sequence[Slot]) -> None:
         self.flats = dict(flats)
-        self.leaves = [nn.Parameter(slot.view(self.flats).data) for slot in slots]  # each counts its own writes
+        # each leaf has its own version counter
+        self.leaves = [nn.Parameter(slot.view(self.flats).data) for slot in slots]
         self.addresses = [leaf.data_ptr() for leaf in self.leaves]
         self.holders = 0
 
@@ -119,14 +120,14 @@ class Weights:
     Attributes:
         parameters: the modules' Parameter object of each slot.
         slot_of: every name of a trained parameter -> the number of its slot.
-        views: slot -> the slot whose memory its parameter shares; its own part of the buffer is unused.
+        views: slot -> the slot whose memory its parameter shares. The first slot's part of the buffer is unused.
         versions: the number of versions allocated, which is the peak needed at one time.
-        frozen: full name -> parameter, for those that are not trained.
+        frozen: full name -> parameter, for the parameters that are not trained.
         gradients: the gradient accumulated per slot since the last update, or None.
         pending: set while gradients are still arriving, in the order of the flat buffer (one dtype only); `pending(n)`
             blocks until the first n elements are there.
         late: whether a deferred update of the newest version is pending.
-        copied: side stream -> the event that ends its copies of the newest version, until a write has waited for it.
+        copied: side stream -> the event after which it has finished reading the newest version. Writes wait for it.
     """
 
     def __init__(
@@ -163,7 +164,7 @@ class Weights:
             parameter.grad = None
             parameter.data = leaf.data
         self._kept: Version | None = None
-        self._pinned = False  # the modules keep their version even if a newer one appears
+        self._pinned = False  # whether the modules keep their version even if a newer one appears
         self._installing = Lock()
         self._deferred: DeferredUpdate | None = None
         self._free: list[Version] = []
@@ -178,23 +179,23 @@ class Weights:
         """Call `hook(parameter)` whenever a backward has added to a slot's gradient, after the model's own hooks."""
         parameter = self.parameters[slot]
         trained = parameter.requires_grad
-        parameter.requires_grad_()  # autograd takes no hook on a frozen leaf
+        parameter.requires_grad_()  # autograd refuses a hook on a frozen leaf
         self._hooks.append((parameter, parameter.register_post_accumulate_grad_hook(hook)))  # type: ignore[no-untyped-call]
         parameter.requires_grad_(trained)
 
     def accept_changes(self) -> None:
-        """Take over what the model's owner has done to the parameters since the last step.
+        """Take over the changes that the user's code has made to the parameters since the last step.
 
         Raises:
             UserError: a parameter has another shape or dtype.
         """
         for parameter in (*self.parameters, *self.frozen.values()):
-            parameter.grad = None  # of a backward of the owner's
+            parameter.grad = None  # a backward in the user's code may have left a gradient
         self.reclaim()
         for parameter, handle in self._hooks:
             hooks = parameter._post_accumulate_grad_hooks
             if len(hooks) > 1:
-                hooks[handle.id] = hooks.pop(handle.id)  # last again
+                hooks[handle.id] = hooks.pop(handle.id)  # move heturun's hook after any that the user has added
 
     def close(self) -> None:
         """Leave the newest version in the modules, without the hooks of `on_gradient` and without gradients."""
@@ -247,7 +248,7 @@ class Weights:
         return waited_s
 
     def hold(self) -> Version:
-        """Return a forward's version, unmodified by later updates until `release`; call `reach` before using a slot."""
+        """Return a forward's version, which no update changes until `release`. Call `reach` before using a slot."""
         version = self._kept or self._newest
         version.holders += 1
         return version
@@ -258,7 +259,7 @@ class Weights:
         self._kept = self.hold()
 
     def keep_blank(self) -> Version:
-        """Like `keep`, but give forwards a version of their own, and return it for the caller to fill."""
+        """Like `keep`, but give forwards a separate, uninitialised version, and return it for the caller to fill."""
         self.drop()
         self._kept = self._spare()
         return self.hold()
@@ -290,7 +291,7 @@ class Weights:
                 self._install(self._newest)
 
     def stepping(self) -> AbstractContextManager[object]:
-        """Context for writing to `parameters`, whose graphs in flight use other versions and so stay valid."""
+        """Return a context in which `parameters` may be written without invalidating the graphs of other versions."""
         if self.versions == 1:
             return nullcontext()
         return preserving_versions(self.parameters)
@@ -350,7 +351,7 @@ class Weights:
         self._empty = True
 
     def wait_for_copy(self) -> None:
-        """Make the GPU's further work wait for `copied`; the host does not."""
+        """Make the GPU's further work wait for the side streams in `copied`. The host does not wait."""
         while self.copied:
             _, event = self.copied.popitem()
             torch.cuda.current_stream(self.device).wait_event(event)
@@ -379,7 +380,7 @@ class Weights:
         return Version(flats, self._places)
 
     def current_frozen(self) -> dict[str, nn.Parameter]:
-        """Return `frozen` as the modules have it now: an update of a teacher may assign new parameters."""
+        """Return the modules' present frozen parameters, which an update of a teacher model may have replaced."""
         frozen = dict(self.frozen)
         for name in frozen:
             module, key = self._frozen_homes[name]

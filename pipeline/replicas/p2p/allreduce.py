@@ -1,7 +1,9 @@
 """The average of a vector over a group, from the view of one member.
 
-    combine   the members of a host swap shares of a slice; each sums its share, and sends it to the other hosts
-    reduce    it adds the other hosts' sums in the order of the hosts, and divides by the number of members
+The vector travels in slices. Each slice is divided into shares, one for each member on a host, and passes three steps:
+
+    combine   the members of a host swap shares; each sums its own share, and sends that sum to the other hosts
+    reduce    each member adds the other hosts' sums in the order of the hosts, and divides by the number of members
     spread    the members of a host swap the means of their shares
 
     this thread      combine 0 | combine 1, reduce 0, spread 0 | combine 2, reduce 1, spread 1 | ...
@@ -29,10 +31,10 @@ from pipeline.replicas.p2p.round import Payloads, Round
 from pipeline.replicas.p2p.routes import Hosts, Routes, in_two_phases, plan_routes
 from pipeline.replicas.p2p.slices import SlicedVector, part_of_slice
 
-BLOCK = 1 << 17  # elements
+BLOCK = 1 << 17  # elements that `mean_of` sums and divides at a time
 NUMPY_BLOCK = 1 << 16
 
-Spans = Mapping[int, Sequence[slice]]  # by peer
+Spans = Mapping[int, Sequence[slice]]  # peer -> the spans that are exchanged with it
 
 
 class HostRound(Protocol):
@@ -42,17 +44,17 @@ class HostRound(Protocol):
         """Give each peer its payload, and return theirs as (bytes,) uint8."""
 
     def confirm(self) -> None:
-        """Raise `GroupBroken` unless what the last `swap` returned has been valid until now."""
+        """Raise `GroupBroken` unless the memory that the last `swap` returned has stayed valid until now."""
 
 
 @dataclass
 class SliceUnderWay:
-    """A slice under way. Sums travel as part `part` of the round, and means as the next one.
+    """A slice that is being averaged. Its sums travel as part `part` of the round, and its means as part `part + 1`.
 
     Attributes:
         start: the element of the vector at which this member's share begins.
-        mean: of the whole slice; `share_mean` is the view of this member's share.
-        host_sum: of this member's share.
+        mean: the whole slice's mean; `share_mean` is the view of this member's share in it.
+        host_sum: the sum of this member's share over the members of its host.
     """
 
     routes: Routes
@@ -74,8 +76,8 @@ class GroupAverage:
 
     Args:
         tcp: reaches the members on other hosts.
-        on_host: reaches those on this host.
-        part: tells apart several vectors of one round.
+        on_host: reaches the members on this host.
+        part: a number that tells apart several vectors of one round.
     """
 
     def __init__(self, vector: SlicedVector, hosts: Hosts, tcp: Round, on_host: HostRound, part: int) -> None:
@@ -109,7 +111,7 @@ class GroupAverage:
             sends = [send for unfinished in self._under_way.values() for send in unfinished.sends]
             running = [send for send in sends if not send.cancel()]
             if running:
-                futures.wait(running)  # their sockets have the deadline
+                futures.wait(running)  # this wait is bounded, since the sockets have the round's deadline
 
     def _combine(self, number: int) -> None:
         tcp = self._tcp
@@ -183,7 +185,7 @@ class GroupAverage:
                 target = current.mean[routes.shares[peer]]
                 _copy(self._tcp.as_values(memory, peer, target), target)
             self._on_host.confirm()
-        for send in current.sends:  # they may read the slice that the mean replaces
+        for send in current.sends:  # the sends may still be reading the slice that the mean replaces
             send.result()
         self._vector.write(number, current.mean)
         del self._under_way[number]
@@ -193,7 +195,7 @@ class GroupAverage:
         self._send_frames(current, payloads, part)
 
     def _send_frames(self, current: SliceUnderWay, payloads: Payloads, part: int) -> None:
-        if len(self._vector) == 1:  # there is nothing to do meanwhile
+        if len(self._vector) == 1:  # with a single slice, this thread has no other work meanwhile
             self._tcp.send_pieces(payloads, part)
         else:
             current.sends += self._tcp.start_sending(payloads, part)
@@ -210,7 +212,7 @@ class GroupAverage:
 
 
 def _copy(source: Tensor, target: Tensor) -> None:
-    """Copy unless it was received in place. NumPy's large copies are faster than torch's."""
+    """Copy `source` to `target`, unless it was received there. NumPy's large copies are faster than torch's."""
     if source.data_ptr() != target.data_ptr():
         np.copyto(np.asarray(view_of(target)), np.asarray(view_of(source)))
 
@@ -218,14 +220,14 @@ def _copy(source: Tensor, target: Tensor) -> None:
 def mean_of(parts: Sequence[Tensor], result: Tensor, *, divisor: int | None = None) -> Tensor:
     """Write the mean of (n,) tensors to `result`: summed in order in at least float32, and rounded once.
 
-    `result` may be the first or the second part. `divisor` replaces the number of parts, if these are sums themselves.
+    `result` may be the first or the second part. `divisor` replaces the number of parts, if the parts are sums.
     """
     divisor = divisor or len(parts)
     wide = torch.promote_types(result.dtype, torch.float32)
     if result.dtype == parts[0].dtype == wide and torch.get_num_threads() == 1:
         _mean_in_numpy([part.numpy() for part in parts], result.numpy(), divisor)
         return result
-    for start in range(0, result.numel(), BLOCK):  # in blocks, so that the division finds the sum in the cache
+    for start in range(0, result.numel(), BLOCK):  # work in blocks, so that the division finds the sum in the cache
         first, *rest = (part[start : start + BLOCK].to(wide) for part in parts)
         block = result[start : start + BLOCK]
         total = block if block.dtype == wide else torch.empty_like(first)
@@ -250,5 +252,5 @@ def _mean_in_numpy(parts: Sequence[NDArray[Any]], result: NDArray[Any], divisor:
                 total += part[block]
             if divisor.bit_count() > 1:
                 total /= divisor
-            elif divisor > 1:  # a power of two: the faster multiplication gives the same bits
+            elif divisor > 1:  # for a power of two, the faster multiplication gives the same bits
                 total *= 1 / divisor
