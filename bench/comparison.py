@@ -60,7 +60,15 @@ PIPELINE_SETTINGS = (
     "--pipeline pipedream --adpsgd",
     "--pipeline pipedream --local-sgd",
     "--pipeline hetpipe",
+    "--pipeline hetpipe --staleness 0",
+    "--pipeline hetpipe --staleness inf",
 )
+# The large model has each stage's replicas on one host. HetPipe's prediction fits only with --recompute.
+FOR_LARGE_MODEL = {
+    "--pipeline hetpipe": "--server-balance local --recompute",
+    "--pipeline hetpipe --staleness 0": "--server-balance local --no-predict-weights",
+    "--pipeline hetpipe --staleness inf": "--server-balance local --no-predict-weights",
+}
 RECOMMENDED_ROW = re.compile(r"^\| ([^|]+) \| `([^`]+)` \| (\d+) % \| (\d+) %[^|]* \| (\d+ %|\?) \|$", re.MULTILINE)
 
 
@@ -87,6 +95,8 @@ class Situation:
 
     def on_pipelines(self, flags: str) -> str:
         """Return the flags with the layout of 4 pipelines of 4 stages that suits the model."""
+        if self.job == LARGE and flags in FOR_LARGE_MODEL:
+            flags += f" {FOR_LARGE_MODEL[flags]}"
         return f"--placement {'across_hosts' if self.job == LARGE else '4x4'} {flags}"
 
     @property

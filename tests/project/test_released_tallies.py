@@ -14,12 +14,23 @@ import torch
 from safetensors.torch import load_file
 
 from heturun.compare.storage import read_comparison
+from pipeline.checkpointing import dcp
+from pipeline.checkpointing.resume import checkpoint_partition
+from pipeline.cli import parse_resnet
+from pipeline.train import startup
+from pipeline.train.decisions import Decisions
 from tests.conftest import ROOT, thorough
 from tests.helpers import heturun_jobs
 from tests.helpers.local_hosts import RESUMED, local_hosts, wait_until
 from tests.helpers.plugins.scenarios import is_first_rank, scenario
 from tests.releases import tally_script
-from tests.releases.make_fixtures import HALF_COMPARISONS, TALLY_REPLAN_FLAGS, tally_command, tally_variables
+from tests.releases.make_fixtures import (
+    HALF_COMPARISONS,
+    TALLY_FLAGS,
+    TALLY_REPLAN_FLAGS,
+    tally_command,
+    tally_variables,
+)
 from tests.releases.stopped_jobs import killed_tally
 
 RELEASE = ROOT / "tests/releases/adca23ca"
@@ -95,6 +106,29 @@ def test_a_job_whose_pipelines_take_batches_as_they_come_trains_each_remaining_s
         launcher.ends_with(0)
     launcher.wait_for(rf"resumed from mid_epoch/\S+ after {step} updates")
     assert_same_samples(tmp_path, job)
+
+
+@thorough
+@pytest.mark.integration
+@pytest.mark.forkable
+@pytest.mark.parametrize("typed", ["", "--predict-weights"])
+def test_a_hetpipe_job_predicts_its_weights_only_if_the_flag_is_typed(typed, tmp_path):
+    job = RELEASE_0_9 / "tally_hetpipe"
+    shutil.copytree(job / "mid_epoch", tmp_path / "mid_epoch")
+    shutil.copy(tally_script.__file__, tmp_path)
+    with local_hosts(tmp_path, [], HETURUN_ARGS=f"{TALLY_FLAGS['hetpipe']} {typed}") as hosts:
+        launcher = hosts.start("home", *tally_command("hetpipe", sys.executable))
+        launcher.ends_with(0)
+    assert ("with a look-ahead" in launcher.text()) == bool(typed)
+    assert dcp.read_values(dcp.latest(tmp_path / "mid_epoch"))["settings"]["predict_weights"] == bool(typed)
+    assert_same_samples(tmp_path, job)
+
+
+def test_a_preset_does_not_make_a_stopped_hetpipe_job_predict_its_weights():
+    _, stored = checkpoint_partition(str(RELEASE_0_9 / "tally_hetpipe/mid_epoch"))
+    asked = parse_resnet(["--preset", "resnet50-imagenet", "--pipeline", "hetpipe"])
+    resumed = startup._with_stored_prediction(Decisions(asked), stored).settings
+    assert (asked.predict_weights, resumed.predict_weights, resumed.looks_ahead) == (True, False, False)
 
 
 def assert_same_samples(folder, job):

@@ -96,7 +96,7 @@ HETPIPES: Mapping[str, Callable[..., BaseSynchroniser]] = {
     "hetpipe": lambda **job: HetPipe(ParameterServerClient(), checks=True, **job),
     "hetpipe, D = 0": lambda **job: HetPipe(ParameterServerClient(), staleness=0, **job),
     "hetpipe, D = 4, overlapped": lambda **job: HetPipe(
-        ParameterServerClient(), staleness=4, length=3, timing="background", **job
+        ParameterServerClient(), staleness=4, length=3, timing="background", looks_ahead=True, **job
     ),
 }
 SYNCS: Mapping[str, Callable[[], BaseSynchroniser]] = {
