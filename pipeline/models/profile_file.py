@@ -144,6 +144,7 @@ class BlockCost:
         output_float32, output_float16: the shares of `output_bytes` in large tensors of float32 and of 16-bit floats,
             which --activation-compression shrinks. Without them, all of the output counts as float32.
         launch_s: on a GPU, the host's time to launch the forward and the backward, whatever the batch.
+        trained_float16: the share of the trained bytes that is in 16-bit floats. None if there is none.
     """
 
     name: str
@@ -159,6 +160,7 @@ class BlockCost:
     output_float32: float | None = None
     output_float16: float | None = None
     launch_s: float | None = None
+    trained_float16: float | None = None
 
     @property
     def trained_bytes(self) -> int:
@@ -536,4 +538,5 @@ def _read_cost(raw: Any, where: str) -> BlockCost:
         output_float32=cost.number("output_float32", most=1) if "output_float32" in cost else None,
         output_float16=cost.number("output_float16", most=1) if "output_float16" in cost else None,
         launch_s=cost.number("launch_s", most=MAX_SECONDS) if "launch_s" in cost else None,
+        trained_float16=cost.number("trained_float16", most=1) if "trained_float16" in cost else None,
     )

@@ -364,7 +364,9 @@ def guessed_sizes(model: LayeredModel, *, batch: int) -> list[BlockCost]:
 
 def _sizes(name: str, module: nn.Module, outputs: Tensors, saved_bytes: int, more: int | None) -> BlockCost:
     weights = _weight_bytes(module)
-    trained_sizes = [_bytes([parameter]) for parameter in module.parameters() if parameter.requires_grad]
+    trained = [parameter for parameter in module.parameters() if parameter.requires_grad]
+    trained_sizes = [_bytes([parameter]) for parameter in trained]
+    trained_half = _bytes(parameter for parameter in trained if parameter.itemsize == 2)
     large = [x for x in outputs if x.is_floating_point() and x.numel() >= MIN_VALUES]
     total = _bytes(outputs)
     wide = _bytes(x for x in large if x.itemsize > 2)
@@ -373,6 +375,7 @@ def _sizes(name: str, module: nn.Module, outputs: Tensors, saved_bytes: int, mor
         name, 0.0, 0.0, total, weights, saved_bytes, more, max(trained_sizes, default=0),
         frozen_bytes=weights - sum(trained_sizes) or None,
         output_float32=None if wide + half == total else wide / total, output_float16=half / total if half else None,
+        trained_float16=trained_half / sum(trained_sizes) if trained_half else None,
     )  # fmt: skip
 
 

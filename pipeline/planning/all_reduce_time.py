@@ -218,11 +218,16 @@ def _int8_phases(members: Counter[str], link_time: LinkTime, share: float, *, ov
 
 
 class BlockGradients(NamedTuple):
-    """The bytes of a block's gradients and of the largest of them (0 if unknown), and the time of its backward."""
+    """The bytes of a block's gradients and of the largest of them (0 if unknown), and the time of its backward.
+
+    Attributes:
+        float16_bytes: the part of `nbytes` that is in 16-bit floats.
+    """
 
     nbytes: int
     largest_bytes: int = 0
     backward_s: float = 0.0
+    float16_bytes: int = 0
 
 
 def gradients_of(block: BlockCost, tied: Sequence[TiedSize]) -> BlockGradients:
@@ -230,7 +235,8 @@ def gradients_of(block: BlockCost, tied: Sequence[TiedSize]) -> BlockGradients:
     trained = [tie for tie in tied if not tie.frozen]
     nbytes = block.trained_bytes - sum(tie.nbytes for tie in trained if tie.borrower == block.name)
     lent = [tie.nbytes for tie in trained if tie.owner == block.name]
-    return BlockGradients(nbytes, min(nbytes, max([block.largest_bytes, *lent])), block.backward_s)
+    largest_bytes = min(nbytes, max([block.largest_bytes, *lent]))
+    return BlockGradients(nbytes, largest_bytes, block.backward_s, round(nbytes * (block.trained_float16 or 0.0)))
 
 
 def exact_share_of(blocks: Sequence[BlockGradients]) -> float:
@@ -250,6 +256,30 @@ def exact_share_of(blocks: Sequence[BlockGradients]) -> float:
     limit = exact_limit((numel, FLOAT32_BYTES) for numel in sizes)
     exact_bytes = FLOAT32_BYTES * sum(numel for numel in sizes if numel <= limit)
     return exact_bytes / max(1, sum(block.nbytes for block in blocks))
+
+
+def widening_of(blocks: Sequence[BlockGradients]) -> float:
+    """Return the bytes of the vector that elastic replicas exchange, per byte of weights; it holds no 16-bit values."""
+    return 1 + sum(block.float16_bytes for block in blocks) / max(1, sum(block.nbytes for block in blocks))
+
+
+def exact_share_in_rounds(blocks: Sequence[BlockGradients], codec: str) -> float:
+    """Return `exact_share_of` for rounds of weights, as a share of the widened vector.
+
+    16-bit weights travel in two bytes under either codec, and count as the mix of exact and coded ones that does too.
+
+    >>> halves = [BlockGradients(4_000_000, 1_000_000, float16_bytes=4_000_000)]
+    >>> [round(4 * coded_share(codec, exact_share_in_rounds(halves, codec)), 6) for codec in (INT8, BF16)]
+    [2.0, 2.0]
+    """
+    wide = [block._replace(nbytes=block.nbytes - block.float16_bytes) for block in blocks]
+    wide = [block._replace(largest_bytes=min(block.largest_bytes, block.nbytes)) for block in wide]
+    exact_share = exact_share_of(wide)
+    if not codec:
+        return exact_share
+    widened_share = 2 * (1 - 1 / widening_of(blocks))  # of the vector; widening has added half of those bytes
+    exact_in_two_bytes = (SENT_SHARES[BF16] - SENT_SHARES[codec]) / (1 - SENT_SHARES[codec])
+    return (1 - widened_share) * exact_share + widened_share * exact_in_two_bytes
 
 
 class Bucket(NamedTuple):

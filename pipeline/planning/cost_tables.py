@@ -36,9 +36,11 @@ from pipeline.planning.all_reduce_time import (
     Backend,
     all_reduce_cost,
     coded_share,
+    exact_share_in_rounds,
     exact_share_of,
     gradients_of,
     powersgd_s,
+    widening_of,
 )
 from pipeline.planning.links import occupied_links
 from pipeline.planning.problem import Assignment, Problem, Strategy, free_links
@@ -114,6 +116,8 @@ class CostTables:
         self.trained = self._gradients - self._borrowed
         self._block_gradients = [gradients_of(block, problem.tied) for block in blocks]
         self._exact_share = exact_share_of(self._block_gradients)
+        self._exact_in_rounds = exact_share_in_rounds(self._block_gradients, strategy.codec)
+        self._widening = widening_of(self._block_gradients)
         self.all_reduce = cache(self._all_reduce)
         self.last_bucket_shares = cache(self._last_bucket_shares)
         self.exchanges = 1 / (problem.accumulate * strategy.local_steps)
@@ -274,8 +278,9 @@ class CostTables:
         return self.trained * self.strategy.sent_share(replicas)
 
     def coded_share(self, hosts: Sequence[str]) -> float:
-        """Return the share of their weights' bytes that a codec leaves of what replicas on these hosts send."""
-        return coded_share(self.strategy.codec, self._exact_share) if len(set(hosts)) > 1 else 1.0
+        """Return the bytes that elastic replicas on these hosts send per byte of weights; 16 bits widen to 32."""
+        share = coded_share(self.strategy.codec, self._exact_in_rounds) if len(set(hosts)) > 1 else 1.0
+        return self._widening * share
 
     def stage_times(self, assignment: Assignment) -> Floats:
         """Return (stage, i, j, pipeline) seconds per batch on the assigned devices, with their links."""
@@ -555,7 +560,9 @@ class CostTables:
         """Return (i, j) seconds per batch in which the replicas on these hosts copy, sum and encrypt their weights."""
         members = Counter(hosts)
         sent_share = self.strategy.sent_share(len(members)) * self.coded_share(hosts)
-        rounded_share = 1 - self._exact_share if self.strategy.codec and len(members) > 1 else 0.0
+        rounded_share = 0.0
+        if self.strategy.codec and len(members) > 1:
+            rounded_share = self._widening * (1 - self._exact_in_rounds)
         sharing = members.values() if self.strategy.combines_hosts else [1]
         if self.strategy.uses_servers:  # a push, and then a pull
             sent_share = 2 * sent_share
@@ -564,7 +571,7 @@ class CostTables:
                 sent_share * EXPOSED_OF_A_WAVE / self.strategy.updates_per_wave(stages, self.problem.accumulate)
             )
         per_byte_s = max(
-            MEASURED_HOST_PATH.seconds(1, sent_bytes=sent_share, members=n, rounded_bytes=rounded_share)
+            MEASURED_HOST_PATH.seconds(self._widening, sent_bytes=sent_share, members=n, rounded_bytes=rounded_share)
             for n in sharing
         )
         return self.trained * per_byte_s * self.exchanges

@@ -13,7 +13,15 @@ from pipeline.core.actions import Op
 from pipeline.core.launch_costs import LaunchCosts
 from pipeline.models.profile_file import SharedCores
 from pipeline.placement import Place
-from pipeline.planning.all_reduce_time import AllReduceCost, Backend, BlockGradients, all_reduce_cost, exact_share_of
+from pipeline.planning.all_reduce_time import (
+    AllReduceCost,
+    Backend,
+    BlockGradients,
+    all_reduce_cost,
+    exact_share_in_rounds,
+    exact_share_of,
+    widening_of,
+)
 from pipeline.replicas.parameter_server import sharding
 from pipeline.schedules.pipeline_spec import PipelineSpec, TieLink
 from pipeline.simulation.events.spec import VirtualJob
@@ -177,9 +185,18 @@ class TimedJob(VirtualJob):
     def _exact_share(self) -> float:
         return exact_share_of([block for blocks in self.gradients for block in blocks])
 
+    @cached_property
+    def _exact_in_rounds(self) -> float:
+        return exact_share_in_rounds([block for blocks in self.gradients for block in blocks], self.codec)
+
+    def vector_bytes(self, section: int) -> int:
+        """Return the size of a section's weights as elastic replicas exchange them: 16-bit ones as float32."""
+        blocks = self.gradients[section] if self.gradients else ()
+        return round(self.weight_bytes[section] * widening_of(blocks))
+
     @override
     def rounding(self, weights: int) -> WeightRounding | None:
-        rounded = round(weights * (1 - self._exact_share))
+        rounded = round(weights * (1 - self._exact_in_rounds))
         return WeightRounding(self.codec, [slice(0, rounded)]) if self.codec and rounded else None
 
     def balanced_shares(self, section: int) -> tuple[float, ...] | None:

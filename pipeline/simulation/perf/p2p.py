@@ -250,7 +250,7 @@ class TimedAveragingCommunicator(VirtualCommunicator):
         nbytes = x.nbytes * self._bytes_scale
         job = self._run.job
         if job.exchange_s:
-            share = nbytes / max(1, job.vectors * job.weight_bytes[self._place.stage])
+            share = nbytes / max(1, job.vectors * job.vector_bytes(self._place.stage))
             seconds = share * job.exchange_s[self._place.stage]
             self._run.meetings.meet(self._place, name, members, lambda hosts: self._run.engine.now + seconds)
             return

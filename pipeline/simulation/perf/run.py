@@ -187,7 +187,7 @@ class TimedRun(JobRun):
 
     def bytes_scale(self, section: int) -> float:
         """Return how many bytes of real weights one byte of the stand-in weights represents."""
-        return self.job.weight_bytes[section] / (4 * ConstantWeights.COUNT)
+        return self.job.vector_bytes(section) / (4 * ConstantWeights.COUNT)
 
     def _transfer_s(self, source: str, to: str, nbytes: int) -> float:
         (host, one) = self._at[source]

@@ -235,7 +235,7 @@ class TimedWorker(VirtualWorker):
 
     @override
     def _make_numbers(self, section: int) -> FakeWeights:
-        return ConstantWeights(self.job.vectors, self.job.weight_bytes[section])
+        return ConstantWeights(self.job.vectors, self.job.vector_bytes(section))
 
     @override
     def _make_sync(self, section: int) -> BaseSynchroniser:

@@ -3,9 +3,11 @@
 from dataclasses import replace
 
 import pytest
+from torch import nn
 
 from pipeline.analysis.simulate import predict, settings_of
 from pipeline.models.profile_file import read_profile_file, save_profile
+from pipeline.models.profiler import _sizes
 from pipeline.placement import Placement, rcpu
 from pipeline.planning.sample_efficiency import Spread, estimate_efficiency, measurements
 from pipeline.train.choices.layout_costs import layout_costs, strategy_of
@@ -35,7 +37,7 @@ def profile(tmp_path):
 
 
 @pytest.mark.parametrize("codec", SHARES)
-@pytest.mark.parametrize("flags", ["--local-sgd --local-steps 1", "--preduce --connect-within 1"])
+@pytest.mark.parametrize("flags", ["--local-sgd --local-steps 1", "--preduce --no-overlap-sync --connect-within 1"])
 def test_blocking_rounds_shrink_with_their_bytes_and_only_between_hosts(flags, codec, profile):
     def ratios(hosts):
         layout = side_by_side(hosts)
@@ -46,6 +48,36 @@ def test_blocking_rounds_shrink_with_their_bytes_and_only_between_hosts(flags, c
 
     assert ratios("ab") == pytest.approx([SHARES[codec]] * 2, abs=0.03)
     assert ratios("aa") == (1, 1)
+
+
+@pytest.mark.parametrize(
+    ("flags", "ratio"),
+    [
+        ("--local-sgd --local-steps 1 --compressor int8", 1 / SHARES["int8"]),
+        ("--local-sgd --local-steps 1 --compressor bf16", 1 / SHARES["bf16"]),
+        ("--local-sgd --local-steps 1", 2),
+        ("--compressor int8", 1),
+    ],
+)
+def test_16_bit_weights_count_two_bytes_in_rounded_rounds_and_four_in_exact_ones(flags, ratio, profile, tmp_path):
+    """Both models have the same bytes, so the one in 16 bits has twice as many weights."""
+    read = read_profile_file(profile)
+    halves = tmp_path / "halves.json"
+    save_profile(halves, replace(read, costs=tuple(replace(cost, trained_float16=1.0) for cost in read.costs)))
+    job, longer = (settings(f"{flags} --max-steps {steps}") for steps in (4, 8))
+    layout = side_by_side("ab")
+    simulated = []
+    for path in (halves, profile):  # the difference leaves out the final average, which is exact
+        simulated.append(predict(longer, layout, profile=path).seconds - predict(job, layout, profile=path).seconds)
+    planned_s = [layout_costs(job, layout, read_profile_file(path), ()).batch_s((10,)) for path in (halves, profile)]
+    assert [simulated[0] / simulated[1], planned_s[0] / planned_s[1]] == pytest.approx([ratio] * 2, rel=0.1)
+
+
+def test_a_profile_has_the_share_of_the_trained_bytes_that_is_in_16_bits():
+    layers = nn.ModuleList(nn.Linear(8, 8, bias=False) for _ in range(3))
+    layers[1].bfloat16()
+    layers[2].half().requires_grad_(False)
+    assert _sizes("block", layers, (), 0, None).trained_float16 == pytest.approx(1 / 3)
 
 
 @pytest.mark.parametrize("flags", ["--preduce --overlap-sync", "--adpsgd"])

@@ -168,6 +168,12 @@ def test_the_rule_follows_a_hook_that_comes_and_goes():
         update(stage, back=1)
     assert_predicts(stage)
 
+    before = seen_by_forwards(stage)
+    begin_update(stage)
+    with register_optimizer_step_post_hook(lambda *_: None):
+        stage.predict_weights(lambda: RATE)
+    assert torch.equal(seen_by_forwards(stage), before)  # the step that the first hook saw is forgotten
+
 
 def test_the_hooks_of_heturun_and_of_the_profiler_leave_the_trial_step_and_do_not_see_it():
     steps = StepWatch()

@@ -16,6 +16,7 @@ from pipeline.models.layered import Block, LayeredModel
 from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.program import peak_versions, updates_of
 from pipeline.train.plan import Task
+from tests.conftest import thorough
 from tests.helpers.log_capture import logged_lines
 from tests.helpers.scripts.tiny_task import Column, Points, tiny_settings
 from tests.helpers.threaded_jobs import train_in_threads
@@ -25,6 +26,7 @@ BATCHES = 20
 RATE = 0.2
 SCHEDULE = {"pipeline": "pipedream", "microbatches": None, "extra_in_flight": 1, "predict_weights": True}
 RECIPE = {"learning_rate": RATE, "momentum": 0.5, "weight_decay": 0, "lr_schedule": "constant", "warmup_epochs": 0}
+AVERAGE = {"model_ema": True, "model_ema_steps": 1, "model_ema_decay": 0.875}
 
 
 def tried(model, optimizer, gradients):
@@ -181,21 +183,29 @@ def test_a_step_hook_keeps_all_stages_on_the_last_step(tmp_path):
     assert line.endswith("replaces the trial step on stages 0, 1, since the optimiser has a step hook")
 
 
-def test_unequal_pipelines_follow_the_recurrence_each_by_its_own_rules(tmp_path):
+def moving_average(history, *, global_batch):
+    rate = (1 - AVERAGE["model_ema_decay"]) * global_batch / 2  # over the epochs, as in torchvision
+    average, *later = history
+    for weights in later:
+        average = {name: value.lerp(weights[name], rate) for name, value in average.items()}
+    return average
+
+
+@thorough
+@pytest.mark.parametrize("average", [{}, AVERAGE], ids=["weights", "moving_average"])
+def test_unequal_pipelines_follow_the_recurrence_each_by_its_own_rules(tmp_path, average):
     pairs = {"adpsgd": True, "adpsgd_matching": "sync", "heartbeat_timeout": 60}  # the mean after every update
-    model, points, exported, lines = train_three_layers(tmp_path, (3, 2), accumulate=3, partition="1,1,1/2,1", **pairs)
-    expected = plain_loop(model, points, accumulate=3, windows=(IN_FLIGHT, (3, 3, 1)))[-1]
+    options = {"accumulate": 3, "partition": "1,1,1/2,1", **pairs, **average}
+    model, points, exported, lines = train_three_layers(tmp_path, (3, 2), **options)
+    history = plain_loop(model, points, accumulate=3, windows=(IN_FLIGHT, (3, 3, 1)))
+    expected = moving_average(history, global_batch=6) if average else history[-1]
     torch.testing.assert_close(exported, expected, atol=1e-5, rtol=0)
     (line,) = lines
     assert line.endswith("on stage 0 of pipeline 0, since more batches are in flight than --accumulate 3")
 
 
 def test_the_moving_average_follows_the_real_steps_and_no_trial(tmp_path):
-    average = {"model_ema": True, "model_ema_steps": 1, "model_ema_decay": 0.875}
-    model, points, exported, lines = train_three_layers(tmp_path, (3,), accumulate=4, partition="1,1,1", **average)
-    rate = (1 - 0.875) * 4 / 2  # times the global batch over the epochs, as in torchvision
-    expected, *later = plain_loop(model, points, accumulate=4)
-    for weights in later:
-        expected = {name: value.lerp(weights[name], rate) for name, value in expected.items()}
+    model, points, exported, lines = train_three_layers(tmp_path, (3,), accumulate=4, partition="1,1,1", **AVERAGE)
+    expected = moving_average(plain_loop(model, points, accumulate=4), global_batch=4)
     torch.testing.assert_close(exported, expected, atol=1e-5, rtol=0)
     assert lines == ["--predict-weights: every stage makes a trial step, except the last, which needs no prediction"]

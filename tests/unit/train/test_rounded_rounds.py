@@ -12,7 +12,7 @@ from torch import nn
 
 from pipeline.core.all_reduce_codecs import PRETEND_HOSTS
 from pipeline.frontend.options import resolve_options
-from tests.conftest import thorough
+from tests.conftest import search, thorough
 from tests.helpers.log_capture import logged_lines
 from tests.helpers.threaded_jobs import task_for_threads, train_in_threads
 
@@ -50,6 +50,7 @@ def rounds_of(folder, pipeline):
     return sum(event["event"] == "round" and len(event["members"]) > 1 for event in events)
 
 
+@search(except_cases=["local_sgd-2-bfloat16", "preduce-3-float16", "adpsgd-2-float16"])
 @thorough
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=["bfloat16", "float16"])
 @pytest.mark.parametrize("hosts", [2, 3])
