@@ -8,8 +8,12 @@ A secret is known by the name of its option, or by its form.
 
 from __future__ import annotations
 
+import os
 import re
-from collections.abc import Callable, Sequence
+import stat
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 
 MASK = "***"
 _VARIABLE_NAME = re.compile(r"TOKEN(?!IZER)|SECRET|PASS(WORD|WD|PHRASE)|CREDENTIAL|AUTH|KEY", re.IGNORECASE)
@@ -51,6 +55,16 @@ def hide_secrets(text: str, secrets: Sequence[str]) -> str:
         if not _ORDINARY_WORD.fullmatch(secret):
             text = text.replace(secret, MASK)
     return text
+
+
+def protect_printed_job(command: Sequence[str], variables: Mapping[str, str]) -> None:
+    """If a job that is about to be printed has a secret, let only its owner read the file that stdout goes to."""
+    if not secrets_in(command) and not any(is_credential(name, value) for name, value in variables.items()):
+        return
+    with suppress(OSError, ValueError):  # stdout has no descriptor, or belongs to another user
+        mode = os.fstat(sys.stdout.fileno()).st_mode
+        if stat.S_ISREG(mode):
+            os.fchmod(sys.stdout.fileno(), mode & stat.S_IRWXU)
 
 
 def _replace_secrets(words: Sequence[str], replace: Callable[[str], str]) -> list[str]:
