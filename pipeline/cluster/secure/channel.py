@@ -104,9 +104,8 @@ class Channel:
 
     def set_lost_after(self, lost_s: int) -> None:
         """Fail once the peer's host has been silent for this long, or the peer has read nothing that waits for it."""
-        probes = min(
-            lost_s - PROBE_AFTER_S, MAX_PROBES
-        )  # with `stalled_s`, Linux goes by the time and not by this count
+        # With `stalled_s`, Linux goes by the time and not by the count of probes.
+        probes = min(lost_s - PROBE_AFTER_S, MAX_PROBES)
         _keep_alive(self.sock, idle_s=PROBE_AFTER_S, every_s=1, probes=probes, stalled_s=lost_s)
 
     def allow_pauses(self) -> None:

@@ -144,7 +144,7 @@ def overruled_options_warning(states: Mapping[str, Any], bound: BoundOptimizer |
     for (name, value, first_value), numbers in groups_of.items():
         where = "" if len(numbers) == len(in_effect) else f" in {numbered('group', numbers)}"
         changes.append(f"{name}={value}{where} (the run began with {first_value})")
-    place = "a hook that you give to optimizer.register_step_pre_hook"
+    place = "a hook of optimizer.register_step_pre_hook, which may then remove itself"
     if has_own_loop:
         place = "your loop after pipe.load, or in a Trainer callback's on_train_begin"
     remedy = f"set them in optimizer.param_groups in {place}"

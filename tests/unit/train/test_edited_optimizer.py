@@ -37,6 +37,14 @@ def set_rate(optimizer, scheduler, rate):
         scheduler.base_lrs = [rate] * len(optimizer.param_groups)
 
 
+def set_rate_at_first_step(optimizer, scheduler, rate):
+    def set_rate_once(*_):
+        set_rate(optimizer, scheduler, rate)
+        handle.remove()
+
+    handle = optimizer.register_step_pre_hook(set_rate_once)
+
+
 def plain_weights(schedule, rates):
     """Train a step at each of these base rates."""
     model, optimizer, _ = build()
@@ -74,9 +82,9 @@ def test_every_resume_names_both_rates_until_a_hook_applies_the_new_one(warnings
 
     for steps, warns in ((6, True), (7, False)):
         model, optimizer, scheduler = build(schedule, lr=0.003)
-        optimizer.register_step_pre_hook(lambda own, *_, scheduler=scheduler: set_rate(own, scheduler, 0.003))
+        set_rate_at_first_step(optimizer, scheduler, 0.003)
         weights = fit(model, optimizer, scheduler, steps=steps)
-        assert bool(warnings()) == warns
+        assert bool(warnings()) == warns and not optimizer._optimizer_step_pre_hooks
     torch.testing.assert_close(weights, plain_weights(schedule, [0.5] * 4 + [0.003] * 3))
 
     fit(*build(schedule), steps=8)
