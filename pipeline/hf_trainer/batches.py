@@ -22,7 +22,8 @@ from typing import Any, NamedTuple
 import torch
 from typing_extensions import override
 
-from pipeline.errors import UserError
+from pipeline.core.io.formatting import plural
+from pipeline.errors import UserError, type_and_message
 from pipeline.hf_trainer.kept_samples import copies_of, sealed
 from pipeline.loading.counting import Count, LabelCount
 from pipeline.models.replay.rows import Rows
@@ -59,6 +60,8 @@ class StandIn:
 class KeepingCollator(StandIn):
     """Adds its samples to a batch that has no row per sample, such as packed sequences or pairs of answers.
 
+    Samples that are None do not count, since a data set marks damaged ones so, for its collator to drop.
+
     Args:
         seals: whether to keep deep copies, as the raw samples of a stream need.
     """
@@ -70,14 +73,24 @@ class KeepingCollator(StandIn):
         vars(self)["_seals"] = seals
 
     def __call__(self, samples: Sequence[Any]) -> Any:
-        copies = sealed(samples) if self._seals else None
-        copies = copies or copies_of(samples)
-        batch = self._original(samples)
+        undamaged = [sample for sample in samples if sample is not None]
+        copies = sealed(undamaged) if self._seals else None
+        copies = copies or copies_of(undamaged)
+        try:
+            batch = self._original(samples)
+        except Exception as error:
+            if undamaged:
+                raise
+            raise UserError(
+                f"the collator fails on {plural(len(samples), 'sample')} of a pipeline, all of which are None "
+                f"({type_and_message(error)}); let the data set return another sample in place of a damaged one"
+            ) from error
         if not isinstance(batch, Mapping):
             return batch
-        rows = Rows(dict(batch)).samples(len(samples))
-        if rows is not None and rows.divisible:
-            return batch
+        for count in dict.fromkeys((len(samples), len(undamaged))):
+            rows = Rows(dict(batch)).samples(count)
+            if rows is not None and rows.divisible:
+                return batch
         return {**batch, SAMPLES: _Samples(copies)}
 
 
@@ -141,7 +154,15 @@ class Batch:
         if self._kept is None:
             return dict(Rows(self.inputs).select(self.size, indices))
         samples = copies_of([self._kept.samples[index] for index in indices])
-        return dict(self._prepare(self._collate(samples)))
+        try:
+            collated = self._collate(samples)
+        except (IndexError, RuntimeError) as error:  # what collators and `torch.stack` raise for an empty list
+            raise UserError(
+                f"a batch has no row per sample, so heturun collates its parts anew, but the collator fails on "
+                f"{len(indices)} of its {self.size} samples ({type_and_message(error)}); if it drops damaged samples, "
+                "let the data set return None for them"
+            ) from error
+        return dict(self._prepare(collated))
 
     def subset(self, rows: Sequence[int]) -> Batch:
         """Return these samples as a batch that can be divided further."""

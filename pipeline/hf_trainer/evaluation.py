@@ -135,7 +135,13 @@ class Evaluations:
         job.synchronise()
         loss_only = trainer.args.prediction_loss_only if prediction_loss_only is None else prediction_loss_only
         own_step = trainer.prediction_step if is_overridden(trainer, "prediction_step") else None
-        batches = self._batches_of(dataloader, own_step=own_step, loss_only=loss_only, ignore_keys=ignore_keys)
+        batches = self._batches_of(
+            dataloader,
+            own_step=own_step,
+            loss_only=loss_only,
+            ignore_keys=ignore_keys,
+            is_reused=description != "Prediction",  # `predict` makes a new loader for every call
+        )
         with job.methods.evaluating(), ExitStack() as stack:
             stack.callback(setattr, trainer.callback_handler, "eval_dataloader", dataloader)  # one rank may read this
             if job.is_split or job.batch.max_microbatches > 1:
@@ -184,7 +190,9 @@ class Evaluations:
     def _steps_of_transformers(self) -> tuple[Callable[..., Any], ...]:
         return self._inherited_step, transformers.Seq2SeqTrainer.prediction_step
 
-    def _batches_of(self, loader: Any, *, own_step: Any, loss_only: bool, ignore_keys: list[str] | None) -> Any:
+    def _batches_of(
+        self, loader: Any, *, own_step: Any, loss_only: bool, ignore_keys: list[str] | None, is_reused: bool
+    ) -> Any:
         """Return what Trainer's loop iterates in place of the loader."""
         job = self._jobs.running
         if job.num_pipelines > 1:
@@ -196,9 +204,10 @@ class Evaluations:
                     job,
                     loader,
                     self._persistent_loaders,
+                    keeps_processes=is_reused and loader.persistent_workers,
                     own_step=own_step,
                     loss_only=loss_only,
                     ignore_keys=ignore_keys,
                 )
             inform_of_unshared(job, reason)
-        return EvaluationBatches(loader, job.peers.batch_group)
+        return EvaluationBatches(loader, job.peers.batch_group, self._trainer.args)

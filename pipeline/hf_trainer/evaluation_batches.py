@@ -10,24 +10,41 @@ from typing import Any
 from accelerate.data_loader import DataLoaderStateMixin
 from accelerate.state import GradientState
 from transformers.trainer_pt_utils import find_batch_size
-from transformers.trainer_utils import has_length
 
 from pipeline.hf_trainer.exchange import digest
+from pipeline.hf_trainer.row_reading import has_stream
 from pipeline.stepped.batch_group import BatchGroup
+
+
+def remainder_of_stream(remainder: int, size: int | None, args: Any) -> int:
+    """Return the rows to which Accelerate is to trim the results of a stream's last batch; -1 or 0 keeps them all.
+
+    That number is also the weight of the batch's loss. The stock class dispatches a stream's batches by default, and
+    then takes the real `size`. Otherwise it takes the `remainder` of the stream's length, as this function does unless
+    that would cut off samples.
+    """
+    is_dispatched = args.accelerator_config.dispatch_batches is not False  # TRL turns it off
+    if is_dispatched or not size or 0 < remainder < size:
+        return size or -1
+    return remainder
 
 
 class EvaluationBatches(DataLoaderStateMixin):  # type: ignore[misc]
     """Stands for a loader, and yields the batches of the group's source. Only batches that differ are sent.
 
+    Args:
+        args: the trainer's `TrainingArguments`.
+
     Attributes:
         checksum: of all batches that this rank has loaded itself.
     """
 
-    def __init__(self, loader: Any, group: BatchGroup) -> None:
+    def __init__(self, loader: Any, group: BatchGroup, args: Any) -> None:
         self.checksum = 0
         self.gradient_state = GradientState()
         self._loader = loader
         self._group = group
+        self._args = args
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._loader, name)
@@ -65,7 +82,7 @@ class EvaluationBatches(DataLoaderStateMixin):  # type: ignore[misc]
         batch_digest = digest(batch) if self._group.world.size > 1 else 0
         self.checksum = zlib.crc32(str(batch_digest).encode(), self.checksum)
         remainder = self.gradient_state.remainder
-        if hasattr(self._loader, "remainder") and not has_length(self._loader):
-            # The loss of a stream's last batch counts by its samples, as with the loader that dispatches batches.
-            remainder = find_batch_size(batch) or -1  # type: ignore[no-untyped-call]
+        if has_stream(self._loader):
+            size = find_batch_size(batch)  # type: ignore[no-untyped-call]
+            remainder = remainder_of_stream(remainder, size, self._args)
         return {"digest": batch_digest, "is_last": self.gradient_state.end_of_dataloader, "remainder": remainder}

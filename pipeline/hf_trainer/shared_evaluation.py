@@ -118,6 +118,7 @@ class SharedEvaluation(DataLoaderStateMixin):  # type: ignore[misc]
 
     Args:
         persistent: the readers whose processes outlive an evaluation, by the loaders that they stand for.
+        keeps_processes: whether those of this loader do.
         own_step: the trainer's `prediction_step`, if the program has its own.
 
     Attributes:
@@ -131,6 +132,7 @@ class SharedEvaluation(DataLoaderStateMixin):  # type: ignore[misc]
         loader: Any,
         persistent: WeakKeyDictionary[Any, Any],
         *,
+        keeps_processes: bool,
         own_step: Any,
         loss_only: bool,
         ignore_keys: list[str] | None,
@@ -141,6 +143,7 @@ class SharedEvaluation(DataLoaderStateMixin):  # type: ignore[misc]
         self._job = job
         self._loader = loader
         self._persistent = persistent
+        self._keeps_processes = keeps_processes
         self._own_step = getattr(own_step, "__func__", own_step)
         self._preprocess = trainer.preprocess_logits_for_metrics  # which `EvaluationSteps` may take from the trainer
         self._loss_only = loss_only
@@ -227,7 +230,7 @@ class SharedEvaluation(DataLoaderStateMixin):  # type: ignore[misc]
             samples = [index for indices in self._indices for index in indices]
             digests = readers.side.call(RowReader.digests, readers.reader, spread_over(samples))
         finally:
-            if not self._loader.persistent_workers:
+            if not self._keeps_processes:
                 readers.side.close()
         first = list(islice(loaded, 1))
         own_batches = map(itemgetter(0), chain(first, loaded))
@@ -267,10 +270,11 @@ class SharedEvaluation(DataLoaderStateMixin):  # type: ignore[misc]
         readers: _Readers | None = self._persistent.get(loader)
         if readers is None:
             requests = Requests(loader.batch_sampler, begin_sampling)
-            own_loader = self._new_loader(requests, seed_of(self._seed, self._job.pipeline), collate_fn=tuple)
+            options = {"collate_fn": tuple, "persistent_workers": self._keeps_processes}
+            own_loader = self._new_loader(requests, seed_of(self._seed, self._job.pipeline), **options)
             side = StartupProcess(options_of_loader(self._trainer.args, loader), [self._reader])
             readers = _Readers(own_loader, requests, side, self._reader)
-            if loader.persistent_workers:
+            if self._keeps_processes:
                 self._persistent[loader] = readers
                 finalize(loader, side.close)
         readers.requests.use(begin_sampling)
@@ -281,7 +285,7 @@ class SharedEvaluation(DataLoaderStateMixin):  # type: ignore[misc]
         requests = Requests(loader.batch_sampler, lambda: map(self._request, numbers))
         options = {"collate_fn": itemgetter(0), "generator": torch.Generator(), "persistent_workers": False}
         rest = prepared_like(loader, self._new_loader(requests, self._seed, **options))
-        self._unshared = EvaluationBatches(rest, self._job.peers.batch_group)
+        self._unshared = EvaluationBatches(rest, self._job.peers.batch_group, self._trainer.args)
         for inputs in self._unshared:
             with self._replaying(self._evaluate(on_device_of(loader, inputs))) as kept_inputs:
                 yield kept_inputs

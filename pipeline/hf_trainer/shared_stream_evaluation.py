@@ -15,17 +15,15 @@ from typing import Any
 import torch
 from torch.utils.data import get_worker_info
 from transformers.trainer_pt_utils import find_batch_size
-from transformers.trainer_utils import has_length
 from typing_extensions import override
 
-from pipeline.hf_trainer.evaluation_batches import EvaluationBatches
+from pipeline.hf_trainer.evaluation_batches import EvaluationBatches, remainder_of_stream
 from pipeline.hf_trainer.kept_samples import sealed
 from pipeline.hf_trainer.loader_processes import options_of_loader
 from pipeline.hf_trainer.row_reading import (
     Request,
     checksum_of_order,
     collate_of,
-    is_prepared,
     loader_like,
     on_device_of,
     prepared_like,
@@ -104,7 +102,8 @@ class SharedStreamEvaluation(SharedEvaluation):
 
         inform_of_unshared(self._job, problem)
         collator.take_all()
-        self._unshared = EvaluationBatches(self._collated(chain(ahead, loaded), collator), self._job.peers.batch_group)
+        rest = self._collated(chain(ahead, loaded), collator)
+        self._unshared = EvaluationBatches(rest, self._job.peers.batch_group, self._trainer.args)
         for inputs in self._unshared:
             with self._replaying(self._evaluate(on_device_of(self._loader, inputs))) as kept_inputs:
                 yield kept_inputs
@@ -115,8 +114,9 @@ class SharedStreamEvaluation(SharedEvaluation):
             return self._persistent[loader]
         collator = _TakingTurns(loader, self._trainer.data_collator, self._job.pipeline, self._job.num_pipelines)
         options = {"collate_fn": collator, "batch_size": loader.batch_size, "drop_last": loader.drop_last}
-        own_loader = prepared_like(loader, loader_like(loader, loader.dataset, **options))
-        if loader.persistent_workers:
+        base = loader_like(loader, loader.dataset, persistent_workers=self._keeps_processes, **options)
+        own_loader = prepared_like(loader, base)
+        if self._keeps_processes:
             self._persistent[loader] = own_loader
         return own_loader
 
@@ -145,9 +145,7 @@ class SharedStreamEvaluation(SharedEvaluation):
         return number == self._last
 
     def _note_size(self, size: int | None) -> None:
-        """The loss of a stream's last batch counts by its samples, as with the loader that dispatches batches."""
-        if is_prepared(self._loader) and not has_length(self._loader):
-            self.remainder = size or -1
+        self.remainder = remainder_of_stream(self.remainder, size, self._trainer.args)
 
     @override
     def _evaluate(self, inputs: Any) -> list[Any]:
