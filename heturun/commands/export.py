@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from importlib import import_module
 from pathlib import Path
 
 from heturun.commands.parser import subcommand_parser
+from heturun.replan.saved_work import warning_for_reader
 
 USAGE = "heturun export CHECKPOINT DIR [--merge]"
 EPILOG = """A transformers model becomes a directory for from_pretrained, with its tokenizer or processor, and a peft
@@ -23,6 +25,9 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--init", metavar="WEIGHTS", help="the frozen weights that it leaves out, if they have moved")
     parser.add_argument("--merge", action="store_true", help="write the whole model, with its adapter merged into it")
     options = parser.parse_args(argv)
+    warning = warning_for_reader(options.checkpoint)
+    if warning is not None:
+        print(f"heturun: {warning}", file=sys.stderr)
     exporter = import_module("pipeline.export.from_checkpoint")  # by name, since it needs torch
     export = exporter.merge_stored if options.merge else exporter.export_checkpoint
     print(export(options.checkpoint, options.target, options.init))

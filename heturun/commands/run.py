@@ -194,8 +194,10 @@ def main(argv: Sequence[str]) -> int:
         return relaunch_job(plan, options, guessed=options.guesses_layout)
     from heturun.launch.stragglers import check_stragglers
     from heturun.launch.supervisor.restarts import run_job
+    from heturun.replan.saved_work import check_plain_start
 
     check_stragglers(options.command, plan.placement)
+    check_plain_start(plan, afresh=options.start_afresh)
     return run_job(
         plan,
         launcher=options.launcher,
@@ -295,7 +297,7 @@ def _with_worker_command(options: argparse.Namespace, *, launcher_flags: Sequenc
     from heturun.launch.script_options import with_early_import
 
     command = with_early_import(worker_command(options, without_dashes(options.command)))
-    if "--replan" in (*launcher_flags, *command):
+    if "--replan" in (*launcher_flags, *command) or "--start-afresh" in command:
         command, replan_flags = without_replan_flags(command)
         if replan_flags:  # only the parser can tell where the command begins, so it has not seen these
             options = parser().parse_args([*replan_flags, *launcher_flags])
@@ -555,6 +557,8 @@ def _options_in_allocation(options: argparse.Namespace, plan: ProcessPlan) -> li
     """Return the options for the heturun of a batch script, which takes its hosts from Slurm."""
     variables = [*(f"{name}={value}" for name, value in _cluster_variables(options, plan).items()), *options.env]
     argv = [word for variable in variables if not variable.startswith("HETURUN_GRACE=") for word in ("--env", variable)]
+    if options.start_afresh:
+        argv.append("--start-afresh")
     if options.ddp:
         argv.append("--ddp")
     elif plan.cluster.servers:
@@ -641,8 +645,6 @@ def _check_listen(options: argparse.Namespace) -> None:
         raise UserError("--relay needs the port that hosts join at; give --replan --listen PORT --key-file FILE")
     if options.listen is None and options.key_file is not None:
         raise UserError("--key-file has an effect only with --listen PORT; add that, or leave it out")
-    if options.start_afresh and not options.replan and options.key_file is None:
-        raise UserError("--start-afresh has an effect only with --replan, without which every job is new; leave it out")
     if options.listen is None:
         return
     if not 0 < options.listen < 65536:

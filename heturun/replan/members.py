@@ -7,8 +7,8 @@ of a job whose launcher has no worker skip the last: its command says what the j
 
 Every member stores the job (`StoredJob`), and once it has saved a copy lies beside the key file. A launcher that finds
 such a job under its key continues it, with a far higher attempt number, so the hosts obey it even if the old launcher
-has gone on meanwhile. There is no election. A job without a key file may be found through its --checkpoint directory
-(`checkpoint_link.py`), but only once it has stopped.
+has gone on meanwhile. There is no election. A job without a key file may be found through its --checkpoint directory,
+but only once it has stopped. `start_rule.py` decides which job is continued.
 """
 
 from __future__ import annotations
@@ -35,17 +35,18 @@ from heturun.launch.supervisor.control_server import ControlServer
 from heturun.launch.supervisor.recovery import HEALTHY_S, UNREACHABLE
 from heturun.replan import admission
 from heturun.replan.admission import Member, in_parallel
-from heturun.replan.checkpoint_link import CheckpointLink, newest_checkpoint
 from heturun.replan.host import requests, state, stored_job
 from heturun.replan.host.agents import EXIT_S
 from heturun.replan.host.assignment import Assignment, JobShape, name
-from heturun.replan.host.keys import KEY_BYTES, read_key, write_key
-from heturun.replan.host.probe import probe
+from heturun.replan.host.keys import KEY_BYTES, write_key
+from heturun.replan.host.probe import CommandDiffers, probe
 from heturun.replan.host.stored_job import StoredJob
 from heturun.replan.invitation import Endpoint, is_private, write_invitation
 from heturun.replan.key_record import KeyRecord
 from heturun.replan.networks import REACH_S, DirectNetwork, Network, RelayNetwork
-from heturun.replan.services import HostedAgent, ServiceStarter, host_config
+from heturun.replan.saved_work import SavedWork, StartRefused
+from heturun.replan.services import HostedAgent, ServiceStarter, host_config, why_late
+from pipeline.checkpointing.job_link import newest_checkpoint
 from pipeline.cluster.launcher_client import IDENTITY
 from pipeline.cluster.secure import channel as wire
 from pipeline.cluster.secure.pending_connections import PendingConnections
@@ -61,20 +62,18 @@ HELLO_S = 60.0  # for the first message of a connection
 MAX_ABSENT = 32  # former members that stay in the stored list
 RETRY_S = DEADLINES.host_retry_s
 AFTER_LEAVING_S = 300.0  # the same, if it has asked to leave
+SET_BY_COMMAND = ("reference", "version", "description", "host", "directory", "checkpoint", "is_linked")  # of a record
 
 
 class Members:
     """The hosts of a job, inside `with`. Thread-safe; `note` prints a line.
 
     Args:
-        listen, key_file: the port at which hosts may join, and the file of the key, which is created if it is missing.
+        saved_work: what the command has found of earlier jobs, and its key file, which is created if it is missing.
+        listen: the port at which hosts may join.
         invited_at: the address that is written into that file, which is then an invitation.
-        link: what a job without that file has found in its --checkpoint directory.
         relay: all connections between hosts pass through that port.
-        afresh: begin a new job, even if the key has an unfinished one.
-        directory: the real path of the command's --checkpoint, or "".
-        may_change: whether the command may differ from this unfinished job, as far as a checkpoint allows.
-        resumed: the directory that the command names by --resume.
+        silent: why hosts that have just been asked for their records have not answered.
         has_trained: the command has, under an earlier launcher, so a host that does not answer is no mistake in it.
         identity: the private key for ssh.
         timeout_s: for the services of the cluster's hosts to start.
@@ -84,6 +83,7 @@ class Members:
         relay_host: the launcher's host under --relay, else None.
         on_change: called on any thread when a host is admitted, is lost or wants to leave, or `superseded` is set.
         adopted: what a lost launcher has passed to `remember`, if this one continues its job.
+        is_resumed: that job has been found through its directory, and is resumed as a checkpoint would be.
         starts_over: that job's layout does not hold for this command, so the first attempt has the user's.
         superseded: a launcher with a higher attempt number has the hosts.
         finished: set it once the final weights are written; the hosts then delete their snapshots.
@@ -94,24 +94,20 @@ class Members:
     def __init__(
         self,
         plan: ProcessPlan,
+        saved_work: SavedWork,
         *,
         listen: int | None,
-        key_file: Path | None,
         identity: Path | None,
         timeout_s: float,
         note: Callable[[str], object],
-        afresh: bool = False,
-        directory: str = "",
-        may_change: Callable[[StoredJob], bool] = lambda job: False,
-        resumed: Path | None = None,
         has_trained: bool = False,
         relay: bool = False,
         invited_at: str | None = None,
-        link: CheckpointLink | None = None,
+        silent: Mapping[str, str] | None = None,
     ) -> None:
         self._plan = plan
-        self.link = link
-        self._key_file = key_file
+        self.saved_work = saved_work
+        self._key_file = saved_work.key_file
         self._invited_at = invited_at
         self._timeout_s = timeout_s
         self._note = note
@@ -119,17 +115,10 @@ class Members:
         self._own = local[0] if local else Node(host=hosts.LOCAL)
         self._nodes = {node.host: node for node in (self._own, *plan.cluster.nodes)}
         self._local_only = listen is None and len(local) == len(plan.cluster.nodes)
-        self._key_option = "--key-file" if invited_at is None else "--invite"
-        self._had_key = key_file is not None and os.path.lexists(key_file)
-        self._key = secrets.token_bytes(KEY_BYTES)
+        self._key = saved_work.key or saved_work.start.key or secrets.token_bytes(KEY_BYTES)
         self._name = secrets.token_hex(8)
-        if key_file is not None and self._had_key:
-            remedy = "give the name of a new file, and heturun creates a key"
-            self._key = read_key(key_file, remedy=remedy, option=self._key_option)
-        elif link is not None and link.key is not None:
-            self._key = link.key
         self._digest = stored_job.key_digest(self._key)
-        self._record = KeyRecord(key_file, self._digest, note)
+        self._record = KeyRecord(self._key_file, self._digest, note)
         self.network: Network
         self.relay_host: str | None = None
         if relay:
@@ -137,10 +126,7 @@ class Members:
             self.relay_host = self._own.host
         else:
             self.network = DirectNetwork(self._key)
-        self._afresh = afresh
-        self._directory = directory
-        self._may_change = may_change
-        self._resumed = resumed
+        self._afresh = saved_work.command.afresh
         self._has_trained = has_trained
         try:
             listener = wire.listen(local_only=self._local_only, port=listen or 0)
@@ -166,13 +152,14 @@ class Members:
         self._connected: set[Member] = set()  # also those that are not admitted yet
         self._job: StoredJob | None = None  # None until it is known whether an earlier job is continued
         self._earlier: StoredJob | None = None  # that job's record, as it was found
-        self._failures: dict[str, str] = {}  # why the service of a cluster's host has ended
+        self._failures = dict(silent or {})  # why the service of a cluster's host has ended
         self._pauses: dict[str, float | None] = {}  # before a released host is started again; None: never
         self._has_begun = False
         self._closed = False
         self._is_open = False
         self.on_change: Callable[[], object] = lambda: None
         self.adopted: Mapping[str, Any] | None = None
+        self.is_resumed = False
         self.starts_over = False
         self.superseded = False
         self.finished = False
@@ -183,10 +170,6 @@ class Members:
 
     def __enter__(self) -> Members:
         try:
-            if self._key_file is not None and self._invited_at is not None:
-                write_invitation(self._key_file, self._key, Endpoint(self._invited_at, self._port))
-            elif self._key_file is not None and not self._had_key:
-                write_key(self._key_file, self._key)
             threading.Thread(target=self._accept, name="members", daemon=True).start()
             self._open()
         except BaseException:
@@ -195,31 +178,31 @@ class Members:
         return self
 
     def _open(self) -> None:
+        saved_work = self.saved_work
         root = None
-        linked_job = None if self.link is None else self.link.job
-        if linked_job is not None:
-            assert self.link is not None
-            self._continue(linked_job, self.link)
-        elif self._afresh or self.link is not None:
-            self._begin_job()
-        elif self._had_key:
+        if self._hosts_may_bring_job:
+            self._until(lambda: bool(self._stored()), REDIAL_S)
+        if saved_work.key is not None:
+            saved_work.reconsider(self._stored())
+        # A job without a directory has not asked the cluster's hosts for their records, so their services bring those.
+        awaits_services = self._hosts_may_bring_job and not saved_work.command.directory
+        if not awaits_services:
+            self._follow_decision()
+        if saved_work.key is not None and not self._afresh:
             on_disk = state.saved_states(self._key)
-            records = [job for job in (self._record.read(), *(saved.job for saved in on_disk)) if job is not None]
-            if not records:
-                self._until(lambda: bool(self._stored()), REDIAL_S)
-            self._adopt([*records, *self._stored()])
             is_free = any(saved.has_this_host_name and not saved.is_in_use() for saved in on_disk)
             root = self._take_over_own_host(is_free=is_free)
+        self._write_key_file()
         failures = self._start_services(root)
-        self._adopt(self._stored())  # a host of the cluster file may have the job
-        is_new = self._afresh or self._job is None or (self.link is not None and linked_job is None)
-        may_lack_hosts = self._has_trained or (not is_new and linked_job is None)
+        if awaits_services:
+            saved_work.reconsider(self._stored())
+            self._follow_decision()
+        is_new = saved_work.start.job is None
+        may_lack_hosts = self._has_trained or (not is_new and saved_work.start.is_by_key)
         for host, failure in failures.items():
             if not may_lack_hosts or host == self._own.host:
                 raise UserError(failure)
             self._note(f"{failure.partition('; ')[0]}; going on without it")
-        if self._job is None:
-            self._begin_job()
         if self._afresh:
             abandoned = self._record.read()
             if abandoned is not None:
@@ -227,30 +210,45 @@ class Members:
         self._is_open = True
         self._announce(is_new=is_new)
 
-    def _begin_job(self) -> None:
-        with self._changed:
-            self._job = StoredJob(
-                run=secrets.token_hex(8),
-                started_at=time.time(),
-                is_linked=self.link is not None,
-                directory=self._directory,
-            )
-            self._update()
+    @property
+    def _hosts_may_bring_job(self) -> bool:
+        """Whether the key file may be that of an unfinished job, of which no record has been found so far."""
+        return self.saved_work.key is not None and not self._afresh and not self.saved_work.start.is_by_key
 
-    def _continue(self, job: StoredJob, link: CheckpointLink) -> None:
+    def _write_key_file(self) -> None:
+        if self._key_file is not None and self._invited_at is not None:
+            write_invitation(self._key_file, self._key, Endpoint(self._invited_at, self._port))
+        elif self._key_file is not None and self.saved_work.key is None:
+            write_key(self._key_file, self._key)
+
+    def _follow_decision(self) -> None:
+        """Begin or continue the job that `start_rule.py` has chosen; raise `StartRefused` if it has refused."""
+        self.saved_work.accept()
+        start = self.saved_work.start
+        if start.job is None:
+            with self._changed:
+                self._job = self.saved_work.new_job(secrets.token_hex(8))
+                self._update()
+        elif start.is_by_key:
+            self._adopt(start.job)
+        else:
+            self._continue(start.job)
+
+    def _continue(self, job: StoredJob) -> None:
         """Go on with a job that has stopped, and so has no services to call.
 
         It publishes a new identity. Only a planned layout and a repeated roll-back need the earlier one's options.
         """
         self._earlier = job
-        self.starts_over = not link.keeps_plan
-        has_planned_layout = link.keeps_plan and not (job.description or {}).get("has_users_layout")
-        if has_planned_layout or link.rolls_back:
+        self.is_resumed = True
+        self.starts_over = not self.saved_work.keeps_plan
+        has_planned_layout = not self.starts_over and not (job.description or {}).get("has_users_layout")
+        if has_planned_layout or self.saved_work.command.rolls_back:
             job = _for_version(job, self._version["edition"])
         else:
             job = replace(job, reference=None, version="")
         with self._changed:
-            self._job = replace(job, attempt=_outranking(job.attempt), directory=self._directory)
+            self._job = replace(self.saved_work.placed(job), attempt=_outranking(job.attempt))
             self.adopted = job.description
             self._update()
 
@@ -267,7 +265,7 @@ class Members:
         """Give a continued job its earlier record back, since this command has been refused."""
         earlier = self._earlier
         if earlier is not None:
-            self._update(reference=earlier.reference, version=earlier.version, description=earlier.description)
+            self._update(**{field: getattr(earlier, field) for field in SET_BY_COMMAND})
 
     def _start_services(self, own_root: str | None) -> dict[str, str]:
         """Start the services of the cluster's hosts, and return why those that have not answered are missing."""
@@ -276,8 +274,8 @@ class Members:
             root = own_root if node is self._own else None
             threading.Thread(target=self._keep_running, args=(node, root), daemon=True).start()
         self._until(lambda: all(host in self._members or host in self._failures for host in missing), self._timeout_s)
-        late = f"has not answered within {self._timeout_s:g} s; check it, or give more time with --timeout"
-        return {host: self._failures.get(host, f"host {host} {late}") for host in missing if host not in self._members}
+        absent = [host for host in missing if host not in self._members]
+        return {host: self._failures.get(host) or why_late(host, self._timeout_s) for host in absent}
 
     def _announce(self, *, is_new: bool) -> None:
         """Say which job this is, whether it starts at step 0, and how hosts join it."""
@@ -285,7 +283,10 @@ class Members:
         job_name = stored_job.job_name(self._digest, self._job.run)
         if not is_new:
             self._note(f"adopted the job {job_name} of an earlier launcher, with {', '.join(self._members)}")
-        checkpoint = None if self._resumed is None else newest_checkpoint(self._resumed)
+        command = self.saved_work.command
+        checkpoint = None
+        if command.resumes and command.directory:
+            checkpoint = newest_checkpoint(Path(command.origin or command.directory))
         if checkpoint is not None and not self._job.saved:
             self._note(f"job {job_name} continues from a checkpoint")
         elif is_new and self._has_trained:
@@ -294,7 +295,7 @@ class Members:
             reason = "is new" if is_new else "has no snapshot"
             self._note(f"job {job_name} {reason}: it starts at step 0, unless the script loads a checkpoint")
         unfinished = [saved for saved in state.saved_states() if saved.snapshot is not None]
-        if self.link is not None:  # those of the same key go when this job has finished
+        if self._job.is_linked:  # those of the same key go when this job has finished
             unfinished = [saved for saved in unfinished if saved.digest != self._digest]
         others = {saved.name for saved in unfinished} - {job_name}
         if is_new and others:
@@ -323,15 +324,13 @@ class Members:
                 "and give --public-address HOST:PORT"
             )
 
-    def _stored(self) -> list[StoredJob]:
+    def _stored(self) -> list[tuple[str, StoredJob, int | None]]:
+        """Return the name, the record and the snapshot's step of each host that has dialled with a record."""
         with self._changed:
-            return [member.stored for member in self._connected if member.stored is not None]
+            return [(member.name, member.stored, member.saved_step) for member in self._connected if member.stored]
 
-    def _adopt(self, records: Sequence[StoredJob]) -> None:
-        """Continue the newest of these jobs, if there is one: compare it with the command, and call its members."""
-        job = stored_job.job_to_continue(records)
-        if self._job is not None or job is None:
-            return
+    def _adopt(self, job: StoredJob) -> None:
+        """Continue the key file's job: compare it with the command, and call its members."""
         self._earlier = job
         job = _for_version(job, self._version["edition"])
         if job.reference is not None and any(node.workers for node in self._nodes.values()):
@@ -341,12 +340,17 @@ class Members:
             try:
                 probe(config, {**job.reference, "shape": shape}, relay=self.network.is_relayed)
             except UserError as error:
-                if not self._may_change(job):
-                    raise UserError(self._why_not_continued(job, error)) from None
+                if self.saved_work.command.rolls_back and isinstance(error, CommandDiffers):
+                    self._earlier = None
+                    self.saved_work.find(difference=str(error).partition("; ")[0])
+                    self._follow_decision()
+                    return
+                if not self.saved_work.start.may_change:
+                    raise StartRefused(self._why_not_continued(job, error)) from None
                 job = replace(job, reference=None, version="")  # the workers judge it as they resume
                 self.starts_over = True
         with self._changed:
-            self._job = replace(job, attempt=_outranking(job.attempt), directory=self._directory)
+            self._job = replace(self.saved_work.placed(job), attempt=_outranking(job.attempt))
             self.adopted = job.description
             for member in self.alive():
                 # Its service was started before the job was known. The next one takes another directory.
@@ -361,8 +365,8 @@ class Members:
     def _why_not_continued(self, job: StoredJob, error: UserError) -> str:
         step = f" at step {job.step}" if job.step else ""
         return (
-            f"{self._key_option} {self._key_file} is that of an unfinished job{step}, which this host cannot continue: "
-            f"{error}; for a new job, give a new key file or --start-afresh"
+            f"{self.saved_work.command.key_option} is that of an unfinished job{step}, which this host cannot "
+            f"continue: {error}; for a new job, give a new key file or --start-afresh"
         )
 
     def _wait_for_members(self, job: StoredJob) -> None:
@@ -436,8 +440,9 @@ class Members:
         self._pending.close()
         if self.finished and self._job is not None:
             self._record.remove(self._job)
-            if self.link is not None:
-                self.link.remove()
+            self.saved_work.unlink()
+        elif self._is_open and self._job is not None and not self.superseded:
+            self.saved_work.link(self._job, self._digest, waits=True)
         text = "the job has finished" if self.finished else "the job has ended early; its launcher says why"
         ended = [member for member in connected if self._ends_with_launcher(member)]
         for member in ended:
@@ -465,10 +470,10 @@ class Members:
         own_host = self._members.get(self._own.host)
         if self.finished or self.superseded or own_host is None:
             return []
-        if self.link is not None and self.link.is_written:
+        if self._key_file is None and self.saved_work.is_written:
             if self._afresh:
                 return ["heturun: to continue, run the job again without --start-afresh, and with --resume"]
-            return [] if self.link.resumes else ["heturun: to continue, run the job again with --resume"]
+            return [] if self.saved_work.command.resumes else ["heturun: to continue, run the job again with --resume"]
         directory = Path(own_host.directory)
         key_file = self._key_file or state.preserve_key(self._key, directory)
         saved_where = "the hosts keep their snapshots"
@@ -634,11 +639,12 @@ class Members:
 
     def mark_saved(self, step: int = 0) -> None:
         """Record that the job has a snapshot, so that no later launcher starts without it."""
-        is_first = not self.has_saved
-        if is_first or step != self.saved_step:
+        if not self.has_saved or step != self.saved_step:
             self._update(saved=True, step=step)
-        if is_first and self.link is not None and self._job is not None:
-            self.link.write(self._digest, self._job.run)
+        if self._job is not None and not self.superseded:
+            self.saved_work.link(self._job, self._digest)
+            if self.saved_work.is_written and not self._job.has_link:
+                self._update(has_link=True)
 
     def observe(self, event: JobEvent, plan: ProcessPlan) -> None:
         """Learn the job's model, data and options from the first attempt that publishes them under this version."""

@@ -42,10 +42,8 @@ from heturun.launch.supervisor.recovery import JOB
 from heturun.launch.supervisor.root_cause import RootCause
 from heturun.launch.supervisor.status_server import serve_status
 from heturun.replan.admission import Member
-from heturun.replan.checkpoint_link import AFRESH, CheckpointLink, newest_checkpoint, options_of
 from heturun.replan.export_delivery import ExportDelivery
 from heturun.replan.findings import Findings
-from heturun.replan.host.stored_job import StoredJob
 from heturun.replan.host_pool import HostPool
 from heturun.replan.host_views import describe_share, send_status
 from heturun.replan.member_links import MemberLinks
@@ -61,10 +59,14 @@ from heturun.replan.policy import (
 from heturun.replan.replanned_job import REVIEW_S, ReplannedJob
 from heturun.replan.replanner import NAME, Launch, Replanner
 from heturun.replan.review import Review
+from heturun.replan.saved_work import SavedWork, StartRefused
 from heturun.replan.saves import Saves
+from heturun.replan.services import HostSurvey
 from heturun.replan.snapshot_keeper import SnapshotKeeper
 from heturun.replan.speed_trial import SpeedTrials, corrected_proposer
+from heturun.replan.start_rule import AFRESH
 from heturun.replan.waiting import SUPERSEDED, JobEnds, Waiter, in_background
+from pipeline.checkpointing.job_link import newest_checkpoint
 from pipeline.cluster.exit_handler import USER_STATUS
 from pipeline.cluster.launcher_client import EARLIER_IDENTITY, IDENTITY
 from pipeline.core.attempt import VARIABLE, Attempt
@@ -151,7 +153,7 @@ class Relauncher:
         self._uses_heturun = first.training_script is not None  # otherwise its workers must report that it does
         self._warn_at = time.monotonic() + UNKNOWN_PROGRAM_S
         self._is_continued = False  # whether the command resumes a stopped job, as it would a checkpoint
-        self._is_compared = members.link is not None and members.identity is not None  # with that job's identity
+        self._is_compared = members.is_resumed and members.identity is not None  # with that job's identity
         self._doing = "starting"  # while no attempt runs
 
     def run(self) -> int:
@@ -178,8 +180,7 @@ class Relauncher:
     def _adopt(self) -> None:
         """Continue the job of a lost launcher, if the hosts have one."""
         record = self._members.adopted
-        link = self._members.link
-        is_resumed = link is not None or self._members.starts_over
+        is_resumed = self._members.is_resumed or self._members.starts_over
         if record is None or is_resumed:
             self._console.note(*self._first.notes)
             if self._first.options.resumes and self._console.journal.continues:
@@ -208,8 +209,9 @@ class Relauncher:
         """Start with the user's layout or, if the same command had left that, with a planned one."""
         self._is_continued = True
         self._attempt = replace(self._attempt, relaunches=0)
-        link = self._members.link
-        newest = None if link is None else newest_checkpoint(link.directory)
+        newest = None
+        if self._members.is_resumed:
+            newest = newest_checkpoint(Path(self._members.saved_work.command.directory))
         if newest is not None:  # it stands in for a snapshot whose hosts are away
             self._saves.last_checkpoint = str(newest)
         if self._members.starts_over:
@@ -232,8 +234,8 @@ class Relauncher:
             "has_users_layout": launch.placement is self._first.placement,
             "planned": launch.to_values() if launch.placement.name == NAME and launch.layout is not None else None,
         }
-        if self._members.link is not None:
-            record["inputs"] = self._members.link.inputs
+        if self._members.saved_work.inputs is not None:
+            record["inputs"] = self._members.saved_work.inputs
         self._members.remember(record | self._replanner.to_values())
 
     # --- between two attempts
@@ -675,7 +677,8 @@ def _recording_refusal(journal: Journal) -> Iterator[None]:
     try:
         yield
     except UserError as error:
-        journal.end(USER_STATUS, str(error))
+        if not isinstance(error, StartRefused):
+            journal.end(USER_STATUS, str(error))
         raise
 
 
@@ -691,43 +694,32 @@ def relaunch_job(plan: ProcessPlan, options: Namespace, *, guessed: bool) -> int
     rules = ReplanRules()._replace(**{name: value for name, value in overrides.items() if value is not None})
     journal = open_journal(plan, log_dir=options.log_dir, is_unattended=True, may_adopt=options.key_file is not None)
     console = Console((), options.log_dir, journal)
-    link = None
-    if options.key_file is None:
-        link = CheckpointLink.of(plan, console.note)
-    script_options = options_of(plan)
-    resumed = None  # the directory whose checkpoint the command resumes
-    directory = ""
-    resumes_directory = False
-    if script_options is not None:
-        directory = str(Path(plan.directory, str(script_options.checkpoint)).resolve())
-        if script_options.resumes:
-            resumed = Path(plan.directory, script_options.resume_from or directory)
-            resumes_directory = script_options.resume_from is None and not journal.file.is_held_by_another()
+    survey = HostSurvey(plan, identity=options.identity, timeout_s=faults.start_s)
+    saved_work = SavedWork(
+        plan,
+        journal,
+        console.note,
+        afresh=options.start_afresh,
+        key_file=options.key_file,
+        key_option="--key-file" if options.invite is None else "--invite",
+        ask_hosts=survey.ask,
+    )
 
-    def may_change(job: StoredJob) -> bool:
-        """A command with another --checkpoint directory is another experiment."""
-        if not resumes_directory:
-            return False
-        if not job.directory:  # release 0.8.0 did not store it
-            return journal.file.take_over()
-        return job.directory == directory
-
-    def run(signals: Signals) -> int:
+    def run(signals: Signals, difference: str = "") -> int:
+        start = saved_work.find(difference=difference)
+        if difference and start.job is not None:
+            console.note(f"the job starts again with the command's own layout, since {difference}")
         members = Members(
             plan,
+            saved_work,
             listen=options.listen,
             relay=options.relay,
-            key_file=options.key_file,
             identity=options.identity,
             timeout_s=faults.start_s,
             note=console.note,
-            afresh=options.start_afresh,
-            directory=directory,
-            may_change=may_change,
-            resumed=resumed,
             has_trained=plan.options.resumes and journal.continues,
             invited_at=options.public_address,
-            link=link,
+            silent=survey.silent,
         )
         with (
             _recording_refusal(journal),
@@ -741,17 +733,8 @@ def relaunch_job(plan: ProcessPlan, options: Namespace, *, guessed: bool) -> int
             return relauncher.run()
 
     with handling_signals() as signals:
-        if link is None:
-            return run(signals)
-        with _recording_refusal(journal):
-            link.find(journal, afresh=options.start_afresh)
         try:
             return run(signals)
-        except EarlierJobDiffers as difference:
-            link.find(journal, afresh=False)  # for the attempt's number
-            link.keeps_plan = False
-            if link.rolls_back:
-                link.give_up(f"--resume goes back to an earlier checkpoint, and {difference}")
-            else:
-                console.note(f"the job starts again with the command's own layout, since {difference}")
-        return run(signals)
+        except EarlierJobDiffers as error:
+            difference = str(error)
+        return run(signals, difference)

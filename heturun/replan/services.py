@@ -9,10 +9,13 @@ import signal
 import subprocess
 import tempfile
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 from typing_extensions import override
 
@@ -25,6 +28,7 @@ from heturun.launch.supervisor.login_check import warn_if_logins_need_agent
 from heturun.replan.host import requests
 from heturun.replan.host.assignment import Assignment, HostConfig
 from heturun.replan.host.service import WAIT_S, ServiceOptions
+from heturun.replan.host.stored_job import Claim
 from pipeline.cluster.secure import channel as wire
 from pipeline.core.io.tmp_cleaners import spared_by_cleaners
 from pipeline.core.system_calls import current_umask
@@ -39,13 +43,75 @@ def host_config(plan: ProcessPlan, node: Node) -> HostConfig:
         name=node.host,
         command=plan.command,
         directory=plan.directory,
-        env=plan.env,
+        env={**plan.env, **node.env},
         workers=node.workers,
         gpus=min(node.gpus or 0, node.workers),
         address=node.address,
         interface=node.interface,
         tunnel=node.tunnel,
     )
+
+
+def _why_ended(node: Node, output: bytes) -> str:
+    last = output.decode(errors="replace").strip().rpartition("\n")[2].rstrip(".")
+    remedy = None if ";" in last else hint_for(last, node)
+    return f"host {node.host}: {last or 'its service has ended'}{f'; {remedy}' if remedy else ''}"
+
+
+def why_late(host: str, timeout_s: float) -> str:
+    return f"host {host} has not answered within {timeout_s:g} s; check it, or give more time with --timeout"
+
+
+class HostSurvey:
+    """Reads the job records of the cluster's other hosts over ssh, before the job's key is known.
+
+    Attributes:
+        silent: why each host that ssh has not reached is missing. The start does not wait for these a second time.
+    """
+
+    def __init__(self, plan: ProcessPlan, *, identity: Path | None, timeout_s: float) -> None:
+        self._plan = plan
+        self._identity = identity
+        self._timeout_s = timeout_s
+        self._processes: list[subprocess.Popen[bytes]] = []
+        self.silent: dict[str, str] = {}
+
+    def ask(self, request: Mapping[str, Any]) -> list[Claim]:
+        """Return what `local_claims` finds on those hosts with these arguments."""
+        nodes = [node for node in self._plan.cluster.nodes if node.host not in self.silent]
+        with ThreadPoolExecutor(max(1, len(nodes))) as pool:
+            try:
+                return [claim for claims in pool.map(partial(self._ask_host, request), nodes) for claim in claims]
+            finally:  # after a signal, the pool would otherwise wait for a silent host
+                for process in self._processes:
+                    process.kill()
+
+    def _ask_host(self, request: Mapping[str, Any], node: Node) -> list[Claim]:
+        with tempfile.TemporaryDirectory(prefix="heturun.ssh.") as directory:
+            try:
+                routes = find_routes(self._plan, folder=Path(directory), identity=self._identity, nodes=[node])
+            except UserError as error:
+                self.silent[node.host] = str(error)
+                return []
+            if routes.ssh_config is None:  # it is this machine
+                return []
+            remote = shlex.join(["exec", *isolated_command("heturun.replan.host.survey")])
+            argv = ssh.command(routes.ssh_config, node, remote)
+            with subprocess.Popen(
+                argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE
+            ) as process:
+                self._processes.append(process)
+                try:
+                    output, errors = process.communicate(f"{json.dumps(request)}\n".encode(), self._timeout_s)
+                except subprocess.TimeoutExpired:
+                    process.kill()
+                    self.silent[node.host] = why_late(node.host, self._timeout_s)
+                    return []
+        if process.returncode == LOST_STATUS:
+            self.silent[node.host] = _why_ended(node, errors)
+        with suppress(KeyError, TypeError, ValueError):  # its service then fails too, and says why
+            return [Claim.from_values(values) for values in json.loads(output.strip().rpartition(b"\n")[2])]
+        return []
 
 
 class ServiceStarter:
@@ -131,9 +197,7 @@ class ServiceStarter:
                 self._running.append(process)
             output, _ = process.communicate(f"{json.dumps({**request, 'key': self._key.hex()})}\n".encode())
             self._running.remove(process)
-        last = output.decode(errors="replace").strip().rpartition("\n")[2].rstrip(".")
-        remedy = None if ";" in last else hint_for(last, node)
-        return f"host {node.host}: {last or 'its service has ended'}{f'; {remedy}' if remedy else ''}"
+        return _why_ended(node, output)
 
     def close(self, within_s: float) -> None:
         """Start no more services, and wait for the others or their ssh clients; signal those that do not exit.

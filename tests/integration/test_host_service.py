@@ -21,6 +21,7 @@ import pytest
 
 from heturun.commands.run import planned
 from heturun.launch.console import Console
+from heturun.launch.journal import Journal
 from heturun.launch.process_plan import plan_job
 from heturun.launch.supervisor.job import Job, fault_policy
 from heturun.replan.host import requests
@@ -29,6 +30,7 @@ from heturun.replan.host.state import StateDirectory
 from heturun.replan.host.stored_job import key_digest, read_record, record_beside
 from heturun.replan.members import Members
 from heturun.replan.relay.hub import OPEN
+from heturun.replan.saved_work import SavedWork
 from pipeline.cluster.secure import channel as wire
 from pipeline.cluster.snapshots.handlers import FETCH
 from pipeline.core.attempt import VARIABLE, Attempt
@@ -66,11 +68,15 @@ class Site:
         self.notes = list[str]()
         self.port = free_port()
 
-    def members(self, model: str = "llama", *, port: int | None = None, **switches: bool) -> Members:
+    def members(
+        self, model: str = "llama", *, port: int | None = None, afresh: bool = False, **switches: bool
+    ) -> Members:
         command = [sys.executable, "script.py", model, "--placement", "1x1"]
         _, self.plan = planned(["-w", "1", "--env", "HF_TOKEN=secret", *command])
         options: dict[str, Any] = {"identity": None, "timeout_s": LIMIT_S, "note": self.notes.append}
-        return Members(self.plan, listen=port or self.port, key_file=self.key_file, **switches, **options)
+        saved_work = SavedWork(self.plan, Journal(), self.notes.append, afresh=afresh, key_file=self.key_file)
+        saved_work.find()
+        return Members(self.plan, saved_work, listen=port or self.port, **switches, **options)
 
     def join(self, model: str = "llama", *, key_file: Path | None = None, **variables: str) -> subprocess.Popen[str]:
         options = [f"127.0.0.1:{self.port}", "--key-file", str(key_file or self.key_file)]
@@ -199,7 +205,8 @@ def test_a_second_launcher_adopts_the_hosts_unless_it_has_another_model(site: Si
 
 def test_the_key_for_continuing_outlives_a_launcher_whose_host_has_no_snapshot(site: Site) -> None:
     _, plan = planned(["-w", "1", sys.executable, "script.py", "llama", "--placement", "1x1"])
-    with Members(plan, listen=None, key_file=None, identity=None, timeout_s=LIMIT_S, note=print) as members:
+    saved_work = SavedWork(plan, Journal(), print)
+    with Members(plan, saved_work, listen=None, identity=None, timeout_s=LIMIT_S, note=print) as members:
         (line,) = members.how_to_continue()
         directory = Path(members.alive()[0].directory)
     wait_until(lambda: not directory.exists())

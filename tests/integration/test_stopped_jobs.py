@@ -282,6 +282,56 @@ def test_a_job_with_a_key_file_resumes_with_other_options_and_refuses_a_host_wit
 
 
 @thorough
+@pytest.mark.usefixtures("short_job")
+def test_a_job_follows_its_moved_directory_and_a_new_key_file_and_no_other_command_takes_it(hosts: LocalHosts) -> None:
+    step = killed_after_a_snapshot(hosts, same_command(hosts, "--placement", "1x1"))
+    (hosts.folder / "saved").rename(hosts.folder / "moved")
+    script = hosts.script
+    hosts.script = [*script, "--checkpoint", "moved", "--resume"]
+    journal = (hosts.folder / "moved/journal.txt").read_text()
+    hosts.start("home", "-w", "1", *hosts.script).ends_with(2, "add --replan")
+    assert (hosts.folder / "moved/journal.txt").read_text() == journal
+    hosts.start("home", "export", "moved", "exported").wait_for(r"warning: .*snapshots of step \d+")
+
+    with_key = hosts.launcher("home")
+    assert int(with_key.wait_for(RESUMED)[1]) >= step
+    with_key.wait_for(TRAINS)
+    first_stop = stop(with_key)
+    hosts.script = [*script, "--checkpoint", "another"]
+    hosts.launcher("home").ends_with(2, f"snapshots of step {first_stop}")
+
+    hosts.script = [*script, "--checkpoint", "moved", "--resume"]
+    again = hosts.launcher("home")
+    again.wait_for(rf"Batch \[{first_stop + 3}\]")
+    stop(again)
+    hosts.script.append(f"moved/step-{first_stop:08d}")
+    rolled_back = hosts.launcher("home")
+    assert int(rolled_back.wait_for(r"Batch \[(\d+)\]")[1]) == first_stop + 1
+    finish_like_a_plain_loop(hosts, rolled_back)
+
+
+@thorough
+@pytest.mark.usefixtures("short_job")
+def test_a_repeated_roll_back_continues_its_own_snapshots_below_the_newest_checkpoint(hosts: LocalHosts) -> None:
+    first = same_command(hosts, "--placement", "1x1", "--checkpoint-every", "4", "--keep", "9")
+    first.wait_for(r"Batch \[18\]")
+    stop(first)
+    link = hosts.folder / "saved/replan-job.json"
+    first_run = json.loads(link.read_text())["run"]
+
+    flags = ("--placement", "1x1", "--resume", "saved/step-00000004")
+    rolled_back = same_command(hosts, *flags)
+    wait_until(lambda: json.loads(link.read_text())["run"] != first_run)
+    rolled_back.switch_off()
+    step = json.loads(link.read_text())["step"]
+
+    repeated = same_command(hosts, *flags)
+    assert int(repeated.wait_for(RESUMED)[1]) >= step > 4
+    finish_like_a_plain_loop(hosts, repeated)
+    assert hosts.states("home") == []
+
+
+@thorough
 def test_a_host_joins_a_job_that_another_version_has_begun(hosts: LocalHosts) -> None:
     first = hosts.launcher("first")
     first.wait_for(TRAINS)

@@ -28,6 +28,10 @@ PROBE_S = 1800.0  # the command may have to download its model and data
 _HOST = "newcomer-itself"
 
 
+class CommandDiffers(UserError):
+    """A command has run, and has another version, model, data set or option than the job."""
+
+
 def probe(
     config: HostConfig, reference: Mapping[str, Any], state_directory: Path | None = None, *, relay: bool = False
 ) -> list[list[float]]:
@@ -39,7 +43,7 @@ def probe(
         relay: the job has --relay.
 
     Raises:
-        UserError: the command fails, or has another version, model, data set or option than the job.
+        UserError: the command fails, or it differs from the job's (`CommandDiffers`).
     """
     if relay:
         config = config.on_loopback()
@@ -60,7 +64,7 @@ def probe(
             last = [line.strip() for line in log.read_text(errors="replace").splitlines() if line.strip()][-1:]
             raise UserError(f"its command exited with status {status} before training: {''.join(last) or 'no output'}")
     if answer["problem"] is not None:
-        raise UserError(answer["problem"])
+        raise CommandDiffers(answer["problem"])
     return list(answer["devices"])
 
 

@@ -10,7 +10,7 @@
 
 HOSTNAME only keeps the new directories of hosts with a shared ROOT apart: snapshots belong to the service that has the
 lock. A directory with snapshots is deleted only when its own job finishes, when a later job with the same --checkpoint
-directory does (`checkpoint_link.py`), or by `heturun jobs --delete`.
+directory does (`start_rule.py`), or by `heturun jobs --delete`.
 """
 
 from __future__ import annotations
@@ -261,7 +261,10 @@ class StateDirectory:
         if not finished or self.job is None:
             return
         for state in saved_states(self._key, self.path.parent):  # of services that have left
-            if state.run == self.job.run or self.job.is_linked:
+            is_of_directory = state.job is None or (
+                state.job.is_linked and state.job.directory in ("", self.job.directory)
+            )
+            if state.run == self.job.run or (self.job.is_linked and is_of_directory):
                 with suppress(OSError):  # its own service deletes it, or another one does
                     state.delete()
         for preserved_key in self.path.parent.glob(f"heturun.{os.getuid()}.{self._digest}.*.key"):

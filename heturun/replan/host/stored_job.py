@@ -8,14 +8,13 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
+from pipeline.checkpointing.job_link import LINK_FILE, read_link
 from pipeline.cluster.relay.protocol import is_service_name
 from pipeline.cluster.secure.channel import split_address
 from pipeline.core.io.atomic_write import atomic_replace, write_bytes
 from pipeline.core.io.safe_parse import parse_json
-
-LINK_FILE = "replan-job.json"  # in the --checkpoint directory; see `checkpoint_link.py`
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -33,8 +32,12 @@ class StoredJob:
         description: the relaunch loop's JSON values.
         reference: the model, data and options that a newcomer must have; see `heturun.replan.host.probe`.
         version: that of the launcher under which `reference` was published.
-        is_linked: whether it has no key file, and is found through its --checkpoint directory (`checkpoint_link.py`).
+        is_linked: whether it has no key file, and is found through its --checkpoint directory (`start_rule.py`).
         directory: its --checkpoint directory on the launcher's host, or "".
+        host: the launcher's host name; "" if it is unknown.
+        origin: the real path that its first command gave to --resume, or ""; None if it is unknown.
+        checkpoint: the name of the directory's newest checkpoint when the launcher began, or ""; None if it is unknown.
+        has_link: whether the directory has been given the link file that names the job.
     """
 
     run: str
@@ -49,6 +52,10 @@ class StoredJob:
     version: str = ""
     is_linked: bool = False
     directory: str = ""
+    host: str = ""
+    origin: str | None = None
+    checkpoint: str | None = None
+    has_link: bool = True
 
     @property
     def is_relayed(self) -> bool:
@@ -78,7 +85,51 @@ class StoredJob:
             # Since 0.9.0:
             step=int(values.get("step", 0)),
             directory=str(values.get("directory", "")),
+            # Since 0.10.0:
+            host=str(values.get("host", "")),
+            origin=None if values.get("origin") is None else str(values["origin"]),
+            checkpoint=None if values.get("checkpoint") is None else str(values["checkpoint"]),
+            has_link=values.get("has_link") is not False,
         )
+
+
+class Claim(NamedTuple):
+    """A copy of a job's record, with what lies beside it.
+
+    Attributes:
+        digest: the digest of the job's key.
+        found_on: the host that has the copy, and the file `key_file` with the key.
+        holders: the hosts that have a part of a snapshot.
+        snapshot_step: the step of the newest such part.
+        checkpoint_run: the run id that the snapshots share with the job's checkpoints; "" if it is unknown.
+        is_in_use: whether a service runs in the state directory.
+        has_record: False if only a directory's link tells of the job.
+    """
+
+    digest: str
+    job: StoredJob
+    found_on: str = ""
+    holders: tuple[str, ...] = ()
+    snapshot_step: int = 0
+    checkpoint_run: str = ""
+    key: bytes | None = None
+    key_file: str = ""
+    is_in_use: bool = False
+    has_record: bool = True
+
+    @property
+    def name(self) -> str:
+        return job_name(self.digest, self.job.run)
+
+    def to_values(self) -> dict[str, Any]:
+        return {**self._asdict(), "job": self.job.to_values(), "key": None if self.key is None else self.key.hex()}
+
+    @staticmethod
+    def from_values(values: Mapping[str, Any]) -> Claim:
+        """The inverse of `to_values`; raises `KeyError`, `TypeError` or `ValueError` for other values."""
+        key = None if values["key"] is None else bytes.fromhex(values["key"])
+        claim = Claim(**values)
+        return claim._replace(job=StoredJob.from_values(values["job"]), holders=tuple(claim.holders), key=key)
 
 
 def key_digest(key: bytes) -> str:
@@ -137,9 +188,7 @@ def remove_record(path: Path, digest: str, run: str) -> None:
 
 def remove_link(job: StoredJob) -> None:
     """Remove the file in a job's --checkpoint directory, if it still names this job."""
-    if not job.directory:
-        return
-    path = Path(job.directory, LINK_FILE)
-    with suppress(OSError, KeyError, TypeError, ValueError):  # a launcher that still finds it names the remedy
-        if parse_json(path.read_bytes())["run"] == job.run:
-            path.unlink()
+    link = read_link(Path(job.directory)) if job.directory else None
+    if link is not None and link.run == job.run:
+        with suppress(OSError):  # a launcher that still finds it names the remedy
+            Path(job.directory, LINK_FILE).unlink()

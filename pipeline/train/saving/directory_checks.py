@@ -5,12 +5,16 @@ from __future__ import annotations
 from pathlib import Path
 from time import monotonic, sleep
 
+from pipeline.checkpointing.job_link import warning_from_link
 from pipeline.checkpointing.last_save import check_on_sharing_host, check_visible, last_save_before_start
 from pipeline.checkpointing.lock import wait_for_ending_job
 from pipeline.checkpointing.sharing import warn_unless_shared
+from pipeline.core.log import get_logger
 from pipeline.errors import attempt
 from pipeline.replicas.collectives import Collectives
 from pipeline.settings import Settings
+
+logger = get_logger(__name__)
 
 
 def check_checkpoint_directory(settings: Settings, collectives: Collectives) -> None:
@@ -20,9 +24,11 @@ def check_checkpoint_directory(settings: Settings, collectives: Collectives) -> 
         UserError: this is a restart, and the leader or a host that has shared the directory cannot see the job's last
             checkpoint.
     """
+    world = collectives.world
+    if world.control is None and world.rank == 0:
+        _warn_of_snapshots(settings)
     if settings.checkpoint is None or settings.attempt is not None:
         return
-    world = collectives.world
     directory = Path(settings.checkpoint)
     check_on_sharing_host(world)
     if settings.resume_directory is not None:
@@ -33,3 +39,11 @@ def check_checkpoint_directory(settings: Settings, collectives: Collectives) -> 
             problem = attempt(lambda: check_visible(last_save_before_start(world), world.host))
         collectives.broadcast_from_zero(problem)
     warn_unless_shared(settings.checkpoint, collectives, option="--checkpoint")
+
+
+def _warn_of_snapshots(settings: Settings) -> None:
+    """Warn if a --replan job has newer snapshots than the checkpoint. heturun's launcher checks that itself."""
+    directory = settings.resume_directory or settings.checkpoint
+    warning = None if directory is None else warning_from_link(Path(directory))
+    if warning is not None:
+        logger.warning(warning)

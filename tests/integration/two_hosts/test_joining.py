@@ -92,3 +92,36 @@ def test_a_host_joins_others_are_refused_and_it_replaces_the_killed_launcher(
         torch.testing.assert_close(trained, dict(joining_script.plain_training()), atol=1e-5, rtol=0)
         assert net.wait_until_empty() == {}
         assert [path for host in ("w1", "w2", "w3") for path in net.private(host).glob("heturun*")] == []
+
+
+@thorough
+@pytest.mark.forkable
+def test_a_launcher_that_has_lost_its_state_gets_the_job_from_the_clusters_other_host(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    set_deadlines(monkeypatch, **QUICK_HOST_LOSS)
+    (slow := tmp_path / "slow").touch()
+    with two_hosts("w2", private=True) as net:
+        for host in ("w0", "w2"):
+            (net.private(host) / "job").mkdir()
+            shutil.copy(joining_script.__file__, net.private(host) / "job/train.py")
+        folder = net.private("w0") / "job"
+        (folder / "c.yml").write_text("nodes: [{host: w0, workers: 1, chief: true}, {host: w2, workers: 1}]")
+        (folder / "l.py").write_text("from pipeline.placement import rcpu\nl = [[rcpu('w0', 0), rcpu('w2', 0)]]")
+        command = ["-c", "c.yml", "-i", str(net.key), "--env", "SLOW", "--replan", *script(), "--placement", "l.py:l"]
+        command += ["--checkpoint", "ck", "--resume"]
+
+        first = start(net, "w0", tmp_path / "first", *command)
+        wait_until(lambda: snapshot_steps(net.private("w2")), LIMIT_S)
+        first.process.terminate()
+        step = int(first.wait_for(r"the job stops after (\d+) updates")[1])
+        first.process.wait(LIMIT_S)
+        (state,) = net.private("w0").glob("heturun.*/job.json")
+        shutil.rmtree(state.parent)
+
+        slow.unlink()
+        second = start(net, "w0", tmp_path / "second", *command)
+        assert int(second.wait_for(r"resumed from a snapshot after (\d+) updates")[1]) == step
+        second.ends_with(0)
+        trained = load_file(folder / "trained.safetensors")
+        torch.testing.assert_close(trained, dict(joining_script.plain_training()), atol=1e-5, rtol=0)

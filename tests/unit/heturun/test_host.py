@@ -82,7 +82,6 @@ def test_a_host_refuses_paths_plugins_variables_and_ranks_that_it_has_not_offere
         ("-w 1 --key-file k python3", "only with --listen"),
         ("-w 1 --listen 7000 --key-file k python3", "--listen needs --replan"),
         ("-w 1 --listen 70000 --key-file k python3", "expected a port"),
-        ("-w 1 --start-afresh python3", "only with --replan"),
         ("join localhost --key-file k -- python3", "expected HOST:PORT"),
         ("join localhost:7000 --key-file k", "nothing to run"),
         ("join localhost:7000 --key-file k python3 train.py", "put the command after --"),

@@ -47,8 +47,8 @@ def test_hosts_are_tried_after_each_change_until_one_deadline(wait_s, may_grow, 
 class Site:
     """Stands in for the members, the keeper and the console. The job's snapshot lies on the host `holder`."""
 
-    superseded = has_saved = starts_over = False
-    adopted = link = newest = relay_host = None
+    superseded = has_saved = starts_over = is_resumed = False
+    adopted = newest = relay_host = None
     here = "a"
 
     def __init__(self, hosts, *, holder="a", may_grow=True, wait_s=30.0, options=()):

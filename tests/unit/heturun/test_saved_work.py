@@ -1,7 +1,8 @@
-"""Which job a command finds through its --checkpoint directory, and what a finished job deletes."""
+"""Which job a command finds in the records and links that release 0.9.0 wrote, and what a finished job deletes."""
 
 import json
 import shutil
+import socket
 from dataclasses import replace
 from pathlib import Path
 
@@ -11,10 +12,12 @@ from heturun.commands.run import planned
 from heturun.launch.journal import Journal, Topic
 from heturun.launch.journal_file import NAME as JOURNAL_NAME
 from heturun.launch.journal_file import JournalFile
-from heturun.replan import checkpoint_link
-from heturun.replan.checkpoint_link import CheckpointLink
+from heturun.replan import saved_work
+from heturun.replan.host.keys import write_key
 from heturun.replan.host.state import StateDirectory, saved_states
-from heturun.replan.host.stored_job import LINK_FILE, StoredJob, key_digest
+from heturun.replan.host.stored_job import StoredJob, key_digest
+from heturun.replan.saved_work import SavedWork, check_plain_start
+from pipeline.checkpointing.job_link import LINK_FILE
 from pipeline.checkpointing.manifest import Manifest, to_text
 from pipeline.cluster.version_check import version_info
 from pipeline.errors import UserError
@@ -28,7 +31,7 @@ FLAGS = "--placement 1x1 --checkpoint ck --resume"
 def _site(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("TMPDIR", str(tmp_path))
-    monkeypatch.setattr(checkpoint_link, "ENDING_S", 0.0)
+    monkeypatch.setattr(saved_work, "ENDING_S", 0.0)
     Path("my.py").write_text("import heturun\nheturun.fit(model, data)")
     write_checkpoint(100)
 
@@ -41,39 +44,42 @@ def write_checkpoint(step):
     )
 
 
-def link_of(flags, notes):
-    _, plan = planned(["-w", "1", "--replan", "python3", "my.py", *flags.split()])
-    return CheckpointLink.of(plan, notes.append)
+def plan_of(flags):
+    return planned(["-w", "1", "--replan", "python3", "my.py", *flags.split()])[1]
 
 
 def running_job(flags=FLAGS, *, has_snapshot=True, **fields):
     """Return the state directory of a job that has saved, with its service's lock."""
-    link = link_of(flags, [])
-    job = StoredJob(run="aaaa", saved=True, version=version_info()["edition"], description={"inputs": link.inputs})
-    job = replace(job, **{"is_linked": True, "directory": str(link.directory), **fields})
+    work = SavedWork(plan_of(flags), Journal(), print)
+    directory = work.command.directory
+    job = StoredJob(run="aaaa", saved=True, version=version_info()["edition"], description={"inputs": work.inputs})
+    job = replace(job, **{"is_linked": True, "directory": directory, **fields})
     state = StateDirectory(KEY, None, run=job.run, warn=pytest.fail)
     state.store(job)
     if has_snapshot:
         write_snapshot(state.path, 175)
-    link.write(key_digest(KEY), job.run)
+    newest = max((path.name for path in Path("ck").glob("step-*")), default="")
+    link = {"key_digest": key_digest(KEY), "run": job.run, "directory": directory, "checkpoint": newest}
+    Path("ck", LINK_FILE).write_text(json.dumps({**link, "origin": work.command.origin}))
     return state
 
 
-def searched(flags, notes, *, afresh=False):
-    link = link_of(flags, notes)
+def searched(flags, notes, **options):
     journal = Journal(flags, JournalFile(Path("ck")))
+    work = SavedWork(plan_of(flags), journal, notes.append, **options)
     try:
-        link.find(journal, afresh=afresh)
+        work.find()
+        work.accept()
     finally:
         journal.file.close(is_eventful=False)
-    return link
+    return work
 
 
 def found(flags=FLAGS, *, afresh=False):
     """Return the name of the job that a command continues, whether it has the key, and what it says."""
     notes = []
-    link = searched(flags, notes, afresh=afresh)
-    return link.job and link.job.run, link.key == KEY, " ".join(notes)
+    start = searched(flags, notes, afresh=afresh).start
+    return start.job and start.job.run, start.key == KEY, " ".join(notes)
 
 
 @pytest.mark.parametrize("has_snapshot", [True, False], ids=["here", "only on other hosts"])
@@ -103,8 +109,8 @@ def test_keywords_of_fit_count_as_flags():
 )
 def test_another_command_continues_the_job_and_plans_anew_if_its_layout_may_differ(flags, fields, keeps_plan):
     running_job(**fields).close(finished=False)
-    link = searched(flags, [])
-    assert (link.job.run, link.job.step, link.keeps_plan) == ("aaaa", 175, keeps_plan)
+    work = searched(flags, [])
+    assert (work.start.job.run, work.start.job.step, work.keeps_plan) == ("aaaa", 175, keeps_plan)
 
 
 @pytest.mark.parametrize(
@@ -172,11 +178,11 @@ def test_a_checkpoint_that_another_run_has_written_since_holds():
     assert found()[0] is None
 
 
-@pytest.mark.parametrize(("last_written", "run"), [(None, None), ("ck/step-00000100", "aaaa")])
-def test_a_repeated_roll_back_goes_back_again_until_it_has_written_a_checkpoint(last_written, run):
+@pytest.mark.parametrize("last_written", [None, "ck/step-00000100"])
+def test_a_repeated_roll_back_continues_its_snapshots(last_written):
     flags = f"{FLAGS} ck/step-00000050"
     running_job(flags, description={"checkpoint": last_written}).close(finished=False)
-    assert found(flags)[0] == run
+    assert found(flags)[0] == "aaaa"
 
 
 @pytest.mark.parametrize(("origin", "run"), [("ck/step-00000050", "aaaa"), ("ck/step-00000020", None), ("", None)])
@@ -211,14 +217,75 @@ def test_a_copy_of_the_directory_has_no_claim_on_the_job():
     assert found(FLAGS.replace("ck ", "copy ")) == (None, False, "")
 
 
+def test_a_job_that_was_killed_before_it_wrote_its_link_continues_on_its_host():
+    running_job(host=socket.gethostname(), origin="", checkpoint="step-00000100", has_link=False).close(finished=False)
+    Path("ck", LINK_FILE).unlink()
+    assert found() == ("aaaa", True, "")
+
+
+def test_a_running_job_is_left_to_the_workers_lock_without_replan():
+    running_job().close(finished=False)
+    with pytest.raises(UserError, match=r"step 175 .*add --replan"):
+        check_plain_start(plan_of(FLAGS), afresh=False)
+    Path("ck", JOURNAL_NAME).touch()
+    launcher = JournalFile(Path("ck"))
+    assert launcher.take_over()
+    check_plain_start(plan_of(FLAGS), afresh=False)
+    launcher.close(is_eventful=False)
+
+
+@pytest.mark.parametrize("words", ["--start-afresh python3 my.py", "python3 my.py --start-afresh"])
+def test_a_start_without_replan_takes_start_afresh(words):
+    options, plan = planned(["-w", "1", *words.split(), *FLAGS.split()])
+    assert options.start_afresh and "--start-afresh" not in plan.command
+
+
+def stopped_job_with_key_file(**fields):
+    """Leave a job of release 0.9.0 with a key file: it has no link, and only the journal names it."""
+    state = running_job(is_linked=False, members=("127.0.0.1:1",), **fields)
+    state.close(finished=False)
+    write_key(Path("job.key"), KEY)
+    Path("ck", LINK_FILE).unlink()
+    journal = Journal(FLAGS, JournalFile(Path("ck")))
+    journal.file.use_checkpoints()
+    journal.add(Topic.NOTE, f"job {saved_states(KEY)[0].name} is new: it starts at step 0")
+    journal.end(1, "failed")
+
+
+@pytest.mark.parametrize("fields", [{}, {"directory": ""}], ids=["0.9.0", "0.8.0"])
+def test_an_earlier_releases_job_with_a_key_file_continues_in_its_moved_directory(fields):
+    stopped_job_with_key_file(**fields)
+    Path("ck").rename("moved")
+    flags = FLAGS.replace("ck ", "moved ")
+    assert searched(flags, [], key_file=Path("job.key")).start.job.run == "aaaa"
+
+
+def test_the_job_of_a_key_file_of_0_9_0_is_neither_taken_by_another_directory_nor_forgotten_without_the_file():
+    stopped_job_with_key_file(description={"checkpoint": "ck/step-00000100"})
+    with pytest.raises(UserError, match=r"step 175 .*belong to --checkpoint \S+/ck, not \S+/other"):
+        searched(FLAGS.replace("ck ", "other "), [], key_file=Path("job.key"))
+    with pytest.raises(UserError, match=r"step 175 .*lacks their key file"):
+        found()
+
+
+@pytest.mark.parametrize(("step", "run"), [(180, "aaaa"), (120, None)])
+def test_a_key_files_job_goes_on_after_a_checkpoint_that_its_lost_launcher_has_not_recorded(step, run):
+    stopped_job_with_key_file(description={"checkpoint": "ck/step-00000100", "attempt": '{"resumes": true}'})
+    write_checkpoint(step)
+    job = searched(FLAGS, [], key_file=Path("job.key")).start.job
+    assert (job and job.run) == run
+
+
 @pytest.mark.parametrize("text", ["", "[]", "7", json.dumps({"run": "aaaa"})])
 def test_a_damaged_file_names_no_job(text):
     Path("ck", LINK_FILE).write_text(text)
     assert found() == (None, False, "")
 
 
-@pytest.mark.parametrize(("is_linked", "left"), [(True, []), (False, ["aaaa"])])
-def test_a_finished_job_deletes_the_snapshots_of_its_directorys_earlier_jobs(is_linked, left):
-    running_job(is_linked=is_linked).close(finished=False)
+@pytest.mark.parametrize(
+    ("is_linked", "other", "left"), [(True, {}, []), (False, {}, ["aaaa"]), (True, {"directory": "/copy"}, ["aaaa"])]
+)
+def test_a_finished_job_deletes_the_snapshots_of_its_directorys_earlier_jobs(is_linked, other, left):
+    running_job(is_linked=is_linked, **other).close(finished=False)
     running_job(run="bbbb", is_linked=is_linked).close(finished=True)
     assert [state.run for state in saved_states(KEY)] == left

@@ -1,0 +1,77 @@
+"""Read a host's records of unfinished jobs, for `start_rule.py`. A launcher runs `main` on its cluster's hosts."""
+
+from __future__ import annotations
+
+import json
+import socket
+import sys
+from collections.abc import Collection
+from contextlib import suppress
+from dataclasses import replace
+
+from heturun.replan.host.keys import read_key
+from heturun.replan.host.state import KEY_FILE, KEY_LINK, SNAPSHOTS, SavedState, saved_states
+from heturun.replan.host.stored_job import Claim
+from pipeline.checkpointing.manifest import HEAD_BYTES, head
+from pipeline.errors import UserError
+
+LOOPBACK_PREFIXES = ("127.", "[::1]")
+
+
+def local_claims(directory: str, key_digest: str, names: Collection[str]) -> list[Claim]:
+    """Return this host's records of the jobs that have this directory, this key or one of these names.
+
+    A record comes with its key only if the directory may identify its job.
+    """
+    host = socket.gethostname()
+    claims = []
+    for state in saved_states():
+        job = state.job
+        if job is None:
+            continue
+        has_path = bool(directory) and job.directory == directory
+        if not (has_path or state.digest == key_digest or state.name in names):
+            continue
+        if not job.host and _had_launcher(state):
+            job = replace(job, host=host)
+        key = None
+        if state.name in names or (has_path and job.host == host):
+            with suppress(UserError):  # another state directory may have it
+                key = read_key(state.path / KEY_FILE, remedy="")
+        claim = Claim(
+            state.digest,
+            job,
+            found_on=host,
+            holders=() if state.snapshot is None else (host,),
+            snapshot_step=0 if state.snapshot is None else state.snapshot.step,
+            checkpoint_run=_run_of_snapshots(state),
+            key=key,
+            key_file=str(state.key_file()),
+            is_in_use=key is not None and state.is_in_use(),
+        )
+        claims.append(claim)
+    return claims
+
+
+def _had_launcher(state: SavedState) -> bool:
+    """Return whether a job's launcher has surely run on this host. Releases up to 0.9.0 did not record its host."""
+    assert state.job is not None
+    members = state.job.members
+    is_one_machine = bool(members) and all(address.startswith(LOOPBACK_PREFIXES) for address in members)
+    return is_one_machine or (state.path / KEY_LINK).is_symlink()
+
+
+def _run_of_snapshots(state: SavedState) -> str:
+    """Return the run id that a job's snapshots share with its checkpoints; "" if it is unknown."""
+    with suppress(OSError):  # a running job has just deleted the snapshot
+        for path in (state.path / SNAPSHOTS).glob("*/part-*.manifest"):
+            with path.open("rb") as file:
+                return head(file.read(HEAD_BYTES)).run
+    return ""
+
+
+def main() -> int:
+    """Print the claims on one line; the arguments of `local_claims` come on stdin."""
+    claims = local_claims(**json.loads(sys.stdin.readline()))
+    print(f"\n{json.dumps([claim.to_values() for claim in claims])}")  # a login script may print before it
+    return 0

@@ -1,0 +1,87 @@
+"""DIR/replan-job.json, by which a --checkpoint directory names its unfinished --replan job. Does not import torch.
+
+The launcher writes the file after each snapshot and checkpoint; `heturun/replan/start_rule.py` says what it decides.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from pipeline.checkpointing.directory import find_latest, head_of
+from pipeline.core.io.safe_parse import parse_json
+
+LINK_FILE = "replan-job.json"
+
+
+class JobLink(NamedTuple):
+    """The content of the file, which holds no secret. Release 0.9.0 wrote only the first five fields, and only once.
+
+    Attributes:
+        key_digest, run: the job's identity.
+        directory: the real path of the --checkpoint directory when the file was written.
+        checkpoint: the name of the directory's newest checkpoint at that time; "" if it had none.
+        origin: the real path that the job's first command gave to --resume, or ""; None if release 0.8.0 wrote it.
+        step: the step of the job's newest snapshot; 0 if it is unknown.
+        host: the launcher's host name.
+        key_file: the path of the job's --key-file, or "".
+        started_at: when the job began, in seconds since the epoch.
+    """
+
+    key_digest: str
+    run: str
+    directory: str
+    checkpoint: str
+    origin: str | None = None
+    step: int = 0
+    host: str = ""
+    key_file: str = ""
+    started_at: float = 0.0
+
+
+def read_link(directory: Path) -> JobLink | None:
+    """Return the link in a directory; None if it has none, or a damaged one."""
+    with suppress(OSError, AttributeError, KeyError, TypeError, ValueError):
+        values = parse_json((directory / LINK_FILE).read_bytes())
+        origin = values.get("origin")
+        return JobLink(
+            key_digest=str(values["key_digest"]),
+            run=str(values["run"]),
+            directory=str(values["directory"]),
+            checkpoint=str(values["checkpoint"]),
+            origin=None if origin is None else str(origin),
+            step=int(values.get("step", 0)),
+            host=str(values.get("host", "")),
+            key_file=str(values.get("key_file", "")),
+            started_at=float(values.get("started_at", 0.0)),
+        )
+    return None
+
+
+def newest_checkpoint(directory: Path) -> Path | None:
+    """Return the newest checkpoint in a directory; None if it has none, or cannot be read."""
+    with suppress(OSError):  # the workers report a directory that cannot be read
+        return find_latest(directory)
+    return None
+
+
+def unused_snapshots_warning(directory: Path, snapshots: str) -> str:
+    """Return the warning for a command that reads a directory's checkpoint, although `snapshots` are newer."""
+    return (
+        f"warning: {snapshots} are the newest state of {directory}, but only checkpoints are read here; to use them, "
+        "first continue that job with heturun --replan"
+    )
+
+
+def warning_from_link(directory: Path) -> str | None:
+    """Return that warning for a process without heturun's launcher, which knows only the link; None if none is due."""
+    link = read_link(directory)
+    newest = newest_checkpoint(directory)
+    if link is None or link.checkpoint != ("" if newest is None else newest.name):
+        return None
+    if not link.step:
+        return unused_snapshots_warning(directory, "the snapshots that heturun jobs lists")
+    if newest is not None and head_of(newest).step >= link.step:
+        return None
+    return unused_snapshots_warning(directory, f"the snapshots of step {link.step} on {link.host}")
