@@ -142,9 +142,12 @@ class HookState:
         mean: torch.futures.Future[Tensor] = work.get_future().then(lambda done: done.value()[0])
         return mean
 
+    def _seen_wrapper(self) -> DistributedDataParallel | None:
+        return None if self._wrapper is None else self._wrapper()
+
     def _weight_watch(self) -> WeightWatch | None:
         """Return the watch, unless a rank that has joined may keep old weights, or a CUDA graph is being captured."""
-        wrapper = self._wrapper and self._wrapper()
+        wrapper = self._seen_wrapper()
         if wrapper is None or may_join(wrapper) or is_capturing(wrapper.device):
             return None
         return self._weights
@@ -152,7 +155,7 @@ class HookState:
     def _connect(self, bucket: GradBucket) -> None:
         """Prepare the exchange at the model's first bucket under this default group."""
         device = bucket.buffer().device
-        wrapper = (self._wrapper and self._wrapper()) or _checked_wrapper_of(bucket.parameters()[0])
+        wrapper = self._seen_wrapper() or _checked_wrapper_of(bucket.parameters()[0])
         group: Any = dist.group.WORLD
         if wrapper is None:
             trained: list[Tensor] = [parameter for parameter in self._model.parameters() if parameter.requires_grad]

@@ -153,7 +153,7 @@ class Report:
             if self._has_seen_equal:
                 self._say_gain("are equal")
             elif self._rank == 0 and self.exchanges:
-                self._say_gain("have not moved enough to be compared")
+                self._say_gain("could not be compared yet")
         self._store = None
 
     def _judge(self, sample: _Sample, fingerprints: Sequence[Fingerprint]) -> None:

@@ -233,7 +233,7 @@ VERDICTS = {
     "warm-up": "are equal",
     "SAM": "are equal",
     "ends early": "are equal",
-    "no update": "have not moved enough to be compared",
+    "no update": "could not be compared yet",
     "other rate": "differ",
     "one rank resumes": "differ",
     "parts late": "are equal",

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import shlex
 import sys
+from pathlib import Path
 
 import pytest
 import yaml
 
 from heturun.commands.run import main, planned
+from heturun.launch.backends.launchers import Routes, start_message
 from heturun.launch.error_hints import NO_RENDEZVOUS
+from heturun.replan.services import host_config
 from pipeline.errors import UserError
 
 HOSTS = "nodes:\n  - {host: w0.invalid, workers: 2, servers: 1, chief: true}\n  - {host: w1.invalid, workers: 1}\n"
@@ -39,6 +42,50 @@ def test_every_rank_has_the_variables_of_torchrun_on_unequal_hosts():
     values = [" ".join({**plan.env, **process.env}[name] for name in names) for process in plan.processes]
     assert values == ["0 0 0 0 3 2 2 1234", "1 1 0 1 3 2 2 1234", "2 0 1 2 3 1 2 1234"]
     assert plan.env["TORCHELASTIC_RUN_ID"] and plan.env["MASTER_ADDR"] is None
+
+
+OWN_VARIABLES = """
+nodes:
+  - {host: w0.invalid, workers: 1, chief: true, env: {CUDA_VISIBLE_DEVICES: "2,3", A: 3.10, B: node}}
+  - {host: w1.invalid, workers: 1}
+env: {A: cluster, B: cluster}
+"""
+
+
+def test_a_nodes_variables_override_the_clusters_and_yield_to_the_option(monkeypatch):
+    monkeypatch.setenv("ACCELERATE_MIXED_PRECISION", "bf16")
+    Path("cluster.yml").write_text(OWN_VARIABLES)
+    _, plan = planned(["-c", "cluster.yml", "--env", "B=option", "--ddp", "python3", "train.py"])
+    message = start_message(plan, Routes(frozenset(), {}, None, None), {})
+    names = ["CUDA_VISIBLE_DEVICES", "A", "B", "ACCELERATE_MIXED_PRECISION"]
+    for rank, expected in enumerate([["2,3", "3.10", "option", "bf16"], [None, "cluster", "option", "bf16"]]):
+        for variables in (message([rank], 0)["env"], host_config(plan, plan.nodes[rank]).env):
+            assert [variables.get(name) for name in names] == expected
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "options", "message"),
+    [
+        ("3.10", "yes", [], r"nodes\[0\].env.A: expected text or a number"),
+        ("A: 3.10", "HETURUN_ARGS: --preduce", [], "all hosts need the same options"),
+        ("", "", ["--print", "slurm"], "differ in `env`, but the scheduler chooses"),
+        ("", "", ["--print", "k8s"], "differ in `env`, but the scheduler chooses"),
+    ],
+)
+def test_variables_that_a_node_cannot_have_are_refused(old, new, options, message):
+    Path("cluster.yml").write_text(OWN_VARIABLES.replace(old, new))
+    with pytest.raises(UserError, match=message):
+        main(["-c", "cluster.yml", *options, "--ddp", "python3", "train.py"])
+
+
+def test_several_hosts_get_a_line_on_the_variables_that_stay_here(monkeypatch):
+    Path("train.py").write_text("import os\nprint(*map(os.getenv, ['RATE', 'PASSED', 'UNSET', 'HF_HOME', 'HOME']))")
+    for name in ("RATE", "PASSED", "HF_HOME", "UNREAD"):
+        monkeypatch.setenv(name, "1")
+    words = ["--env", "PASSED", "--ddp", "python3", "train.py"]
+    (note,) = planned(["-c", "cluster.yml", *words])[1].notes
+    assert note.endswith("stay on this host, among them RATE, which the script mentions; pass one on with --env NAME")
+    assert not planned(["-w", "2", *words])[1].notes
 
 
 def test_a_batch_script_and_a_manifest_start_the_program_as_it_was_typed(capsys):
