@@ -46,8 +46,8 @@ REPLICATED = ["--server-replicas", str(SERVERS)]
 SYNCHRONISERS = {
     "all-reduce": [],
     "all-reduce-restarted": ["--checkpoint", "checkpoints", "--checkpoint-every", "50"],
-    "preduce": ["--preduce"],
-    "preduce-overlapped": ["--preduce", "--overlap-sync"],
+    "preduce": ["--preduce", "--no-overlap-sync"],
+    "preduce-overlapped": ["--preduce"],
     "adpsgd": ["--adpsgd"],
     "local-sgd": ["--local-sgd", "--local-steps", "2"],
     "dist-async": ["--kvstore", "dist_async", *REPLICATED],

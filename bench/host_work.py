@@ -99,12 +99,12 @@ def report_waits() -> None:
     job = "--model resnet50 --image-size 32 --batch-size 2 --partition 12,4 --pipeline pipedream --preduce"
     job += f" --max-steps {UPDATES}"
     job += " --disp-batches 1000 --validate-every 0 --heartbeat-timeout 60"
-    for more in ("", "--overlap-sync"):
+    for more in ("--no-overlap-sync", "--overlap-sync"):
         with tempfile.TemporaryDirectory() as directory:
             flags = arguments(Path(directory), "resnet", "2x2", "gpu", f"{job} {more}".split())
             history = simulated_gpu.run_ranks(4, host_work.count_waits, flags, timeout_s=600)[-1]
         updates = [after - before for before, after in pairwise(history[WARM_UPDATES:])]
-        print(more or "blocking")
+        print(more)
         for place, count in sorted(sum(updates, Counter()).items()):
             print(f"  {count / len(updates):5.1f} waits per update, {place}")
 

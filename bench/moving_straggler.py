@@ -1,7 +1,7 @@
 """Race partial reduce with stock DDP, while one replica after another is slow.
 
     python bench/moving_straggler.py
-    python bench/moving_straggler.py --spell 60 ddp 'heturun --replan' 'heturun --preduce --overlap-sync'
+    python bench/moving_straggler.py --spell 60 ddp 'heturun --replan' 'heturun --preduce --no-overlap-sync'
 
 Both are real jobs on this machine. The model's passes sleep for as long as ResNet-50's take on an older card, and each
 replica has a loader process whose samples take time too. The model decides by the wall clock when it is slow, so

@@ -41,7 +41,7 @@ WARM_UP = 2  # rounds
 TIMEOUT_S = 300
 JOB = (
     "--dataset synthetic --image-size 32 --batch-size 2 --learning-rate 0.001 --validate-every 0 "
-    "--no-plots --pipeline dp --preduce --connect-within 1 --heartbeat-timeout 60"
+    "--no-plots --pipeline dp --preduce --no-overlap-sync --connect-within 1 --heartbeat-timeout 60"
 )
 
 

@@ -3,8 +3,8 @@
     python bench/scale.py
     python bench/scale.py --only search
 
-The simulation covers 100 updates of 1,024 pipelines with 4 stages. The search places 24 blocks on 32 devices of four
-speeds, eight per host.
+The simulation covers 100 updates of 1,024 pipelines with 4 stages, under blocking rounds. The search places 24 blocks
+on 32 devices of four speeds, eight per host.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ STRATEGIES = tuple(
 
 def time_simulation(sync: str, pipelines: int) -> float:
     """Return the CPU seconds needed to simulate the large job."""
-    flags = f"--emulate 5,10 --batch-size 8 --max-steps {UPDATES} --sync {sync}"
+    flags = f"--emulate 5,10 --batch-size 8 --max-steps {UPDATES} --sync {sync} --no-overlap-sync"
     settings = settings_of(ROOT / "train_resnet.py", flags.split())
     return timed(lambda: predict(settings, grid(STAGES, pipelines), profile=None))
 

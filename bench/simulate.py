@@ -61,8 +61,8 @@ BANDWIDTH = "100Mbit"
 CLUSTER = "nodes: [{host: w0, workers: 2, chief: true}, {host: w1, workers: 2}]"
 SETTINGS: tuple[str, ...] = (  # layout, schedule, synchroniser and machines
     "--placement 4x2 --pipeline 1f1b",
-    "--placement 4x2 --pipeline gpipe --preduce",
-    "--placement 4x2 --pipeline pipedream --preduce --hetero slow:pipeline=1,factor=2",
+    "--placement 4x2 --pipeline gpipe --preduce --no-overlap-sync",
+    "--placement 4x2 --pipeline pipedream --preduce --no-overlap-sync --hetero slow:pipeline=1,factor=2",
     "--placement 4x2 --pipeline pipedream --adpsgd --hetero random:probability=0.1,seconds=0.5",
     "--placement 4x2 --pipeline pipedream --hetero slow:stage=2,factor=1.5",
     "--placement 4x2 --pipeline interleaved --local-sgd",
@@ -72,20 +72,21 @@ SETTINGS: tuple[str, ...] = (  # layout, schedule, synchroniser and machines
     "--placement 4x4 --pipeline pipedream --local-sgd --hetero random:probability=0.1,seconds=0.5",
     "--placement 4x4 --pipeline hetpipe --hetero slow:pipeline=0,factor=1.5",
     "--placement 1x8 --pipeline dp",
-    "--placement 1x8 --pipeline dp --preduce --overlap-sync --hetero slow:pipeline=7,factor=5",
+    "--placement 1x8 --pipeline dp --preduce --hetero slow:pipeline=7,factor=5",
     # at factor 2 all would request the last batches at once, and their order decides 8 % of the time
     "--placement 1x8 --pipeline dp --adpsgd --hetero slow:pipeline=7,factor=2.5",
-    "--placement 1x8 --pipeline dp --preduce --hetero random:probability=0.1,seconds=0.5",
+    "--placement 1x8 --pipeline dp --preduce --no-overlap-sync --hetero random:probability=0.1,seconds=0.5",
     "--placement 1x8 --pipeline dp --sync d_psgd",
     f"--placement host_each_2x2 --pipeline 1f1b --emulate {EMULATE},10 --bandwidth {BANDWIDTH}",
-    f"--placement host_each_2x2 --pipeline pipedream --preduce --emulate {EMULATE},10 --bandwidth {BANDWIDTH}",
+    f"--placement host_each_2x2 --pipeline pipedream --preduce --no-overlap-sync --emulate {EMULATE},10 "
+    f"--bandwidth {BANDWIDTH}",
 )
 BLOCKS = "--emulate 20,40,0.1 --emulate-blocks 6 --pipeline 1f1b"  # every micro-batch has 2 samples
 ALONE = ("--placement 1x1 --batch-size 8 --microbatches 4", "--placement 3x1 --batch-size 20 --microbatches 10")
 TOGETHER = (
     "--placement 1+3 --batch-size 14 --microbatches 4,10",
     "--placement 1+3 --batch-size 14 --microbatches 4,10 --local-sgd",
-    "--placement 1+3 --batch-size 20 --microbatches 10 --preduce --overlap-sync",
+    "--placement 1+3 --batch-size 20 --microbatches 10 --preduce",
 )
 BERT_OF_4 = '{"num_hidden_layers": 4, "hidden_size": 256, "num_attention_heads": 4, "intermediate_size": 1024}'
 RESNET = "train_resnet.py --model resnet18 --dataset digits --batch-size 32 --validate-every 0"

@@ -79,6 +79,7 @@ def argv_of(sync: str, replicas: int) -> list[str]:
     entry = SYNCHRONISERS[sync]
     return [
         "--placement", f"1x{replicas}", "--pipeline", entry.schedule or "dp", "--sync", sync, *entry.recommended_flags,
+        "--no-overlap-sync",  # as in the registry's footprints; --with can turn it on
         "--model", f"{Path(__file__).resolve()}:perceptron", "--dataset", "synthetic", "--image-size", "8",
         "--batch-size", "2", "--learning-rate", "0.0001", "--epochs", "1", "--max-steps", "5", "--validate-every", "0",
         *(("--heartbeat-timeout", "120") if entry.elastic else ()),

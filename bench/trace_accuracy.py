@@ -8,7 +8,7 @@ The trace predicts the step time without that slowdown, and a second job measure
 
     a pipeline    pipeline 1 of two under all-reduce is slow; fixed: as fast as the other
     a stage       stage 1 of a single pipeline is slow; fixed: both stages take the mean of their times
-    one of four   pipeline 1 of four under --preduce is slow; fixed: as fast as the others
+    one of four   pipeline 1 of four under blocking --preduce is slow; fixed: as fast as the others
 
     step          milliseconds per update of the slow job, predicted for the fixed one, and measured there; medians
                   over the updates, so that brief load matters little. With --preduce, whose replicas are not in
@@ -43,6 +43,7 @@ from pipeline.core.trace import Recorder, Span, kind  # noqa: E402
 FORWARD_MS = 20.0
 BACKWARD_MS = 40.0
 PLACES = ("a pipeline", "a stage", "one of four")
+BLOCKING = ("--preduce", "--no-overlap-sync")
 LIMIT_S = 120
 WARMUP = 5  # updates that do not count
 
@@ -77,9 +78,9 @@ def compare_step_times(where: str, factor: float, steps: int) -> tuple[float, fl
     """Return milliseconds per update: with the slowdown, predicted without it, and measured without it."""
     with tempfile.TemporaryDirectory() as one, tempfile.TemporaryDirectory() as other:
         if where == "one of four":
-            recorded = run(Path(one), "1x4", "--preduce", slow=f"slow:pipeline=1,factor={factor}", steps=steps)
+            recorded = run(Path(one), "1x4", *BLOCKING, slow=f"slow:pipeline=1,factor={factor}", steps=steps)
             gain = gains(recorded.history, recorded.hosts, resimulator(recorded))["pipeline 1 as fast as the others"]
-            mixed = run(Path(other), "1x4", "--preduce", steps=steps).history
+            mixed = run(Path(other), "1x4", *BLOCKING, steps=steps).history
             slow_ms, fixed_ms = (4e3 / speed(recorded_spans(history)) for history in (recorded.history, mixed))
             return slow_ms, slow_ms / (1 + gain), fixed_ms
         if where == "a pipeline":

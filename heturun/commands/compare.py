@@ -42,7 +42,7 @@ replaces its synchroniser and length, and uses only its own directory. Each DIR 
 running job, or its --metrics file; nothing is trained then. Jobs that differ only in --seed are rounds of one run.
 
 examples:
-  heturun compare -w 4 --run allreduce --run preduce:overlap-sync --run hetpipe:staleness=1 \\
+  heturun compare -w 4 --run allreduce --run preduce --run hetpipe:staleness=1 \\
       --run 'large steps: --sync local_sgd --local-steps 16' --hetero 0 --hetero slow:pipeline=3,factor=5 \\
       -- python3 train_resnet.py --placement 1x4 --pipeline dp --emulate 5,10 --batch-size 8
 

@@ -1,7 +1,7 @@
 """The variants of a comparison: translates each --run into training options.
 
 preduce                        --sync preduce
-preduce:overlap-sync           --sync preduce --overlap-sync
+preduce:no-overlap-sync        --sync preduce --no-overlap-sync
 hetpipe:staleness=1,wave=2     --sync hetpipe --staleness 1 --wave 2
 LABEL: --any --flags           --any --flags
 """

@@ -21,9 +21,11 @@ from pipeline.analysis.simulate import (
     fitted_to_memory,
     link_speed,
     on_pipelines,
+    rounds_that_fit,
     settings_of,
     simulated_efficiency,
     with_low_rank_sizes,
+    with_rounds_of,
 )
 from pipeline.analysis.slow_links import has_chosen_sync, note_on_loss, slow_link_proposals
 from pipeline.analysis.stage_costs import Seconds, StageCosts, check_model, input_bytes, stage_seconds
@@ -73,6 +75,7 @@ from pipeline.sync import make_synchroniser
 from pipeline.sync.protocol import is_asynchronous
 from pipeline.sync.registry import ASYNCHRONOUS, FOR_TRAINER
 from pipeline.train.choices.layout_costs import allows_nccl, strategy_of
+from pipeline.train.choices.overlap import predicted_rounds, with_least_memory
 from pipeline.train.emulated import emulated_block_costs, emulated_profile, model_to_emulate
 from pipeline.train.lr.schedules import SCALES
 from pipeline.train.profiling.memory_check import memory_table
@@ -454,7 +457,8 @@ def _completed(settings: Settings, devices: Sequence[tuple[Device, int]], strate
     chosen = attempt(lambda: _with_strategy(settings, strategy))
     if isinstance(chosen, UserError):
         return None
-    completed = strategy_of(chosen)
+    overlapped, _ = predicted_rounds(chosen)
+    completed = strategy_of(overlapped)
     if is_plugin(chosen.synchroniser):  # it has no entry in the registry
         completed = replace(completed, shared=not is_asynchronous(make_synchroniser(chosen)))
     on_gpu = all(device.kind == "gpu" for device, _ in devices)
@@ -462,7 +466,9 @@ def _completed(settings: Settings, devices: Sequence[tuple[Device, int]], strate
         completed,
         min_stages=strategy.min_stages,
         options=strategy.options,
-        footprint=sync_footprint(chosen, len(devices), moments=num_moments(settings), on_gpu=on_gpu),
+        footprint=sync_footprint(
+            with_least_memory(overlapped), len(devices), moments=num_moments(settings), on_gpu=on_gpu
+        ),
         allows_shares=completed.allows_shares and not _reads_in_order(settings),
     )
 
@@ -535,10 +541,12 @@ def simulate_proposal(
     for pipeline, ranks in enumerate(map(placement.ranks_of, range(len(proposal.unequal)))):
         alike[memory_table(memories[ranks.start : ranks.stop])].append(str(pipeline))
     tables = [f"pipeline {', '.join(pipelines)}:\n{text}" for text, pipelines in alike.items()]
+    in_background = proposal.strategy.in_background and job.sync().timing == "background"  # unless memory is short
+    strategy = replace(proposal.strategy, in_background=in_background)
     return SimulatedPlan(
         proposal=proposal,
         samples_per_s=share * prediction.samples_per_s,
-        efficiency=simulated_efficiency(proposal.strategy, placement, prediction, accumulate=problem.accumulate),
+        efficiency=simulated_efficiency(strategy, placement, prediction, accumulate=problem.accumulate),
         global_batch=job.accumulate * (sum(proposal.batch_sizes) or settings.batch_size * proposal.num_pipelines),
         busy=share * mean(worker.busy for worker in prediction.workers),
         memory_bytes=memory_bytes,
@@ -573,7 +581,9 @@ def _job_of(
     ).with_partitions(tuple(plan.counts for plan in proposal.pipelines), {})
     job = build_job(settings, placement, costs, speed_between=speed_between)
     limits = [problem.kind_of(number).memory_bytes for number in proposal.devices]
-    job, memories = fitted_to_memory(settings, job, costs, placement, limits=limits)
+    job, _ = fitted_to_memory(settings, job, costs, placement, limits=limits)
+    settings, _ = rounds_that_fit(settings, job, costs, placement, limits=limits)
+    job, memories = with_rounds_of(settings, job, costs, placement)
     job = with_low_rank_sizes(job, settings)
     return replace(job, seconds_by_worker=_seconds(problem, proposal)), placement, memories
 

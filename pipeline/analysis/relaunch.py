@@ -28,6 +28,7 @@ from pipeline.train.attempts.attempt_settings import check_options, decided_by
 from pipeline.train.attempts.workload_report import FLUSHED, layout_of, least_sizes
 from pipeline.train.choices.layout_costs import strategy_of
 from pipeline.train.choices.microbatches import overhead_samples
+from pipeline.train.choices.overlap import with_least_memory
 from pipeline.train.decisions import Decisions
 from pipeline.train.plan import microbatch_size
 from pipeline.train.profiling.memory_model import named_optimizer_state, num_moments
@@ -159,7 +160,7 @@ def _workload(first: Attempted) -> Workload:
     partitions = tuple(tuple(costs.of(pipeline).counts) for pipeline in range(pipelines))
     batch_sizes = [settings.batch_size_of(pipeline) for pipeline in range(pipelines)]
     layout = layout_of(settings, partitions, batch_sizes, max_microbatches=settings.num_microbatches)
-    footprint = sync_footprint(settings, 2, moments=num_moments(settings), on_gpu=on_gpus)
+    footprint = sync_footprint(with_least_memory(settings), 2, moments=num_moments(settings), on_gpu=on_gpus)
     strategy = replace(strategy_of(settings), schedule=layout.schedule, footprint=footprint)
     return Workload(
         profile=profile,

@@ -74,6 +74,7 @@ from pipeline.train.choices.flushes import FLUSHES_EACH_BATCH, must_flush_each_b
 from pipeline.train.choices.global_batch import with_global_batch
 from pipeline.train.choices.layout_costs import allows_nccl, shares_counts, strategy_of
 from pipeline.train.choices.microbatches import preset_counts
+from pipeline.train.choices.overlap import AS_GIVEN, describe_rounds, predicted_rounds
 from pipeline.train.decisions import Decisions
 from pipeline.train.emulated import emulated_profile
 from pipeline.train.lr.large_batch import macrobatch_accumulation
@@ -312,6 +313,8 @@ def settings_of(script: str | Path | TrainingScript, argv: Sequence[str], *, pro
         recorded = None if measured.data is None else measured.data.batch_size  # not by older profiles
         parts = options.get("microbatches") or DEFAULT_MICROBATCHES
         options["batch_size"] = recorded or measured.conditions.batch * parts
+    if call.is_own_loop:  # its rounds block unless it asks otherwise
+        options.setdefault("overlap_sync", False)
     return fit_settings(preferring_accumulate(options))
 
 
@@ -345,7 +348,7 @@ def _start(
     measured: Profile | None,
     offers: Sequence[AvailableDevice],
 ) -> _Started:
-    """Choose the accumulation, the micro-batches, the partition and the flushes, as a real run does."""
+    """Choose the accumulation, the micro-batches, the partition, the flushes and the overlap, as a real run does."""
     placement = _on_listed_gpus(placement, settings, offers)
     settings = on_pipelines(settings, placement.num_pipelines)
     if settings.global_batch is not None and settings.max_steps is None:
@@ -362,19 +365,24 @@ def _start(
     if settings.has_preset_batch_to_cut:
         candidates = list(map(settings.trying_microbatches, preset_counts(settings, workers=max(placement.depths))))
     for settings in candidates:
+        balanced_for, _ = predicted_rounds(settings)
         if measured is None:
-            costs = emulated_costs(settings, placement)
+            costs = emulated_costs(balanced_for, placement)
         else:
             profile = at_microbatch(measured, settings)
             by_rank = _costs_on_devices(placement, profile, offers)
             surveyed = _costs_on_devices(placement, profile, _as_surveyed(offers))
-            costs = profiled_costs(settings, placement, profile, surveyed)
+            costs = profiled_costs(balanced_for, placement, profile, surveyed)
         job = build_job(settings, placement, costs, servers=servers, speed_between=speed_between)
         job, memories = fitted_to_memory(settings, job, costs, placement, limits=limits)
         if _load(memories, limits) <= MAX_LOAD and not job.flushes_each_batch:
             break
     if job.flushes_each_batch:
         print(f"warning: {FLUSHES_EACH_BATCH}", file=sys.stderr)
+    settings, why_block = rounds_that_fit(settings, job, costs, placement, limits=limits)
+    if why_block not in ("", AS_GIVEN) and placement.num_pipelines > 1:
+        print(describe_rounds(why_block), file=sys.stderr)
+    job, memories = with_rounds_of(settings, job, costs, placement)
     if measured is not None:
         job = replace(job, seconds_by_worker=_seconds_by_worker(placement, costs, by_rank))
     attempt = Attempted(settings, placement, costs, profile, by_rank, limits)
@@ -637,6 +645,20 @@ def fitted_to_memory(
     if must_flush_each_batch(load_per_update=load, load_per_batch=_load(flushing_memories, limits)):
         return flushing, flushing_memories
     return job, memories
+
+
+def rounds_that_fit(
+    settings: Settings, job: TimedJob, costs: StageCosts, placement: Placement, *, limits: Sequence[float]
+) -> tuple[Settings, str]:
+    """Return `predicted_rounds` for a job on devices with these bytes by rank."""
+    return predicted_rounds(settings, lambda rounds: _load(worker_memories(rounds, job, costs, placement), limits))
+
+
+def with_rounds_of(
+    settings: Settings, job: TimedJob, costs: StageCosts, placement: Placement
+) -> tuple[TimedJob, tuple[WorkerMemory, ...]]:
+    """Return the job with the synchroniser of these settings, and its `worker_memories`."""
+    return replace(job, sync=lambda: make_synchroniser(settings)), worker_memories(settings, job, costs, placement)
 
 
 def _load(memories: Sequence[WorkerMemory], limits: Sequence[float]) -> float:

@@ -189,12 +189,14 @@ class ApiCall(NamedTuple):
         unknown: the other options; "**" for unpacked ones, or if the call is in another module.
         has_own_flags: whether it passes `argv=`, so that its command line may hold flags that are not heturun's.
         reads_command_line: whether heturun's flags may be given there.
+        is_own_loop: whether it is a call of `Pipeline`.
     """
 
     keywords: Mapping[str, Sequence[str]]
     unknown: Sequence[str]
     has_own_flags: bool
     reads_command_line: bool
+    is_own_loop: bool = False
 
 
 def read_api_call(path: Path) -> ApiCall:
@@ -223,7 +225,11 @@ def read_api_call(path: Path) -> ApiCall:
             text = ",".join(map(str, value)) if isinstance(value, tuple | list) else str(value)
             keywords[name] = [option(name)] if value is True else [option(name), text]
     return ApiCall(
-        keywords, unknown, "argv" in argument_nodes, not isinstance(argument_nodes.get("argv"), ast.List | ast.Tuple)
+        keywords,
+        unknown,
+        has_own_flags="argv" in argument_nodes,
+        reads_command_line=not isinstance(argument_nodes.get("argv"), ast.List | ast.Tuple),
+        is_own_loop=_resolved(call.func, imports) == "heturun.Pipeline",
     )
 
 

@@ -4,6 +4,10 @@
     stage 0       k=3   k=4   k=5    end at k=6      requests them a little ahead
     stage 1, 2    7     9     12     end             receive them from stage 0, so all end at the same k
 
+Near a segment's end, all pipelines would wait for the batches that a straggler holds. If rounds run in the
+background, stage 0 then requests no batch ahead, and under PipeDream announces none ahead either. A pipeline of two
+stages thus holds three batches, and not five.
+
 Loader processes read further ahead, by a forecast, so a checkpoint does not wait for what they have read.
 
 A pipeline that rejoins after being declared lost has a new generation, and ignores messages of earlier ones. Before it
@@ -17,7 +21,7 @@ from __future__ import annotations
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass
-from math import ceil
+from math import ceil, inf
 
 import torch
 
@@ -35,14 +39,30 @@ FORECAST_EVERY = 4  # batches
 
 
 class BatchDispatcher:
-    """One stage's view of the dispatched batch indices. They may be queried in any order, and all stages agree."""
+    """One stage's view of the dispatched batch indices. They may be queried in any order, and all stages agree.
 
-    def __init__(self, ask: ClientApi, transport: Transport, *, stage: int, stages: int, accumulate: int = 1) -> None:
+    Args:
+        stays_ahead: as `Schedule.stays_ahead` says; no stage then waits for an index that is not announced ahead.
+    """
+
+    def __init__(
+        self,
+        ask: ClientApi,
+        transport: Transport,
+        *,
+        stage: int,
+        stages: int,
+        accumulate: int = 1,
+        stays_ahead: bool = False,
+    ) -> None:
         self._client = ask
         self._transport = transport
         self._stage = stage
         self._stages = stages
         self._accumulate = accumulate
+        self._stays_ahead = stays_ahead
+        self._late_from = inf
+        self._takes_late = False  # whether stage 0 has reached that global index
         self._first = 0  # the first k of the segment
         self._segment = 0
         self.generation = 0  # the generation with which this pipeline takes part; the same on all stages
@@ -56,8 +76,14 @@ class BatchDispatcher:
         self._forecast_from = 0  # the k of the last request for one
         self._forecast_reply: Future[BatchList] | None = None
 
-    def begin(self, segment: int, k: int) -> None:
-        """Start a segment whose first batch is this pipeline's batch `k`."""
+    def begin(self, segment: int, k: int, *, late_from: float = inf) -> None:
+        """Start a segment whose first batch is this pipeline's batch `k`.
+
+        Args:
+            late_from: the global index from which batches are taken as late as possible.
+        """
+        self._late_from = late_from
+        self._takes_late = False
         self._segment = segment
         self._next = k
         self.end = None
@@ -84,6 +110,11 @@ class BatchDispatcher:
             self._fetch(number)
         return self._known.get(k)
 
+    def updated(self) -> None:
+        """Note an update on stage 0. A request that was put off is sent now, so that a forward hides its latency."""
+        if self._takes_late and self._stays_ahead and self.end is None and not self.is_stopped:
+            self._ask(self._next)
+
     def _horizon(self, k: int) -> int:
         """Return the first batch that need not be known before batch `k` starts.
 
@@ -91,7 +122,8 @@ class BatchDispatcher:
         """
         if self._stage:
             return k + 1
-        announced = k + 1 if self._stages > 1 else k
+        announces_ahead = self._stages > 1 and not (self._takes_late and self._stays_ahead)
+        announced = k + 1 if announces_ahead else k
         return announced + self._accumulate - (announced - self._first) % self._accumulate
 
     def forecast(self, k: int, count: int) -> list[int]:
@@ -99,6 +131,8 @@ class BatchDispatcher:
         batch_index = self.batch_index(k)
         if batch_index is None:
             return []
+        if self._stages > 1:  # the loaders must not read the next batch by a forecast that a faster pipeline has undone
+            self._fetch(k + 1)
         if self.end is None:
             self._update_forecast(k, count, is_wrong=self._forecast.get(k) != batch_index)
         batch_indices = []
@@ -137,7 +171,8 @@ class BatchDispatcher:
         if self.is_stopped:
             self._announce(k, END)
             return END
-        reply = self._requests.pop(k, None) or self._client.batch_index(self._segment, k)
+        self._ask(k)
+        reply = self._requests.pop(k)
         try:
             dispatched = reply.result()
             batch_index = END if dispatched is None else dispatched
@@ -145,10 +180,17 @@ class BatchDispatcher:
             batch_index = END
         except (CoordinatorLost, TooFewReplicas):
             batch_index = ABANDONED
-        if batch_index >= 0:
-            self._requests[k + 1] = self._client.batch_index(self._segment, k + 1)
+        # A single stage holds only one batch more than it trains, and has nothing else to hide the latency.
+        if batch_index >= self._late_from and self._stages > 1:
+            self._takes_late = True
+        if batch_index >= 0 and not self._takes_late:
+            self._ask(k + 1)
         self._announce(k, batch_index)
         return batch_index
+
+    def _ask(self, k: int) -> None:
+        if k not in self._requests:
+            self._requests[k] = self._client.batch_index(self._segment, k)
 
     def _announce(self, k: int, batch_index: int) -> None:
         if self._stages > 1:

@@ -7,6 +7,6 @@
     layout_time.py         the speed of a layout, which `sample_efficiency.py` turns into progress
 
 All-reduce hides its exchange behind the last backward of an update, Streaming DiLoCo behind --overlap-steps, and a
-blocking average not at all. Partial reduce with --overlap-sync and AD-PSGD add no wait, since no update waits for them.
+blocking average not at all. Overlapped partial reduce and AD-PSGD add no wait, since no update waits for them.
 A tied weight on two workers adds a transfer in each direction to every update.
 """

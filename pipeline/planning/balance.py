@@ -19,8 +19,10 @@ from pipeline.core.io.formatting import numeric_table
 from pipeline.models.partition import block_rows, milliseconds, stage_ranges
 from pipeline.planning.cost_tables import CostTables, Floats
 from pipeline.planning.dp_partition import balanced_partition
+from pipeline.planning.layout_time import predicted_efficiency
 from pipeline.planning.partition_search import Counts, best_partition
-from pipeline.planning.problem import MIN_GAIN, Assignment, Problem
+from pipeline.planning.problem import MIN_GAIN, Assignment, Problem, Proposal
+from pipeline.planning.sample_efficiency import Efficiency
 from pipeline.planning.steady_time import SteadyTimes
 from pipeline.planning.step_time import StepTimes
 
@@ -117,6 +119,12 @@ class LayoutCosts:
         else:
             best = self.step_times.improved(counts, fits)
         return best if self.batch_s(best) * MIN_GAIN < self.batch_s(counts) else counts
+
+    def efficiency(self, counts: Sequence[int]) -> Efficiency:
+        """Return the sample efficiency of the whole layout, with rounds as long as the time model predicts."""
+        rows = self._assignment[: self._spec.workers]
+        proposal = Proposal(self._tables.strategy, rows, tuple(counts), batches_per_s=0.0)
+        return predicted_efficiency(self._tables.problem, proposal)
 
     def batch_s(self, counts: Sequence[int]) -> float:
         """Return the predicted seconds per batch of the slowest pipeline."""

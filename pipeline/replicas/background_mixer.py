@@ -1,4 +1,4 @@
-"""Runs the rounds of partial reduce under --overlap-sync for one section: on a thread, part by part.
+"""Runs the overlapped rounds of partial reduce for one section: on a thread, part by part.
 
     training    U4 X4   U5 X5   U6 X6   U7 X7        X adds the corrections that have arrived, and starts a round
     thread          [ 0 1 2 3 4 5 6 7 8 ][ 0 1 ...   if none is running

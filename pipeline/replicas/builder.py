@@ -123,6 +123,7 @@ class ReplicaOptions:
         replans: whether the job runs under --replan, where replicas often start with the same state or base model.
         norm: whether the gradients' norm rescales them.
         uneven: whether batches of equal size may have different loss normalisers.
+        stays_ahead: as in `BatchDispatcher`.
         min_overlapped_bytes: a blocking round of smaller weights does not repay a thread, and runs inline.
     """
 
@@ -137,6 +138,7 @@ class ReplicaOptions:
     uneven: bool = True
     scales_loss: bool = False
     replans: bool = False
+    stays_ahead: bool = False
     min_overlapped_bytes: float = MIN_SLICE_BYTES
     consensus_every: int = 0
     first_logs: bool = False  # whether a pipeline's first worker has the loss, as in the V placement
@@ -189,7 +191,12 @@ class ReplicaBuilder:
             segments=segments,
             plan=sampler,
             dispatcher=BatchDispatcher(
-                group.client, self.transport, stage=group.stage, stages=stages, accumulate=options.accumulate
+                group.client,
+                self.transport,
+                stage=group.stage,
+                stages=stages,
+                accumulate=options.accumulate,
+                stays_ahead=options.stays_ahead,
             ),
             sections=[self._replica_section(section, health) for section, health in sections],
             threads=threads,

@@ -18,14 +18,14 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from itertools import count
-from math import hypot
+from math import hypot, inf
 from time import perf_counter, sleep
 from typing import Annotated, Any, NamedTuple
 
 from torch import Tensor
 
 from pipeline.coordination.rpc.errors import JobOver
-from pipeline.coordination.rpc.messages import OUT_OF_TIME, SegmentProgress
+from pipeline.coordination.rpc.messages import NEAR_END, OUT_OF_TIME, SegmentProgress
 from pipeline.coordination.rpc.retry import Backoff
 from pipeline.core.agreement import Fold
 from pipeline.core.peers import Group
@@ -443,14 +443,19 @@ class ElasticReplicas:
 
     def open_segment(self) -> tuple[int, BatchIndexSource]:
         """Begin or reopen the current segment; return this pipeline's next batch, and its batches' global indices."""
+        first, stop = self._segments.batch_indices(self.segment)
+        in_background = self.sync.timing == "background" and not self.sync.bounds_staleness
         if self.owes_batches:
             self._reopenings += 1
             self._continue_with_local_weights()
             self._group.client.reopen(self.segment, self._reopenings)
         else:
             self._group.begin_segment(self.segment)
-            self._group.client.begin(self.segment, *self._segments.batch_indices(self.segment))
-        self._dispatcher.begin(self.segment, self.k)
+            self._group.client.begin(self.segment, first, stop, in_background=in_background)
+        late_from = inf
+        if in_background:
+            late_from = first if self.owes_batches else stop - NEAR_END * len(self._group.client.live)
+        self._dispatcher.begin(self.segment, self.k, late_from=late_from)
         self._first_unlogged = self.k
         self._is_at_sync_point = False
         return self.k, self._dispatcher
@@ -488,6 +493,7 @@ class ElasticReplicas:
             self._group.client.pause()
         if self._group.stage == 0:
             self._group.client.done(k)
+            self._dispatcher.updated()
         if self._group.event_log.open:
             mixed = self._group.stats.now().mixed
             numbers = range(self._first_unlogged, k + 1)

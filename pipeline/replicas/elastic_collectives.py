@@ -111,7 +111,7 @@ def make_job_rules(
         policy="partial" if sync.partners == "none" else sync.partners,  # then only ends of segments form groups
         max_group=settings.max_group,
         connect_within=settings.connect_within,
-        wait="hidden" if sync.timing == "background" and settings.wait == "adaptive" else settings.wait,
+        wait=settings.wait,
         seed=settings.seed,
         even=sync.equal_batches,
         fixed=_has_fixed_shares(settings),

@@ -8,7 +8,7 @@
 An update also lists the indices of all its "batches". That round averaged the weights after update 41, and its result
 was applied after update 43. `selfcheck/replay.py` repeats a run from these two kinds of event.
 
-Partial reduce under --overlap-sync has such an event for each part of a round. It adds the number of the "round", the
+Overlapped partial reduce has such an event for each part of a round. It adds the number of the "round", the
 "part" as [start, stop] in the stage's padded vector, its "weights" as [parameter, start, stop], and the "age".
 
 The file is line-buffered, so a killed process loses nothing. Without the variable nothing is written.

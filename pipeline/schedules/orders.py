@@ -75,6 +75,13 @@ class Schedule:
         """Whether it flushes once per update, and not after each accumulated batch."""
         return self.order in (one_forward_one_backward, zero_bubble, zero_bubble_h2)
 
+    def stays_ahead(self, spec: PipelineSpec) -> bool:
+        """Return whether the first stage always reads a batch in its program before a later stage needs it in its own.
+
+        The transfers of tied weights lengthen the first stage's steps, so it then reads fewer batches ahead.
+        """
+        return self.order is pipedream and not spec.ordered and not spec.links
+
     def check_microbatches(self, microbatches: int, *, workers: int) -> None:
         """Raise `UserError` if delayed weights cannot keep `workers` busy with this many micro-batches per batch."""
         if self.delayed and microbatches < workers:

@@ -242,7 +242,8 @@ class AveragingConfig(ReplicaConfig):
     sync_buffers: bool = flag(False, "also average the running statistics of norm layers", requires_sync=MIXING)
     overlap_sync: bool = flag(
         False,
-        "overlap averaging with the next step, and apply the correction afterwards",
+        "overlap averaging with the next step, and apply the correction afterwards (default under --preduce; "
+        "--no-overlap-sync makes each update wait for its round)",
         requires_sync=readers_of("overlap_sync"),
     )
     replica_transport: str = flag(

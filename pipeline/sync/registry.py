@@ -115,7 +115,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         entry_point="pipeline.sync.factory:partial_reduce",
         help="partial reduce (Miao et al., 2021; SDPipe, Miao et al., 2023): after every update, weights are averaged "
         "within a group of replicas that are ready. The groups connect all replicas within `--connect-within` "
-        "rounds. `--overlap-sync` averages during the next step, so that no replica waits; on a slow link, "
+        "rounds. Rounds overlap the next step, unless you give `--no-overlap-sync`; on a slow link, "
         "`--compressor int8` or `bf16`",
         codecs=True,
         short=True,

@@ -64,6 +64,7 @@ class Decided(TypedDict, total=False):
     rate_batch: int
     momentum: float
     momentum_order: str
+    overlap_sync: bool
     consensus_stepsize: float | None
     norm_rule: str
     predict_weights: bool

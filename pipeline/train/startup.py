@@ -65,6 +65,7 @@ from pipeline.train.choices.flushes import choose_flushes
 from pipeline.train.choices.global_batch import log_global_batch, with_global_batch
 from pipeline.train.choices.measured_speed import with_measured_speed
 from pipeline.train.choices.microbatches import choose_microbatches, choose_preset_microbatches
+from pipeline.train.choices.overlap import choose_overlap
 from pipeline.train.choices.partitioning import choose_partitions, resolve_partitions
 from pipeline.train.choices.schedule import choose_schedule
 from pipeline.train.choices.speed_advice import log_speed_advice
@@ -299,7 +300,7 @@ def _decide_plan(
     trains: bool = True,
     elsewhere: bool = False,
 ) -> tuple[RunPlan, Task, ProfileCache]:
-    """Choose what the settings leave open: the chunked loss, the micro-batches, the schedule and the partitions.
+    """Choose what the settings leave open: the chunked loss, micro-batches, schedule, overlap and partitions.
 
     Args:
         collectives: None in a dry run, where this rank decides alone.
@@ -330,6 +331,8 @@ def _decide_plan(
         schedule = choose_schedule(decisions.settings, memory, collectives, profile=profile, resume=resume)
         decisions = decisions.add(pipeline=schedule)
         decisions = decisions.add(**choose_flushes(decisions.settings, memory, collectives, resume=resume))
+        overlap = choose_overlap(decisions.settings, memory, collectives, resume=resume, stored=resumed_settings)
+        decisions = decisions.add(**overlap)
     settings = decisions.settings
     if collectives is None:
         elastic = settings.is_elastic_on(world.num_pipelines)

@@ -37,7 +37,7 @@ def alone(tmp_path_factory):
     "flags",
     [
         "",
-        "--preduce",
+        "--preduce --no-overlap-sync",
         "--local-sgd --local-steps 2 --outer diloco",
         "--local-sgd --local-steps 2 --outer sparseloco --overlap-steps 1 --compressor int8",
     ],

@@ -113,7 +113,7 @@ def _readme_commands() -> list[GpuJob]:
         jobs += [
             GpuJob(script, "2x2"),
             GpuJob(script, "2x2", _STRAGGLER, reference=""),
-            GpuJob(script, "2x2", "--preduce", repeatable=False),
+            GpuJob(script, "2x2", "--preduce --no-overlap-sync", repeatable=False),
             GpuJob(script, "2x2", "--adpsgd", repeatable=False),
             GpuJob(script, "2x2", "--pipeline hetpipe", repeatable=False),
         ]

@@ -37,8 +37,8 @@ from tests.helpers.scripts.algorithms_script import ScaledSign
 ROUNDING = 1e-6
 WAVE = 12
 AVERAGING = {
-    "preduce": "--preduce",
-    "overlapped_preduce": "--preduce --overlap-sync",
+    "preduce": "--preduce --no-overlap-sync",
+    "overlapped_preduce": "--preduce",
     "adpsgd": "--adpsgd",
     "local_sgd": "--local-sgd --local-steps 2",
 }
@@ -75,7 +75,7 @@ def test_two_pipelines_average_as_recorded(sync):
 
 
 @scenario("2x2")
-@pytest.mark.parametrize("flags", ["--preduce --max-group 3", "--preduce --overlap-sync --max-group 3", "--adpsgd"])
+@pytest.mark.parametrize("flags", ["--preduce --no-overlap-sync --max-group 3", "--preduce --max-group 3", "--adpsgd"])
 def test_four_replicas_average_in_changing_groups(flags):
     assert_averages_as_recorded(Job(stages=1, batches=128), flags)
 
@@ -335,7 +335,7 @@ def test_the_stages_of_a_pipeline_that_rejoins_agree_on_one_loss_scale(sync):
         mock.patch.object(LossScaleState, "load", load_another_scale),
         mock.patch.object(Healer, "heal", heal_from_drained_source),
     ):
-        result = Job(batches=128).train(f"--sync {sync} --amp fp16 --disp-batches 1")
+        result = Job(batches=128).train(f"--sync {sync} --no-overlap-sync --amp fp16 --disp-batches 1")
     if rank >= 2 and sync == "ef_sgd":
         assert scales[copied_at[-1]] in set(healed_scales) - {2.0**2, 2.0**3}
     elif rank >= 2:

@@ -68,7 +68,7 @@ def test_unequal_pipelines_with_tied_weights_round_each_section_and_end_equal(fl
     ("flags", "hosts"),
     [
         ("--preduce --overlap-sync --compressor int8", 2),
-        ("--preduce --compressor int8 --sync-momentum average", 3),
+        ("--preduce --no-overlap-sync --compressor int8 --sync-momentum average", 3),
         ("--adpsgd --compressor bf16", 2),
         ("--local-sgd --local-steps 2 --compressor int8", 4),
     ],
@@ -90,7 +90,7 @@ def assert_ends_as_well(weights, replicas):
 
 @thorough
 @pytest.mark.forkable
-@pytest.mark.parametrize("overlap", ["", "--overlap-sync"])
+@pytest.mark.parametrize("overlap", ["--no-overlap-sync", "--overlap-sync"])
 def test_a_fine_tune_on_unequal_hosts_goes_through_a_kill_and_a_resume(overlap):
     flags = f"--placement 1x3 --pipeline dp --preduce {overlap} --compressor int8 --checkpoint saved --resume".split()
     command = ["-w", "3", "--max-restarts", "1", sys.executable, rounded_finetune.__file__, *flags]

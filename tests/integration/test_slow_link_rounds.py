@@ -16,8 +16,8 @@ from tests.helpers.plugins.scenarios import scenario
 from tests.helpers.replayed_jobs import Job, Overflowing, events, largest_difference
 from tests.helpers.scripts.algorithms_script import WIDTH
 
-HIDDEN = 10_000  # a layer has 1 MB
-BYTES_PER_S = 1.2e6  # of each connection
+HIDDEN = 40_000  # a layer has 4 MB, and so eight parts
+BYTES_PER_S = 4.8e6  # of each connection
 PAUSE_S = 0.1  # of each pass
 
 
@@ -43,7 +43,7 @@ def slow_link():
 @scenario("2x2")
 @pytest.mark.parametrize("stages", [2, 1])
 def test_long_rounds_have_young_corrections_and_replay_to_equal_weights(stages):
-    job = Job(stages=stages, batches=48 // stages, model_class=Wide, learning_rate=0.0005, momentum=0.5)
+    job = Job(stages=stages, batches=48 // stages, model_class=Wide, learning_rate=0.0001, momentum=0.5)
     pauses = f"random:probability=1,seconds={PAUSE_S}+random:pipeline=1,probability=1,seconds={2 * PAUSE_S}"
     with slow_link():
         result = job.train(f"--preduce --overlap-sync --no-shared-memory --hetero {pauses}")

@@ -29,8 +29,8 @@ def launch(name, workers, flags, **options):
 @pytest.mark.parametrize(
     ("layout", "flags", "recurrence"),
     [
-        ("1+3", "--preduce", {"every": 1}),
-        ("2+3 --partition 3,4/2,3,2", "--preduce --no-shared-memory", {"every": 1}),
+        ("1+3", "--preduce --no-overlap-sync", {"every": 1}),
+        ("2+3 --partition 3,4/2,3,2", "--preduce --no-overlap-sync --no-shared-memory", {"every": 1}),
         ("2+3 --partition 3,4/2,3,2", DILOCO, {"every": 3, "diloco": True}),
     ],
 )

@@ -48,6 +48,10 @@ class PartialReducePolicy:
         # [a][b]: the last round that a and b shared; [a][a]: a's last round in a group of several
         self._met = [array("q", [0]) * pipelines for _ in range(pipelines)] if self._splits else []
 
+    def hide_waits(self) -> None:
+        if self._job.rules.wait == "adaptive":
+            self._wait = WAITS["hidden"](self._job.pipelines)
+
     def ready(self, event: Ready, now: float) -> list[Form]:
         self.waiting[event.pipeline] = None
         self._wait.arrived(event.pipeline, now, event.elapsed_s)

@@ -70,6 +70,12 @@ class GroupScheduler:
         """The number of groups of each size so far, without final averages."""
         return self._job.sizes
 
+    def hide_waits(self) -> None:
+        """Let adaptive groups wait longer, since their rounds run in the background. Call it before the first round."""
+        for policy in self._policies:
+            if isinstance(policy, PartialReducePolicy):
+                policy.hide_waits()
+
     def handle(self, event: Event, now: float) -> list[Command]:
         """Return the groups that this event completes, and when to send the next `Tick`.
 

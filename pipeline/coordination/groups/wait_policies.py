@@ -273,7 +273,7 @@ class AdaptiveWait:
 
 
 class HiddenWait(AdaptiveWait):
-    """The rule for --overlap-sync, where waiting blocks nobody: waits up to BURST for every expected replica.
+    """The rule for overlapped rounds, where waiting blocks nobody: waits up to BURST for every expected replica.
 
     A replica that would be alone waits for ALONE compute times, since averaging a step later beats not averaging.
     """

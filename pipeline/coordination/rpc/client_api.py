@@ -136,9 +136,9 @@ class ClientApi(ABC):
         """Declare the job's sections, as in `HoldSections`, and update `peers` with the endpoints declared so far."""
         return self.ask(HoldSections(workers, endpoints))
 
-    def begin(self, segment: int, first: int, stop: int) -> None:
-        """Start a segment with the global batches [first, stop). Every worker calls it; the first call counts."""
-        self.ask(BeginSegment(segment, first, stop))
+    def begin(self, segment: int, first: int, stop: int, *, in_background: bool = False) -> None:
+        """Start a segment, as in `BeginSegment`. Every worker calls it; the first call counts."""
+        self.ask(BeginSegment(segment, first, stop, in_background))
 
     def reopen(self, segment: int, reopenings: int) -> None:
         """Have the segment's untrained batches handed out again. Every worker calls it; the first call counts."""

@@ -21,6 +21,7 @@ FRAME_BYTES = 1 << 20  # the longest message that the coordinator accepts
 HANG_CHECKS = 20  # heartbeats, and checks for hung pipelines, per timeout at least
 PROBE = "consensus/"  # begins the keys of gathers that no worker waits for
 OUT_OF_TIME = "the replicas cannot average within --grace"  # why a job stops after `OutOfTime`
+NEAR_END = 16  # batches per pipeline before a segment's end, in which background rounds take batches only when needed
 MAX_IN_FLIGHT = 128  # unanswered requests per worker; must exceed the number that wait for other workers
 
 
@@ -158,11 +159,15 @@ class WelcomeReply(NamedTuple):
 
 
 class BeginSegment(NamedTuple):
-    """Start a segment with the global batches [first, stop)."""
+    """Start a segment with the global batches [first, stop).
+
+    `in_background` says that no update waits for another replica. Start-up decides that only after `Hello`.
+    """
 
     segment: int
     first: int
     stop: int
+    in_background: bool = False
 
 
 class ReopenSegment(NamedTuple):

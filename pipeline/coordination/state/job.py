@@ -566,6 +566,8 @@ class JobState:
         """Start handing out the batches of a new segment."""
         begun = (member.segment for member in self.membership.members.values())
         self.first_values.keep({segment.segment, self.segment.segment, *begun})
+        if segment.in_background and not self.segment.in_background and self._scheduler is not None:
+            self._scheduler.hide_waits()
         self.segment = segment
         self.reopenings = 0
         self.work_queue.begin(*segment)

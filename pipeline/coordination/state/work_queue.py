@@ -5,6 +5,11 @@ pipeline 0   0     2     4  5     7     9        fast
 pipeline 1      1                 6              slow: the others would finish batch 8 sooner,
 pipeline 2            3              8           so its share ends here
 
+All pipelines wait at a segment's end for the batches that a straggler holds. If rounds run in the background, none is
+therefore granted in advance near the end. A pipeline is then also judged by its latest batch, as long as the job's
+slowdowns have tended to last; a pause for garbage collection or a long sequence says nothing about the next batch.
+Under blocking rounds the median always counts, since a batch's time includes the waits for a straggler.
+
 A pipeline that reads ahead gets a forecast of its next batches. That binds nobody: a cut ignores it, and a faster
 pipeline may take those batches over.
 
@@ -22,7 +27,7 @@ from itertools import islice
 from math import ceil, inf
 from statistics import median_high
 
-from pipeline.coordination.rpc.messages import SegmentProgress
+from pipeline.coordination.rpc.messages import NEAR_END, SegmentProgress
 
 HISTORY_SIZE = 8  # batch times kept per pipeline
 MIN_SAMPLES = 4  # batch times needed to trust a speed: two batches reported together seem instant
@@ -30,6 +35,9 @@ MAX_PER_REPORT = 2  # of those times; else one early report of an update's batch
 MAX_GRANT = 4  # the most batches granted per request
 SPARE = 8  # batches that must remain, per pipeline, for each one granted in advance
 SCANNED_PER_GRANT = 16  # shares, on average, to find the first unfinished batch
+SLOWDOWN = 2.0  # a batch counts as slow if it takes over this many times its pipeline's median
+MAX_RISE = 3.0  # the largest factor over the median that one slow batch proves; it may have been a long pause
+MAX_EVIDENCE = 4  # slow batches; older ones no longer decide whether slowdowns last
 MARGIN = 0.9  # the others count as sooner if they need less than this fraction of the time
 
 
@@ -49,12 +57,23 @@ class _Share:
     recent_s: deque[float] = field(default_factory=lambda: deque(maxlen=HISTORY_SIZE))
     last_done: float | None = None
     batch_s: float | None = None  # typical time from one batch to the next
+    rose_from_s: float | None = None  # the typical time before its latest batch, if that one was slow
 
-    def learn(self, batches: int, now: float) -> None:
-        if self.last_done is not None:
-            self.recent_s.extend([max(now - self.last_done, 1e-9) / batches] * min(batches, MAX_PER_REPORT))
-            self.batch_s = median_high(self.recent_s)
+    def learn(self, batches: int, now: float) -> int:
+        """Note finished batches. Return 1 if they continue a slowdown, -1 if they end one, and else 0."""
+        last_done = self.last_done
         self.last_done = now
+        if last_done is None:
+            return 0
+        latest_s = max(now - last_done, 1e-9) / batches
+        evidence = 0
+        if self.rose_from_s is not None:
+            evidence = 1 if latest_s > SLOWDOWN * self.rose_from_s else -1
+        is_slow = self.batch_s is not None and latest_s > SLOWDOWN * self.batch_s
+        self.rose_from_s = self.batch_s if is_slow else None
+        self.recent_s.extend([latest_s] * min(batches, MAX_PER_REPORT))
+        self.batch_s = median_high(self.recent_s)
+        return evidence
 
 
 class WorkQueue:
@@ -88,6 +107,8 @@ class WorkQueue:
         self._done_before = 0
         self._scan_credit = 0
         self._lockstep = lockstep
+        self._in_background = False
+        self._lasting = 0  # how many more of the recent slow batches were followed by another than were not
         self._pause_after: int | None = None  # the batches after which every share ends
         self._pauses_next_shares = False
         self._has_ever_paused = False
@@ -165,10 +186,11 @@ class WorkQueue:
     def _of(self, pipeline: int) -> _Share:
         return self._shares[pipeline // self._team]
 
-    def begin(self, segment: int, first: int, stop: int) -> None:
-        """Start a segment with the batches [first, stop), unless it has begun already."""
+    def begin(self, segment: int, first: int, stop: int, in_background: bool = False) -> None:
+        """Start a segment, as in `BeginSegment`, unless it has begun already."""
         if segment == self.segment:
             return
+        self._in_background = in_background
         self.segment = segment
         self._next = first
         self._stop = stop
@@ -263,7 +285,7 @@ class WorkQueue:
         if k + 1 != share.next_k or share.end is not None or share.batch_s is None:
             return []
         left, takers = (len(share.reserved), 1) if self._even else (self._left(), len(self._open))
-        most = left // (SPARE * takers)
+        most = left // ((NEAR_END if self._in_background else SPARE) * takers)
         batch_indices = list[int]()
         while len(batch_indices) < min(MAX_GRANT - 1, most):
             batch_index = self._grant(share)
@@ -354,17 +376,26 @@ class WorkQueue:
         """Return whether the others would finish all remaining batches clearly before this one finished another."""
         if share.batch_s is None:
             return False
-        time_s = MARGIN * (len(share.in_flight) + 1) * share.batch_s
+        time_s = MARGIN * (len(share.in_flight) + 1) * self._expected_s(share)
         left = self._left()
         if left > len(self._shares) * ceil(time_s / self._least_s):
             return False  # not even if all were as fast as the fastest ever
         for other in self._open:
-            batch_s = other.batch_s
-            if batch_s and time_s / batch_s > len(other.in_flight) + 1 and len(other.recent_s) >= MIN_SAMPLES:
+            if len(other.recent_s) < MIN_SAMPLES:
+                continue
+            batch_s = self._expected_s(other)
+            if time_s / batch_s > len(other.in_flight) + 1:
                 left -= ceil(time_s / batch_s) - 1 - len(other.in_flight)  # strictly before, so never this one
                 if left <= 0:
                     return True
         return False
+
+    def _expected_s(self, share: _Share) -> float:
+        """Return the time per batch of a share whose speed is known."""
+        assert share.batch_s is not None
+        if not self._in_background or self._lasting <= 0:
+            return share.batch_s
+        return min(share.recent_s[-1], MAX_RISE * share.batch_s)
 
     def done(self, pipeline: int, k: int, now: float) -> None:
         """Record that a pipeline has finished its batches up to `k`, ignoring those that it no longer holds."""
@@ -373,7 +404,8 @@ class WorkQueue:
         for number in finished:
             del share.in_flight[number]
         if finished:
-            share.learn(len(finished), now)
+            evidence = share.learn(len(finished), now)
+            self._lasting = min(max(self._lasting + evidence, -MAX_EVIDENCE), MAX_EVIDENCE)
             self._least_s = min(self._least_s, share.batch_s or inf)
 
     def skip(self, pipeline: int) -> None:
@@ -415,6 +447,7 @@ class WorkQueue:
         share.in_flight = {}
         share.recent_s.clear()
         share.batch_s = None
+        share.rose_from_s = None
         if self._lockstep:
             share.is_waiting = True
             share.end = k

@@ -27,7 +27,7 @@ from pipeline.transport.buffer_pool import BufferPool
 NUM_SLICES = 16  # of a vector, unless they would be smaller or larger than this:
 MIN_SLICE_BYTES = 4 << 20
 MAX_SLICE_BYTES = 64 << 20
-FINE_SLICES = 256  # per smallest slice, for a round that asks for more
+FINE_SLICES = 8  # per smallest slice, for a round that asks for more; smaller parts would take the cores from training
 PARTS_PER_SLICE = 1 << 8  # the numbers of `Average.part` that a slice keeps apart
 HEAD_SHARE = 1 / 4  # of the slices; sending them takes longer than copying the others
 
@@ -45,8 +45,8 @@ def count_slices(nbytes: float, min_slice_bytes: int = MIN_SLICE_BYTES) -> int:
 def count_parts(nbytes: float, proposed: int, min_slice_bytes: int = MIN_SLICE_BYTES) -> int:
     """Return the number of slices for a round in the background, whose group has `proposed` some.
 
-    >>> count_parts(1000, 64), count_parts(1e5, 64), count_parts(73e6, 64), count_parts(73e6, 1)
-    (1, 7, 64, 16)
+    >>> count_parts(5e5, 64), count_parts(3e6, 64), count_parts(73e6, 64), count_parts(73e6, 1)
+    (1, 6, 64, 16)
     """
     most = ceil(FINE_SLICES * nbytes / min_slice_bytes)
     return max(count_slices(nbytes, min_slice_bytes), min(proposed, most))

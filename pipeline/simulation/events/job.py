@@ -179,7 +179,6 @@ class JobRun:
                 "team": job.team,
                 "lockstep": job.accumulate if is_in_lockstep(sync) else 0,
                 "seed": job.seed,
-                "wait": "adaptive" if sync.timing == "blocking" else "hidden",
                 "heartbeat_timeout_s": 0.5,
                 "hosts": (job.pipeline_hosts,) * job.stages,
                 "servers": servers,

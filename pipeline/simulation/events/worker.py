@@ -417,6 +417,7 @@ class VirtualWorker:
                 asks_early=self.run.rules.wait != "reference",
                 checks_finite=job.has_fault("diverged"),
                 norm=job.norm,
+                stays_ahead=schedule_of(job.schedule).stays_ahead(job.shape(self.place.pipeline)),
                 min_overlapped_bytes=self._min_overlapped_bytes(),
             ),
         )

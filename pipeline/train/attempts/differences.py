@@ -59,6 +59,8 @@ def options_difference(job: Identity, own: Identity) -> UserError | None:
         is_known_to_both = name in job["options"] and name in own["options"]
         if name.startswith("--") and not is_known_to_both:  # another release has stopped the job
             continue
+        if name == "--overlap-sync" and own["options"]["--sync"] == "preduce":  # each attempt's leader decides for all
+            continue
         ours = own["options"].get(name)
         theirs = job["options"].get(name)
         if ours != theirs:

@@ -37,6 +37,7 @@ from pipeline.train.attempts.attempt_settings import check_options, reads_in_ord
 from pipeline.train.checks.precision import compute_dtype
 from pipeline.train.choices.layout_costs import strategy_of
 from pipeline.train.choices.microbatches import depends_on_batch, may_compare_samples, overhead_samples
+from pipeline.train.choices.overlap import with_least_memory
 from pipeline.train.emulated import emulated_block_costs, emulated_profile
 from pipeline.train.plan import AMP, RunPlan, Task, microbatch_size
 from pipeline.train.profiling.benchmark import benchmark, free_memory
@@ -144,7 +145,8 @@ def workload_of(plan: RunPlan, memory: MemoryModel, *, profile: ProfileCache, sp
     optimizer = memory.optimizer(settings)
     microbatch_samples = microbatch_size(settings)
     layout = _layout(plan, len(model.blocks))
-    footprint = sync_footprint(settings, 2, moments=num_moments(settings), on_gpu=world.device.type == "cuda")
+    on_gpu = world.device.type == "cuda"
+    footprint = sync_footprint(with_least_memory(settings), 2, moments=num_moments(settings), on_gpu=on_gpu)
     workers_per_device = Counter(device.name for device in memory.devices)
     overhead = overhead_samples(model, world.device.type)
     needs_its_size = isinstance(model, CutModel) and model.recipe.needs_full_microbatch

@@ -15,10 +15,12 @@ from pipeline.models.profiler import tied_size
 from pipeline.placement import Placement
 from pipeline.planning.balance import MAX_LOAD
 from pipeline.planning.device_types import resized
+from pipeline.planning.problem import SHORTEST_S
 from pipeline.settings import Settings
 from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.train.checks.precision import AMP_SPELLINGS, compute_dtype, lacks_bfloat16
 from pipeline.train.choices.layout_costs import layout_costs
+from pipeline.train.choices.overlap import with_overlap
 from pipeline.train.choices.partitioning import balance, costs_of_ranks, measured_profile
 from pipeline.train.plan import RunPlan
 from pipeline.train.profiling.benchmark import benchmark
@@ -28,16 +30,23 @@ from pipeline.train.profiling.profile_cache import ProfileCache
 logger = get_logger(__name__)
 
 WORTH_SAYING = 1.2  # the least predicted speed-up
+WORTH_BLOCKING = 1.01  # the least predicted gain in progress; a smaller one rounds to nothing
 LONG_RUN_UPDATES = 1000  # from here on, a few seconds of measuring are worth their time
 MAX_MIXED_SPEED = 2.0  # over float32; layers that are limited by memory gain no more from half the bytes
 Gains = dict[str, float]  # an option as it is typed -> its predicted speed-up
 
 
 def log_speed_advice(plan: RunPlan, memory: MemoryModel, *, profile: ProfileCache) -> None:
-    """Log one line if other options are predicted to be much faster. Only long runs on GPUs measure anything for it."""
+    """Log the options that are predicted to do better. Only long runs on GPUs measure anything for it."""
     gains = attempt(lambda: _gains_of_run(plan, memory, profile))
     if not isinstance(gains, UserError) and (line := describe_gains(gains)):  # training needs no costs
         logger.info(line)
+    gain = attempt(lambda: _blocking_gain_of_run(plan, memory, profile))
+    if not isinstance(gain, UserError) and gain > WORTH_BLOCKING:
+        logger.info(
+            f"unless its pipelines stall, this run is predicted to make {gain - 1:.0%} more progress with "
+            "--no-overlap-sync: its rounds are short, and overlapping them costs sample efficiency"
+        )
 
 
 def is_long(plan: RunPlan) -> bool:
@@ -90,6 +99,41 @@ def _gains_of_run(plan: RunPlan, memory: MemoryModel, profile: ProfileCache) -> 
     )
 
 
+def _blocking_gain_of_run(plan: RunPlan, memory: MemoryModel, profile: ProfileCache) -> float:
+    settings = plan.settings
+    world = memory.world
+    has_overlapped_rounds = settings.synchroniser == "preduce" and settings.overlap_sync and plan.pipelines > 1
+    if not has_overlapped_rounds or settings.hetero:  # the cost model knows no injected slowdowns
+        return 1.0
+    measured = costs_of_plan(plan, memory, profile)
+    if measured is None:
+        return 1.0
+    with GENERATOR_LOCK:
+        tied = tied_size(profile.model)
+    by_rank = costs_of_ranks(settings, measured, world, profile)
+    return blocking_gain(settings, world.placement, measured, counts=plan.counts, tied=tied, by_rank=by_rank)
+
+
+def blocking_gain(
+    settings: Settings,
+    placement: Placement,
+    profile: Profile,
+    *,
+    counts: Sequence[int],
+    tied: Sequence[TiedSize],
+    by_rank: Sequence[DeviceCosts],
+) -> float:
+    """Return partial reduce's progress with blocking rounds, over that with overlapped ones; 1 if it is unknown."""
+    progress = {}
+    for overlaps in (False, True):
+        costs = layout_costs(with_overlap(settings, overlaps=overlaps), placement, profile, tied, by_rank)
+        efficiency = costs.efficiency(counts)
+        if not efficiency.is_measured:
+            return 1.0
+        progress[overlaps] = efficiency.value / max(costs.batch_s(counts), SHORTEST_S)
+    return progress[False] / progress[True]
+
+
 def _mixed_precision(settings: Settings, memory: MemoryModel) -> tuple[str, float] | None:
     """Return the option for mixed precision on this GPU and the speed of its matrix products, if the run has none."""
     device = memory.world.device
@@ -131,8 +175,9 @@ def predicted_gains(
         return layout_costs(candidate, placement, profile, tied, devices).batch_s(partition)
 
     seconds = {}
-    if settings.synchroniser == "preduce" and not settings.overlap_sync:
-        overlapped = replace(settings, overlap_sync=True)
+    may_overlap = settings.sync_momentum in ("keep", "average")
+    if settings.synchroniser == "preduce" and not settings.overlap_sync and may_overlap:
+        overlapped = with_overlap(settings, overlaps=True)
         if fits(overlapped):
             seconds["--overlap-sync"] = batch_s(overlapped, counts)
     seconds[f"--partition {','.join(map(str, best_counts))}"] = batch_s(settings, best_counts)

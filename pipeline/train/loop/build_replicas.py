@@ -292,6 +292,7 @@ def _make_builder(
             uneven=uneven,
             scales_loss=settings.amp == "fp16",
             replans=current_attempt(os.environ) is not None,
+            stays_ahead=plan.schedule.stays_ahead(plan.spec),
             min_overlapped_bytes=_min_overlapped_bytes(plan),
             consensus_every=settings.consensus_every,
             first_logs=plan.spec.last_worker == 0,

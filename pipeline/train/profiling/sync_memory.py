@@ -21,7 +21,7 @@ from pipeline.sync.registry import AVERAGING, GOSSIPING, IN_PLACE, SERVED, SYNCH
 RING_NEIGHBOURS = 2  # the footprints in the registry are those of a ring
 NCCL_SCRATCH = Footprint(0, 1, 0)  # gossip receives whole tensors on the GPU; an average, only slices
 MEAN_BESIDE_A_BATCH = Footprint(1, 0, 0)  # under 2BW, the next batch runs during a blocking round
-IN_PARTS = Footprint(1.5, 1.5, 1.2)  # under --overlap-sync: the corrections, and the parts that travel
+IN_PARTS = Footprint(1.5, 1.5, 1.2)  # of overlapped rounds: the corrections, and the parts that travel
 IN_PARTS_ON_GPU = Footprint(0, 0, 1.2, staged=1)  # those lie in host memory
 AVERAGED_MOMENT = Footprint(3, 3, 3)  # sent, received, mixed
 OUTER = Footprint(2, 2, 2)  # anchor and momentum, in host memory

@@ -139,12 +139,13 @@ def test_replay_keeps_random_delays_and_slack_between_replicas(layout: str, chan
     assert speed(replay(history, scenario)) == pytest.approx(speed(recorded_spans(improved)), rel=0.02)
 
 
-@thorough(except_cases=["2x3-*--preduce"])
+@thorough(except_cases=["2x3-*--preduce --no-overlap-sync"])
 @pytest.mark.parametrize(
     ("layout", "way"),
     [
-        ("1x4", "--pipeline dp --preduce"),
-        ("2x3", "--pipeline pipedream --preduce"),
+        ("1x4", "--pipeline dp --preduce --no-overlap-sync"),
+        ("2x3", "--pipeline pipedream --preduce --no-overlap-sync"),
+        ("2x3", "--pipeline pipedream --preduce --overlap-sync"),
         ("2x3", "--pipeline hetpipe"),
         ("1x4", "--pipeline dp --sync d_psgd"),
     ],
@@ -181,7 +182,7 @@ def test_a_replayed_exchange_takes_its_recorded_time(way: str, names: str) -> No
 
 
 def test_a_replay_does_not_take_a_round_without_partners_for_an_exchange() -> None:
-    words = "--emulate 100,200,20 --bandwidth 500Mbit --pipeline dp --preduce"
+    words = "--emulate 100,200,20 --bandwidth 500Mbit --pipeline dp --preduce --no-overlap-sync"
     placement = Placement("hosts", ((Device("a", "cpu", 0), Device("b", "cpu", 0)),))
     history = timed(f"{words} --hetero slow:pipeline=1,factor=3", placement)
     settings = settings_of("train_resnet.py", f"--batch-size 8 --momentum 0 --max-steps 60 {words}".split())
@@ -226,7 +227,8 @@ def test_all_reduce_waiting_is_attributed_to_the_slow_replica() -> None:
 
 def test_an_average_waits_for_the_replica_that_pauses() -> None:
     """Weights are averaged when the last member of the group arrives. Until then the others wait, not compute."""
-    history = timed("--pipeline dp --preduce --hetero random:probability=0.1,seconds=0.5 --emulate 100,200", "1x8")
+    pauses = "random:probability=0.1,seconds=0.5"
+    history = timed(f"--pipeline dp --preduce --no-overlap-sync --hetero {pauses} --emulate 100,200", "1x8")
     whole_s = sum(entries[-1].over - entries[0].start for entries in history.values())
     (cause, waited_s), *_ = causes_of_waiting(history).items()
     assert cause == Cause(None, "replicas look for partners, or average weights")

@@ -131,7 +131,7 @@ def test_a_resumed_run_with_other_slices_equals_the_uninterrupted_one(name, dtyp
 SYNCHRONISERS = [
     {},
     {"sync": "local_sgd", "local_steps": 2, "outer": "diloco"},
-    {"sync": "preduce"},
+    {"sync": "preduce", "overlap_sync": False},
     {"sync": "dist_async"},
     {"sync": "preduce", "overlap_sync": True},
     {"sync": "dist_sync"},

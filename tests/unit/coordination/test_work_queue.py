@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import heapq
 from collections import Counter
+from itertools import accumulate
 
 import pytest
 from hypothesis import given, settings
@@ -301,3 +302,25 @@ def test_makespan_is_near_ideal_with_and_without_a_straggler(factor: float) -> N
             heapq.heappush(heap, (time + slowness[pipeline], pipeline))
     assert sum(counts.values()) == 400
     assert now < 400 / sum(1 / each for each in slowness) + 1.5
+
+
+def takes_another(last_s: list[float], *, in_background: bool) -> bool:
+    """Return whether a pipeline whose batches took 1 s, and then `last_s`, gets one of the last two."""
+    queue = WorkQueue(2, even=False)
+    queue.begin(0, 0, 16 + len(last_s) + 2, in_background)
+    run_batches(queue, 0, 1.0, 8)
+    run_batches(queue, 1, 1.0, 8)
+    for k in range(8, 8 + len(last_s)):
+        queue.ask(1, k, 0.0)
+    for k, now in enumerate(accumulate(last_s), 8):
+        queue.done(1, k, 8.0 + now)
+    return queue.ask(1, 8 + len(last_s), 0.0) is not None
+
+
+def test_background_rounds_judge_a_pipeline_by_its_latest_batch_once_slowdowns_have_lasted() -> None:
+    assert not takes_another([5.0, 5.0], in_background=True)
+    assert takes_another([5.0, 5.0], in_background=False), "those times may be waits for another replica"
+    assert takes_another([5.0], in_background=True), "it may be a pause"
+    assert takes_another([5.0, 1.0, 5.0], in_background=True), "the last one was a pause"
+    assert not takes_another([5.0] * 3 + [1.0] * 6 + [5.0], in_background=True), "the last one lasted"
+    assert takes_another([5.0] * 8 + [1.0], in_background=True), "it has recovered"

@@ -21,7 +21,7 @@ MERGED = (2, 1, 1, 1, 3, 1, 5, 1, 1, 2)  # of the 18 blocks, so that there are 8
 JOBS = {
     "overlapped": "--preduce --overlap-sync",
     "deep": "--preduce --overlap-sync --extra-in-flight 2",
-    "preduce": "--preduce",
+    "preduce": "--preduce --no-overlap-sync",
     "allreduce": "",
     "1f1b": "--pipeline 1f1b",
     "2bw": "--pipeline 2bw",

@@ -153,9 +153,9 @@ def test_a_resumable_job_on_fixed_shards_keeps_its_batch_size_and_is_told_the_ro
 
 
 def test_placement_auto_keeps_a_codec_but_never_turns_one_on(planned, capsys):
-    flags = "--global-batch 128 --pipeline dp"
+    flags = "--global-batch 128 --pipeline dp --sync allreduce"
     assert planned(flags, gradients_s=1.0)[1].all_reduce_codec == "int8"
-    train = f"--batch-size 32 {flags} --sync allreduce --profile p.json --placement auto".split()
+    train = f"--batch-size 32 {flags} --profile p.json --placement auto".split()
     assert main(["-c", "c.yml", "--dry-run", "true", SCRIPT, *train]) == 0
     output = capsys.readouterr().out
     assert "layouts: out/plan.py" in output and "--compressor" not in output

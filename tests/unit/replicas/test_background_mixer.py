@@ -24,6 +24,7 @@ from pipeline.replicas.background_mixer import BackgroundMixer
 from pipeline.replicas.flat_params import StageVector
 from pipeline.replicas.health import ReplicaHealth
 from pipeline.replicas.p2p.host_copies import HostCopier
+from pipeline.replicas.p2p.slices import FINE_SLICES
 from pipeline.replicas.p2p.tcp import TcpCommunicator
 from pipeline.replicas.shm.carrier import SharedMemoryCarrier
 from pipeline.replicas.sync_driver import CommContext, MixStats
@@ -62,7 +63,8 @@ class Replica:
         self.stats = MixStats()
         self._queued = []
         communicator = SimpleNamespace(memory=BufferPool(), copier=HostCopier(DEFAULT_WAITER))
-        context = CommContext(self, communicator, self.stats, 0, 0, carrier=self, min_slice_bytes=vector.nbytes)
+        slice_bytes = vector.nbytes * FINE_SLICES // max(parts, FINE_SLICES)  # so that the round may have its parts
+        context = CommContext(self, communicator, self.stats, 0, 0, carrier=self, min_slice_bytes=slice_bytes)
         self.mixer = BackgroundMixer(
             vector,
             context,
@@ -264,7 +266,7 @@ def test_replicas_that_train_during_real_rounds_preserve_their_mean(hosts):
             return group
 
         groups = SimpleNamespace(ready=ready, fenced=False)
-        context = CommContext(groups, p2ps[rank], MixStats(), 0, rank, carrier=carriers[rank], min_slice_bytes=256)
+        context = CommContext(groups, p2ps[rank], MixStats(), 0, rank, carrier=carriers[rank], min_slice_bytes=64)
         guard = RLock()
         runner = ThreadRunner("mixing", longest_s=20)
         mixer = BackgroundMixer(vectors[rank], context, guard=guard, background=runner, now=time.monotonic)

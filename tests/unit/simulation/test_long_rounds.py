@@ -17,7 +17,7 @@ from pipeline.simulation.perf.prediction import predict_job
 from pipeline.sync.model_averaging.partial_reduce import PartialReduce
 
 UPDATE_S = 0.3
-WEIGHT_BYTES = 10**7
+WEIGHT_BYTES = 4 * 10**7  # enough for the most parts that a round may have
 
 
 def predicted(updates_per_round, hetero="0", **more):

@@ -259,6 +259,7 @@ def test_streaming_diloco_hides_the_link_that_blocking_diloco_waits_for() -> Non
 def test_link_bandwidth_bounds_the_run_time(sync: str) -> None:
     """10 MB of weights over 12.5 MB/s. With each synchroniser, both replicas send all weights per average."""
     words = f"--emulate 10,20,10 --batch-size 8 --momentum 0 --max-steps 8 --pipeline dp --sync {sync}"
+    words += " --no-overlap-sync"
     slow, quick = (predicted(f"{words} --bandwidth {rate}", two_hosts()) for rate in ("100Mbit", "100Gbit"))
     over = {(source, to): nbytes for source, to, nbytes in slow.links}
     averages = 2 if sync == "local_sgd" else 8

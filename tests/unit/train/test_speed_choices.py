@@ -15,7 +15,7 @@ from pipeline.models.profile_file import DeviceCosts
 from pipeline.placement import Placement, grid, load_placement, rgpu
 from pipeline.planning.device_types import resized
 from pipeline.train.choices import partitioning
-from pipeline.train.choices.speed_advice import describe_gains, predicted_gains
+from pipeline.train.choices.speed_advice import blocking_gain, describe_gains, predicted_gains
 from pipeline.train.profiling.memory_model import MemoryModel
 from pipeline.train.profiling.profile_cache import ProfileCache
 from pipeline.zoo import make_model
@@ -84,6 +84,17 @@ def test_start_up_names_the_options_that_gain_over_a_fifth():
     assert advice(README, REFERENCE).endswith("faster with --partition 3,4,5,6 (1.4 times)")
     assert "faster with --overlap-sync (" in advice("--preduce", BALANCED)
     assert advice("--preduce", BALANCED, fits=lambda settings: False) == ""
+
+
+def test_start_up_advises_blocking_rounds_only_where_they_are_short():
+    def gain(gbit):
+        profile = on_two_hosts(resnet50(), gbit=gbit)
+        settings = settings_with(f"{README} --accumulate 128 --predict-weights")
+        by_rank = [profile.all_devices[0]] * LAYOUT.size
+        return blocking_gain(settings, LAYOUT, profile, counts=BALANCED, tied=(), by_rank=by_rank)
+
+    assert 1.01 < gain(400) < 1.05
+    assert gain(0.1) < 0.9
 
 
 MIXED_CARDS = replace(
