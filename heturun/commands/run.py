@@ -20,6 +20,7 @@ from heturun.commands import COMMANDS
 from heturun.commands.ddp_option import apply_ddp, as_ddp_job, with_note_on_variables, with_terminals
 from heturun.commands.parser import add_trainer_option, without_dashes, worker_command
 from heturun.commands.split_option import apply_split, with_program_on_first_host
+from heturun.launch.credentials import protect_printed_job
 from pipeline.cluster.slurm_env import in_job, step_tasks
 from pipeline.cluster.tunnel import TUNNEL_VARIABLE
 from pipeline.core.config.output import GRACE_VARIABLE
@@ -173,6 +174,8 @@ def _add_replan_options(parser: Parser) -> None:
 def main(argv: Sequence[str]) -> int:
     """Run a job; return 0, the exit status of the first failing rank, or 128 + signal."""
     options, plan = planned(argv)
+    if options.print:
+        protect_printed_job(plan.command, _given_environment(options.env, os.environ))
     if options.print == "k8s":
         _print_manifest(options, plan)
         return 0
