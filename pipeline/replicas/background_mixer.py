@@ -3,12 +3,12 @@
     training    U4 X4   U5 X5   U6 X6   U7 X7        X adds the corrections that have arrived, and starts a round
     thread          [ 0 1 2 3 4 5 6 7 8 ][ 0 1 ...   if none is running
 
-A round has one group, and takes all parts in order, so all are averaged equally often. Each is read from the live
-weights when its turn comes (`live_weights.py`). Its correction is the group's mean minus what was sent, so the
-corrections of a group cancel. If the round breaks, the parts that have not returned stay as they are.
+A round has one group, and averages all parts in order, so all parts are averaged equally often. Each part is read from
+the live weights when its turn comes (`live_weights.py`). A part's correction is the group's mean minus what was sent,
+so the corrections of a group cancel. If the round breaks, the parts that have not returned stay as they are.
 
-After a round that is longer than an update (`sync/model_averaging/round_parts.py`), all members ask for the next at
-once. A slow pipeline, which would otherwise come late for it, thus attends rounds between its updates.
+After a round that is longer than an update (`sync/model_averaging/round_parts.py`), all members request the next round
+at once. A slow pipeline, which would otherwise come late for that round, thus attends rounds between its updates.
 """
 
 from __future__ import annotations
@@ -38,16 +38,16 @@ from pipeline.report.event_log import EventLog
 from pipeline.stage.profiler_ranges import profiler_range
 from pipeline.sync.model_averaging.round_parts import PARTS_PER_UPDATE, is_long, propose_parts
 
-HISTORY_SIZE = 5  # intervals between updates
-MAX_ROUNDS_PER_UPDATE = 3  # a pipeline that hangs must fall silent, or the coordinator would not find it
+HISTORY_SIZE = 5  # number of intervals between updates that are remembered
+MAX_ROUNDS_PER_UPDATE = 3  # a pipeline that hangs must stop its rounds, or the coordinator would not notice the hang
 
 
 class LiveParts(SlicedVector):
-    """The vector of one round, whose slices are read from the live weights. `x` and `inputs` have only their sizes.
+    """The vector of one round, whose slices are read from the live weights. `x` and `inputs` hold no values.
 
     Attributes:
         began: when the first part was ready to travel.
-        sent_samples, mean_samples: the health's samples of each part.
+        sent_samples, mean_samples: elements that the health check samples from each part, before and after averaging.
     """
 
     def __init__(
@@ -72,7 +72,7 @@ class LiveParts(SlicedVector):
         self.spans = [slice(start, min(start + length, len(shape))) for start in range(0, len(shape), length)]
         self._unread = deque(self.spans)
         self._readings: deque[Reading] = deque()
-        self._travelling: dict[int, tuple[int, Tensor]] = {}  # number -> the step and the values that were read
+        self._travelling: dict[int, tuple[int, Tensor]] = {}  # part -> the step and the values that were read
         self.began = now()
         self.sent_samples: list[Tensor] = []
         self.mean_samples: list[Tensor] = []
@@ -82,11 +82,11 @@ class LiveParts(SlicedVector):
         """Return a part's present values.
 
         Raises:
-            GroupBroken: they are not finite.
+            GroupBroken: the values are not finite.
         """
         ahead = 0
         if self._weights.is_on_gpu:
-            # Copies wait behind the updates that the GPU has queued, so enough are requested to last that long.
+            # Copies wait behind the updates that the GPU has queued, so request enough parts to cover that wait.
             ahead = 1 + PARTS_PER_UPDATE * self._weights.queued_updates()
         while self._unread and len(self._readings) <= ahead:
             self._readings.append(self._weights.start_reading(self._unread.popleft()))
@@ -141,7 +141,7 @@ class BackgroundMixer(NullMixer):
         self._is_draining = False
         self._mixed_at: float | None = None
         self._intervals_s: deque[float] = deque(maxlen=HISTORY_SIZE)
-        self._round_s: float | None = None  # of the last complete round
+        self._round_s: float | None = None  # duration of the last complete round
 
     # --- on the training thread
 
@@ -210,7 +210,7 @@ class BackgroundMixer(NullMixer):
     # --- on the thread of the rounds
 
     def _run_rounds(self) -> None:
-        """Run one round, and further ones for as long as they are long."""
+        """Run one round, and continue with further rounds while each lasts longer than an update."""
         step = self.step
         rounds_at_step = 1
         while self._run_round() and not self._is_draining:
@@ -222,7 +222,7 @@ class BackgroundMixer(NullMixer):
             rounds_at_step += 1
 
     def _run_round(self) -> bool:
-        """Run a round, and return whether its members ask for the next at once."""
+        """Run a round, and return whether its members request the next round at once."""
         context = self._comm_context
         try:
             group = context.record_group(context.groups.ready(self.step, parts=self._proposed_parts()))

@@ -11,8 +11,8 @@ indirectly, within `connect_within` rounds. A stage that is about to miss this b
 join separate components, and keeps other replicas waiting.
 
 Only one stage holds at a time, since two could each wait for a pipeline that the other holds back. Every pipeline can
-reach the holding stage: other stages keep it only until their deadline, and a replica requests a group only after it
-has computed its part.
+reach the holding stage: other stages keep a pipeline only until their deadline, and a replica requests a group only
+after it has computed its part.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class PartialReducePolicy:
         rules = job.rules
         pipelines = job.pipelines
         self.deadline: float | None = None
-        self.waiting: dict[int, None] = {}  # in the order of their arrival
+        self.waiting: dict[int, None] = {}  # the ready pipelines, in the order of their arrival
         self._stage = stage
         self._job = job
         self._max_group = rules.max_group
@@ -41,7 +41,7 @@ class PartialReducePolicy:
         self._limit = ROUNDS_PER_REPLICA * pipelines if rules.connect_within is None else rules.connect_within
         # Start holding early enough to allow for waiting while other stages hold.
         self._spare = min(self._limit // 2, pipelines * (job.stages - 1))
-        self._rounds = 0  # since all replicas were last connected
+        self._rounds = 0  # rounds since all replicas were last connected
         self._components = Components(stage.working)
         self._held = False
         self._splits = pipelines > rules.max_group
@@ -49,6 +49,7 @@ class PartialReducePolicy:
         self._met = [array("q", [0]) * pipelines for _ in range(pipelines)] if self._splits else []
 
     def hide_waits(self) -> None:
+        """Switch an adaptive wait to the longer wait of overlapped rounds, which blocks no replica."""
         if self._job.rules.wait == "adaptive":
             self._wait = WAITS["hidden"](self._job.pipelines)
 

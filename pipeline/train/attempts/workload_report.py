@@ -52,22 +52,22 @@ FLUSHED = "1f1b"
 def device_report(
     device: torch.device, workers_on_host: int, *, shared: bool = False, dtype: torch.dtype = torch.float32
 ) -> DeviceReport:
-    """Measure a device. CPU workers divide their host's memory, and so do those that have `shared` a GPU."""
+    """Measure a device's speed and memory. CPU workers, and workers that have `shared` a GPU, divide the memory."""
     on_gpu = device.type == "cuda"
     speed = benchmark(device, dtype)
     if on_gpu and not shared:
         return DeviceReport(device_memory(device), speed, on_gpu, free_memory(device))
-    # The job's other workers hold an unknown part of this memory, so what is free says nothing.
+    # The job's other workers hold an unknown part of this memory, so the free memory is not reported.
     return DeviceReport(device_memory(device) / workers_on_host, speed, on_gpu)
 
 
 def report_workload(plan: RunPlan, memory: MemoryModel, collectives: Collectives, *, profile: ProfileCache) -> None:
-    """Publish this rank's device, and the workload unless the launcher has it already. All ranks call it.
+    """Publish this rank's `DeviceReport`, and the job's `Workload` unless the launcher has it. All ranks call this.
 
-    Without --replan, the leader publishes only an outline, by which the launcher judges stragglers.
+    Without --replan, the leader publishes only an outline of the workload, by which the launcher judges stragglers.
 
     Raises:
-        SystemExit: with status 0, if the attempt is only for this.
+        SystemExit: with status 0, if the launcher has started this attempt only to measure the model and the devices.
     """
     world = memory.world
     current = current_attempt(os.environ)
@@ -97,7 +97,7 @@ def report_workload(plan: RunPlan, memory: MemoryModel, collectives: Collectives
 
 
 def _could_replan(settings: Settings, task: Task, world: World) -> bool:
-    """Whether --replan would accept this job, and has workers to move work between."""
+    """Return whether --replan would accept this job, and the job has several workers to move work between."""
     is_own_loop = task.train is None and world.amp_source != "trainer"
     if world.size == 1 or world.identity.threads or is_own_loop or reads_in_order(task):
         return False
@@ -136,7 +136,7 @@ def _only_measures() -> bool:
 
 
 def workload_of(plan: RunPlan, memory: MemoryModel, *, profile: ProfileCache, speed: float) -> Workload:
-    """Describe the run to the planner; the blocks are measured unless that has been done for the partition."""
+    """Describe the run to the planner. The blocks are timed, unless choosing the partition has timed them already."""
     settings = plan.settings
     task = memory.task
     world = memory.world
@@ -194,9 +194,9 @@ def least_sizes(
     """Return `Workload.least_samples` and `Workload.least_share` for a job that begins with these settings.
 
     Args:
-        keeps_size: the model runs only on micro-batches of the first size.
+        keeps_size: the model runs only on micro-batches of the size that it began with.
         compares_samples: the loss may depend on which samples share a micro-batch.
-        has_one_stage: the job is data parallelism, whose shares are counted in samples whatever the loss.
+        has_one_stage: the job is data-parallel, so a pipeline's share of a batch is any number of samples.
     """
     schedule = schedule_of(settings.pipeline)
     is_data_parallel = has_one_stage and schedule.flushes
@@ -213,7 +213,7 @@ def least_sizes(
 
 
 def _costs(settings: Settings, memory: MemoryModel, profile: ProfileCache) -> tuple[LayeredModel, Profile]:
-    """Return the model with all its possible cuts, and the costs of those blocks."""
+    """Return the model, divided into blocks at every possible cut, and the costs of those blocks."""
     task = memory.task
     device = memory.world.device
     model = task.model
@@ -222,7 +222,7 @@ def _costs(settings: Settings, memory: MemoryModel, profile: ProfileCache) -> tu
     batch = settings.batch_size if task.emulated_timing else microbatch_size(settings)
     from_file = attempt(profile.read)
     known = None
-    if not isinstance(from_file, UserError):  # a file of another model matters only to the partition, which reports it
+    if not isinstance(from_file, UserError):  # a profile of another model is reported when the partition is chosen
         known = from_file or profile.quick
     if task.emulated_timing:
         costs = emulated_block_costs(settings, [block.name for block in model.blocks], parts=1)
@@ -238,13 +238,13 @@ def _costs(settings: Settings, memory: MemoryModel, profile: ProfileCache) -> tu
     sizes = None
     if not memory.is_ample(settings) and isinstance(model, CutModel):
         sizes = memory.sizes(settings)
-    if sizes is not None and len(sizes.blocks) == len(costs):  # those of the longest samples
+    if sizes is not None and len(sizes.blocks) == len(costs):  # use the memory of the longest samples
         costs = tuple(
             replace(cost, activation_bytes=size.activation_bytes, workspace_bytes=size.workspace_bytes)
             for cost, size in zip(costs, sizes.blocks, strict=True)
         )
     conditions = conditions_of(model, batch=batch, device=device, autocast=AMP[settings.amp])
-    if settings.emulates_profile:  # its device and links, so that the planner cuts as start-up does
+    if settings.emulates_profile:  # use the emulated device and links, so that the planner cuts as start-up does
         known = emulated_profile(settings)
         conditions = replace(conditions, device=known.conditions.device)
     data = ProfiledData(("",) * len(conditions.shapes), tied=tied_size(model))
@@ -259,7 +259,7 @@ def _layout(plan: RunPlan, blocks: int) -> Layout:
 def layout_of(
     settings: Settings, partitions: Partitions, batch_sizes: Sequence[int], *, max_microbatches: int
 ) -> Layout:
-    """Return a run's layout. A schedule of the user's own is described by the built-in one that is most like it."""
+    """Return a run's layout. A user's custom schedule is described as the most similar built-in schedule."""
     schedule = schedule_of(settings.pipeline)
     if not is_plugin(settings.pipeline):
         name = settings.pipeline
@@ -272,13 +272,13 @@ def layout_of(
     shares = [size // gcd(*batch_sizes) for size in batch_sizes]
     if schedule.splits_batches:
         shares = [max(1, round(max_microbatches * size / max(batch_sizes))) for size in batch_sizes]
-    if settings.synchroniser in ASYNCHRONOUS:  # whose last pipeline takes several batches at once
+    if settings.synchroniser in ASYNCHRONOUS:  # a pipeline's batch may be a multiple of --batch-size
         shares = [max(1, share * settings.nominal_batch_size // settings.batch_size) for share in shares]
     return Layout(partitions, tuple(shares), name, settings.num_stages_per_worker)
 
 
 def _may_change_schedule(settings: Settings, task: Task) -> bool:
-    """Whether the schedule is only a default, and 1F1B can replace it."""
+    """Return whether the user has left the schedule to heturun, and 1F1B can replace it."""
     if settings.task == FIT:
         return task.chooses_schedule and settings.stages_per_worker is None
     is_default = settings.pipeline == "pipedream" and not settings.is_chosen("pipeline")
