@@ -45,8 +45,9 @@ from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import max_in_flight, program
 from pipeline.stage.build import make_stage, ties_of
 from pipeline.stage.cuda_timer import make_cuda_timer
-from pipeline.stage.executor import Executor, Hooks
+from pipeline.stage.executor import Executor
 from pipeline.stage.optim.factory import make_optimizer
+from pipeline.stage.protocols import Hooks
 from pipeline.stage.stage import OptimizerFactory, Stage, StageOptions
 from pipeline.transport import WorkerId
 from pipeline.transport.host_staging import StagedTransport

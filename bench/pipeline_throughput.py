@@ -40,7 +40,8 @@ from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import max_in_flight, program
 from pipeline.stage.build import bounds, make_stage
-from pipeline.stage.executor import Executor, Hooks
+from pipeline.stage.executor import Executor
+from pipeline.stage.protocols import Hooks
 from pipeline.transport import WorkerId
 from pipeline.zoo import make_model
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any, Protocol
 
 from pipeline.loading.loader import Batch, MicrobatchSampler
-from pipeline.stage.executor import Hooks
+from pipeline.stage.protocols import Hooks
 
 
 class MicrobatchAugmentation(Protocol):

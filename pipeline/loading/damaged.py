@@ -23,7 +23,7 @@ from pipeline.core.log import get_logger
 from pipeline.errors import DamagedSample, UserError
 from pipeline.loading.loader import Batch, Key, Locatable, MicrobatchSampler, Samples, is_device_normalisable
 from pipeline.loading.own_split import read_example
-from pipeline.stage.executor import Hooks
+from pipeline.stage.protocols import Hooks
 from pipeline.transport.protocol import Transport
 
 logger = get_logger(__name__)

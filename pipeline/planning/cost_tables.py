@@ -45,8 +45,8 @@ from pipeline.planning.all_reduce_time import (
 from pipeline.planning.links import occupied_links
 from pipeline.planning.problem import Assignment, Problem, Strategy, free_links
 from pipeline.schedules.orders import SCHEDULES, Schedule
-from pipeline.schedules.pipedream import has_gradients_to_predict, prediction_cost
 from pipeline.schedules.pipeline_spec import PipelineSpec
+from pipeline.schedules.prediction import has_gradients_to_predict, prediction_cost
 from pipeline.schedules.program import MAX_KEPT_BY_LAYER, peak_versions, recomputed_stages, updates_of
 
 Floats = NDArray[np.float64]

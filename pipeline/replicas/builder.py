@@ -40,8 +40,8 @@ from pipeline.replicas.p2p.slices import MIN_SLICE_BYTES
 from pipeline.replicas.sections import InTurnMixer, SectionMixer, SectionReducer, SectionThreads, UntimedStats
 from pipeline.replicas.sync_driver import CommContext, MixStats
 from pipeline.replicas.synchroniser_reducer import SynchroniserReducer
-from pipeline.stage.executor import NoReducer, Reducer, WeightMixer
 from pipeline.stage.optim.loss_scaler import LossScaler
+from pipeline.stage.protocols import NoReducer, Reducer, WeightMixer
 from pipeline.stage.weights import Weights
 from pipeline.sync.compression.rounded_weights import WeightRounding
 from pipeline.sync.model_averaging.adpsgd import AdPsgd, RoundedAdPsgd

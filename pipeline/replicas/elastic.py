@@ -47,7 +47,7 @@ from pipeline.replicas.sections import SectionMixer, SectionThreads
 from pipeline.replicas.state_transfer import pull_state, state_checksum, without_sync_keys
 from pipeline.replicas.sync_driver import DEFERRED_ERRORS, drive_generator, mean_of
 from pipeline.report.training_log import TrainingLog
-from pipeline.stage.executor import HandBack, Reducer
+from pipeline.stage.protocols import HandBack, Reducer
 from pipeline.stage.weight_average import WeightAverage
 from pipeline.sync.protocol import BaseSynchroniser, is_in_lockstep
 

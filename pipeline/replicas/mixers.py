@@ -32,7 +32,7 @@ from pipeline.replicas.health import NO_CHECKS, Measures, ReplicaHealth
 from pipeline.replicas.momentum import KeepMomentum, MomentumPolicy
 from pipeline.replicas.sync_driver import DEFERRED_ERRORS, UNGUARDED, CommContext, drive_generator
 from pipeline.report.event_log import EventLog
-from pipeline.stage.executor import NoMixer
+from pipeline.stage.protocols import NoMixer
 from pipeline.sync.comm_ops import CommGenerator, Payload
 from pipeline.sync.protocol import BaseSynchroniser
 from pipeline.sync.timing import TIMINGS, MixOp, MixPoint, until_needed

@@ -18,7 +18,7 @@ from torch import Tensor
 from pipeline.loading.batch_assignment import BatchAssignment
 from pipeline.replicas.hand_back import HandBackTerms, Untrained
 from pipeline.report.training_log import TrainingLog
-from pipeline.stage.executor import HandBack, Reducer, WeightMixer
+from pipeline.stage.protocols import HandBack, Reducer, WeightMixer
 from pipeline.stage.weight_average import WeightAverage
 
 

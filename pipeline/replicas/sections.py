@@ -20,7 +20,7 @@ from typing_extensions import override
 from pipeline.replicas.background import BackgroundRunner
 from pipeline.replicas.mixers import DirectMixer, Mixer, NullMixer
 from pipeline.replicas.sync_driver import DEFERRED_ERRORS, MixStats
-from pipeline.stage.executor import Reducer
+from pipeline.stage.protocols import Reducer
 from pipeline.sync.protocol import BaseSynchroniser
 from pipeline.transport.protocol import Tensors
 

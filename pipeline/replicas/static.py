@@ -30,7 +30,7 @@ from pipeline.replicas.host_reduce.rendezvous import HostRendezvous
 from pipeline.replicas.protocol import Participants, ReplicaState
 from pipeline.replicas.reducer import GradientReducer, ReducedSection
 from pipeline.report.training_log import TrainingLog
-from pipeline.stage.executor import HandBack, NoMixer, NoReducer, Reducer
+from pipeline.stage.protocols import HandBack, NoMixer, NoReducer, Reducer
 from pipeline.stage.sections import StageSection, split_stage
 from pipeline.stage.stage import Stage
 from pipeline.stage.state_dict import floating_buffers

@@ -18,8 +18,8 @@ from pipeline.replicas.flat_params import StageVector
 from pipeline.replicas.health import NO_CHECKS, ReplicaHealth, all_finite
 from pipeline.replicas.sync_driver import DEFERRED_ERRORS, CommContext, drive_generator
 from pipeline.replicas.unused import UnusedParameters
-from pipeline.stage.executor import WeightMixer
 from pipeline.stage.optim.loss_scaler import LossScaler
+from pipeline.stage.protocols import WeightMixer
 from pipeline.stage.weights import Weights
 from pipeline.sync.all_gather import all_gather
 from pipeline.sync.comm_ops import CommGenerator

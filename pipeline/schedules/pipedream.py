@@ -23,10 +23,6 @@ from collections.abc import Iterable, Iterator
 from pipeline.core.actions import Action, Op
 from pipeline.schedules.pipeline_spec import PipelineSpec
 
-# The time of a prediction over that of a fused AdamW step, by their passes over memory. That step makes 7.
-TRIAL_STEP_COST = 16 / 7  # also copies the weights and both moments, and takes the gradient's norm and a scaled copy
-LAST_STEP_COST = 8 / 7
-
 
 def pipedream(worker: int, spec: PipelineSpec, feed: Iterable[int]) -> Iterator[Action]:
     """Yield a worker's forwards and backwards."""
@@ -56,20 +52,3 @@ def pipedream_window(worker: int, spec: PipelineSpec) -> int:
     extra_per_boundary, left_over = divmod(spec.depth - spec.stages, max(1, spec.workers - 1))
     later_boundaries = spec.workers - 1 - worker
     return 1 + later_boundaries * (1 + extra_per_boundary) + max(0, left_over - worker)
-
-
-def has_gradients_to_predict(worker: int, spec: PipelineSpec) -> bool:
-    """Return whether some of an update's gradients are back when a predicting worker starts the next update's batches.
-
-    >>> spec = PipelineSpec(stages=4, extra_in_flight=2, accumulate=4, predicts_weights=True)
-    >>> [has_gradients_to_predict(worker, spec) for worker in range(4)]
-    [False, True, True, False]
-    """
-    return spec.predicts_weights_on(worker) and pipedream_window(worker, spec) <= spec.accumulate
-
-
-def prediction_cost(worker: int, spec: PipelineSpec) -> float:
-    """Return the time in which a worker predicts its weights once, as a multiple of its optimiser's step."""
-    if not spec.predicts_weights_on(worker):
-        return 0.0
-    return TRIAL_STEP_COST if has_gradients_to_predict(worker, spec) else LAST_STEP_COST

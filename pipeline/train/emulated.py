@@ -33,7 +33,7 @@ from pipeline.models.partition import stage_ranges
 from pipeline.models.profile_file import BlockCost, Profile, TiedSize, read_profile_file
 from pipeline.planning.device_types import resized
 from pipeline.planning.links import link_between
-from pipeline.schedules.pipedream import prediction_cost
+from pipeline.schedules.prediction import prediction_cost
 from pipeline.settings import Settings
 from pipeline.stage.optim.factory import make_optimizer
 from pipeline.train.choices.layout_costs import runs_over_nccl

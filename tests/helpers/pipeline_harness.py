@@ -19,7 +19,8 @@ from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import max_in_flight, program, updates_of
 from pipeline.stage.build import make_stage, ties_of
-from pipeline.stage.executor import Executor, Hooks, Reducer
+from pipeline.stage.executor import Executor
+from pipeline.stage.protocols import Hooks, Reducer
 from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.stage.stage import StageOptions
 from pipeline.stage.tied_weights import links_of

@@ -54,7 +54,8 @@ from pipeline.simulation.events.p2p import VirtualCommunicator
 from pipeline.simulation.events.parameter_server import VirtualServers
 from pipeline.simulation.events.spec import Fault, VirtualJob
 from pipeline.simulation.events.transport import Pipe, PipeEnd
-from pipeline.stage.executor import Executor, Hooks, look_ahead_for
+from pipeline.stage.executor import Executor, look_ahead_for
+from pipeline.stage.protocols import Hooks
 from pipeline.sync.protocol import BaseSynchroniser, is_in_lockstep
 
 WATCHDOG_TIMEOUTS = 2  # as in `pipeline.train.loop.watchdog`

@@ -28,7 +28,7 @@ from pipeline.simulation.events.engine import Engine
 from pipeline.simulation.perf.job import TimedJob
 from pipeline.simulation.perf.network import HostLinks, ring_bytes
 from pipeline.simulation.perf.worker import TimedSimulation, TimedWorker
-from pipeline.stage.executor import NoReducer, Reducer
+from pipeline.stage.protocols import NoReducer, Reducer
 
 
 class TimedAllReduce:
@@ -122,7 +122,7 @@ class AllReduceSimulation(TimedSimulation, Protocol):
 
 
 class TimedReducer:
-    """One replica's `stage.executor.Reducer`, for the sections that a worker holds.
+    """One replica's `stage.protocols.Reducer`, for the sections that a worker holds.
 
     Args:
         computed: returns when the worker's last computation ended.

@@ -20,7 +20,7 @@ from pipeline.core.actions import Action, Op
 from pipeline.core.launch_costs import MAX_QUEUED_FORWARDS
 from pipeline.placement import Place
 from pipeline.schedules.orders import Program
-from pipeline.schedules.pipedream import has_gradients_to_predict
+from pipeline.schedules.prediction import has_gradients_to_predict
 from pipeline.simulation.events.engine import Engine, Machine, VirtualCondition
 from pipeline.simulation.perf.communicator import SharedSms, TransferKernel
 from pipeline.simulation.perf.job import TimedJob

@@ -30,8 +30,8 @@ from pipeline.hetero.straggler import Straggler, slowed
 from pipeline.loading.batch_assignment import BatchAssignment
 from pipeline.placement import Place
 from pipeline.schedules.orders import Program, schedule_of
-from pipeline.schedules.pipedream import prediction_cost
 from pipeline.schedules.pipeline_spec import PipelineSpec
+from pipeline.schedules.prediction import prediction_cost
 from pipeline.schedules.program import recomputed_stages
 from pipeline.simulation.events.fake_weights import FakeWeights
 from pipeline.simulation.events.transport import Pipe

@@ -10,7 +10,8 @@ from pipeline.loading.loader import Feed, InputSupply
 from pipeline.schedules.orders import Program
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import forward_only
-from pipeline.stage.executor import Executor, Hooks
+from pipeline.stage.executor import Executor
+from pipeline.stage.protocols import Hooks
 from pipeline.transport.protocol import Transport
 
 PART_BATCHES = 16  # per worker, between two chances to give up a validation; the pipeline drains there

@@ -43,8 +43,8 @@ from pipeline.replicas.p2p.slices import MIN_SLICE_BYTES, NUM_SLICES
 from pipeline.replicas.protocol import Replicas
 from pipeline.replicas.static import StaticReplicas
 from pipeline.replicas.synchroniser_reducer import SynchroniserReducer, averages_gradients
-from pipeline.stage.executor import Reducer
 from pipeline.stage.optim.loss_scaler import LossScaler
+from pipeline.stage.protocols import Reducer
 from pipeline.stage.sections import StageSection, split_stage
 from pipeline.stage.stage import Stage
 from pipeline.sync import BaseSynchroniser, make_synchroniser

@@ -45,7 +45,7 @@ from pipeline.report.live_batch import LiveBatch
 from pipeline.report.metrics_logger import run_name
 from pipeline.report.training_log import NullTrainingLog, SynchronousExchange, TrainingLog
 from pipeline.schedules import program as schedules
-from pipeline.stage.executor import HandBack, Inputs
+from pipeline.stage.protocols import HandBack, Inputs
 from pipeline.train.evaluation.best_weights import BestWeights
 from pipeline.train.evaluation.callbacks import TrainerControl
 from pipeline.train.evaluation.evaluator import PredictionOutput, Shard, prefixed

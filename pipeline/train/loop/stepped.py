@@ -47,7 +47,7 @@ from pipeline.replicas.static import StaticReplicas
 from pipeline.report.training_log import NullTrainingLog
 from pipeline.schedules import program as schedules
 from pipeline.schedules.validator import validate
-from pipeline.stage.executor import Hooks
+from pipeline.stage.protocols import Hooks
 from pipeline.sync import make_synchroniser
 from pipeline.train.choices.microbatches import kept_microbatches
 from pipeline.train.evaluation.evaluator import Evaluated, describe_failure

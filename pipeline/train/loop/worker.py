@@ -53,12 +53,13 @@ from pipeline.report.progress import LiveProgress
 from pipeline.report.summary import RankReport
 from pipeline.report.training_log import NullTrainingLog, TrainingLog
 from pipeline.schedules import program as schedules
-from pipeline.schedules.pipedream import has_gradients_to_predict
+from pipeline.schedules.prediction import has_gradients_to_predict
 from pipeline.settings import Settings
 from pipeline.stage.build import make_stage
 from pipeline.stage.cuda_timer import REFERENCE_BACKWARDS, CudaTimer, make_cuda_timer
-from pipeline.stage.executor import Executor, Hooks, look_ahead_for
+from pipeline.stage.executor import Executor, look_ahead_for
 from pipeline.stage.gpu_progress import GpuProgress
+from pipeline.stage.protocols import Hooks
 from pipeline.stage.run_ahead import run_ahead_limit
 from pipeline.stage.sections import split_stage
 from pipeline.stage.stage import Stage, StageOptions

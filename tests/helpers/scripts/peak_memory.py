@@ -20,9 +20,10 @@ from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import max_in_flight, program
 from pipeline.stage.build import make_stage
-from pipeline.stage.executor import Executor, Hooks
+from pipeline.stage.executor import Executor
 from pipeline.stage.memory_estimate import estimate_memory
 from pipeline.stage.optim.factory import make_optimizer
+from pipeline.stage.protocols import Hooks
 from pipeline.zoo import make_model
 
 

@@ -27,9 +27,10 @@ from pipeline.replicas.sync_driver import CommContext, MixStats
 from pipeline.replicas.synchroniser_reducer import SynchroniserReducer
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.stage.build import make_stage
-from pipeline.stage.executor import Executor, Hooks, NoMixer, NoReducer
+from pipeline.stage.executor import Executor
 from pipeline.stage.optim.factory import make_optimizer
 from pipeline.stage.optim.gradient_stash import GradientStash
+from pipeline.stage.protocols import Hooks, NoMixer, NoReducer
 from pipeline.stage.stage import OptimizerFactory, Stage, StageOptions
 from pipeline.stage.weights import Weights
 from pipeline.sync import make_synchroniser

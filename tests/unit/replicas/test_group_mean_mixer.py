@@ -23,7 +23,8 @@ from pipeline.replicas.shm.outbox import Outbox
 from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import program
-from pipeline.stage.executor import Executor, Hooks
+from pipeline.stage.executor import Executor
+from pipeline.stage.protocols import Hooks
 from pipeline.sync.model_averaging.partial_reduce import PartialReduce
 from pipeline.transport import shared_memory
 from pipeline.transport.local import local_transports

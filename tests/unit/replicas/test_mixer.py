@@ -25,7 +25,8 @@ from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import program
 from pipeline.stage.build import make_stage
-from pipeline.stage.executor import Executor, Hooks
+from pipeline.stage.executor import Executor
+from pipeline.stage.protocols import Hooks
 from pipeline.stage.stage import Stage
 from pipeline.sync import BaseSynchroniser
 from pipeline.sync.comm_ops import Payload

@@ -4,8 +4,8 @@ import pytest
 
 from pipeline.core.actions import parse, render
 from pipeline.schedules import passes
-from pipeline.schedules.pipedream import LAST_STEP_COST, TRIAL_STEP_COST, prediction_cost
 from pipeline.schedules.pipeline_spec import PipelineSpec
+from pipeline.schedules.prediction import LAST_STEP_COST, TRIAL_STEP_COST, prediction_cost
 
 
 def test_a_program_that_ends_after_its_first_batch_still_applies_that_gradient():

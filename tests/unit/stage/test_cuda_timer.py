@@ -15,7 +15,8 @@ from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import forward_only, program
 from pipeline.stage.build import make_stage
 from pipeline.stage.cuda_timer import CudaTimer
-from pipeline.stage.executor import Executor, Hooks
+from pipeline.stage.executor import Executor
+from pipeline.stage.protocols import Hooks
 from pipeline.transport.local import local_transports
 from tests.helpers.pipeline_harness import OPTIMIZERS, Job, cuts, small_mlp
 

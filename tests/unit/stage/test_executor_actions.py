@@ -12,7 +12,8 @@ from pipeline.models.criterion import Classification
 from pipeline.models.layered import Block, LayeredModel
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.stage.build import make_stage
-from pipeline.stage.executor import Executor, Hooks, NoMixer
+from pipeline.stage.executor import Executor
+from pipeline.stage.protocols import Hooks, NoMixer
 from pipeline.stage.stage import StageOptions
 from pipeline.transport.local import local_transports
 from tests.helpers.pipeline_harness import Job, classification_batch, run_threads, small_mlp

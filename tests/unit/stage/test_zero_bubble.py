@@ -11,7 +11,7 @@ from torch.utils.checkpoint import checkpoint
 
 from pipeline.models.layered import Block, LayeredModel
 from pipeline.replicas import comm_overlap
-from pipeline.stage.executor import NoReducer
+from pipeline.stage.protocols import NoReducer
 from pipeline.stage.split_backward import can_split
 from pipeline.stage.stage import StageOptions
 from pipeline.transport.local import local_transports

@@ -22,8 +22,8 @@ from pipeline.replicas.p2p.packing import pack, unpack
 from pipeline.replicas.synchroniser_reducer import SynchroniserReducer
 from pipeline.settings import Settings
 from pipeline.stage.build import make_stage
-from pipeline.stage.executor import NoMixer
 from pipeline.stage.optim.factory import make_optimizer
+from pipeline.stage.protocols import NoMixer
 from pipeline.stage.stage import Stage, StageOptions
 from pipeline.sync import make_synchroniser
 from pipeline.sync.comm_ops import CommGenerator, Exchange, Locate, Payload, ReplicaContext

@@ -1,0 +1,27 @@
+"""Which of the rules in `stage/weight_prediction.py` a PipeDream worker can use, and what that rule costs."""
+
+from __future__ import annotations
+
+from pipeline.schedules.pipedream import pipedream_window
+from pipeline.schedules.pipeline_spec import PipelineSpec
+
+# The time of a prediction over that of a fused AdamW step, by their passes over memory. That step makes 7.
+TRIAL_STEP_COST = 16 / 7  # also copies the weights and both moments, and takes the gradient's norm and a scaled copy
+LAST_STEP_COST = 8 / 7
+
+
+def has_gradients_to_predict(worker: int, spec: PipelineSpec) -> bool:
+    """Return whether some of an update's gradients are back when a predicting worker starts the next update's batches.
+
+    >>> spec = PipelineSpec(stages=4, extra_in_flight=2, accumulate=4, predicts_weights=True)
+    >>> [has_gradients_to_predict(worker, spec) for worker in range(4)]
+    [False, True, True, False]
+    """
+    return spec.predicts_weights_on(worker) and pipedream_window(worker, spec) <= spec.accumulate
+
+
+def prediction_cost(worker: int, spec: PipelineSpec) -> float:
+    """Return the time in which a worker predicts its weights once, as a multiple of its optimiser's step."""
+    if not spec.predicts_weights_on(worker):
+        return 0.0
+    return TRIAL_STEP_COST if has_gradients_to_predict(worker, spec) else LAST_STEP_COST
