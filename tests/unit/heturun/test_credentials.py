@@ -1,9 +1,11 @@
 """Tokens and passwords in a command: how they are found, and that `heturun top` and printed jobs do not show them."""
 
 import shlex
+from contextlib import redirect_stdout
 
 import pytest
 
+from heturun.commands.run import main
 from heturun.launch.credentials import hide_secrets, secrets_in, without_secrets
 from heturun.launch.supervisor.status_server import FILE, serve_status
 
@@ -45,3 +47,16 @@ def test_top_lists_a_job_without_its_token(tmp_path):
     server = serve_status(tmp_path, ["train.py", "--hub_token", "hf_abc"], lambda seconds: None)
     server.close()
     assert "train.py --hub_token '***'" in (tmp_path / FILE).read_text()
+
+
+@pytest.mark.parametrize("kind", ["slurm", "k8s"])
+@pytest.mark.parametrize(("flags", "mode"), [(["--hub_token", "hf_abc"], 0o600), (["--epochs", "2"], 0o644)])
+def test_only_its_owner_can_read_a_printed_job_with_a_token(tmp_path, monkeypatch, kind, flags, mode):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "train.py").touch()
+    printed = tmp_path / "job.txt"
+    with printed.open("w") as file, redirect_stdout(file):
+        printed.chmod(0o644)
+        assert main(["-w", "2", "--print", kind, "--ddp", "python3", "train.py", *flags]) == 0
+    assert flags[1] in printed.read_text()
+    assert printed.stat().st_mode & 0o777 == mode
