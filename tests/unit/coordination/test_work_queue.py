@@ -307,13 +307,12 @@ def test_makespan_is_near_ideal_with_and_without_a_straggler(factor: float) -> N
 def takes_another(last_s: list[float], *, in_background: bool) -> bool:
     """Return whether a pipeline whose batches took 1 s, and then `last_s`, gets one of the last two."""
     queue = WorkQueue(2, even=False)
-    queue.begin(0, 0, 16 + len(last_s) + 2, in_background)
-    run_batches(queue, 0, 1.0, 8)
+    queue.begin(0, 0, 8 + len(last_s) + 20 + 2, in_background)
     run_batches(queue, 1, 1.0, 8)
-    for k in range(8, 8 + len(last_s)):
-        queue.ask(1, k, 0.0)
     for k, now in enumerate(accumulate(last_s), 8):
+        queue.ask(1, k, 0.0)
         queue.done(1, k, 8.0 + now)
+    run_batches(queue, 0, 1.0, 20)
     return queue.ask(1, 8 + len(last_s), 0.0) is not None
 
 

@@ -69,5 +69,6 @@ def test_a_program_without_a_model_is_warned_once_a_minute_after_it_seems_to_tra
 def test_a_command_whose_dependency_is_missing_says_how_to_install_it(tmp_path, monkeypatch, capsys):
     (tmp_path / "hosts.yml").write_text("nodes: [{host: localhost, workers: 1, chief: true}]")
     monkeypatch.setitem(sys.modules, "yaml", None)
+    monkeypatch.delitem(sys.modules, "pipeline.core.io.yaml_loader", raising=False)
     assert main(["-c", str(tmp_path / "hosts.yml"), "--dry-run", "true"]) == 2
-    assert "needs yaml; install heturun again, without --no-deps" in capsys.readouterr().err
+    assert "needs yaml; install it, or heturun without --no-deps" in capsys.readouterr().err
