@@ -16,10 +16,10 @@ from pipeline.core.loading_time import Loading
 
 EVERY_S = 0.5
 MARKS = 20
-WARM_UP_UPDATES = 4  # in which replicas select kernels and fill their loaders, each at its own pace
+WARM_UP_UPDATES = 4  # early updates, in which replicas select kernels and fill their loaders at their own pace
 RECENT_WAITS = 32
-RECENT_READS = 128  # at most, from which the loading time is taken
-READING_S = 1.0  # and only those of this time up to the newest, so that one stall does not seem to last
+RECENT_READS = 128  # the loading time is averaged over at most this many reads
+READING_S = 1.0  # only reads this close to the newest one count, so that one stall does not seem to last
 
 
 class Mark(NamedTuple):
@@ -148,12 +148,12 @@ class LiveStats:
         """Note how long it has taken to read some training samples.
 
         Args:
-            processes: the number of loader processes, of which one has read them; 0 for the training process.
+            processes: the number of loader processes, one of which has read the samples; 0 for the training process.
         """
         self._reads.append(_Read(self._now(), seconds, samples, processes))
 
     def loading(self) -> Loading | None:
-        """Return the recent loading time, or None if this worker reads nothing that a smaller share would spare it."""
+        """Return the recent loading time, or None if this worker reads no data whose cost depends on its share."""
         reads = self._reads.copy()
         if not reads:
             return None

@@ -81,13 +81,13 @@ def run_name(name: str, *, now: datetime) -> str:
     return name or now.strftime("%Y-%m-%d_%H-%M-%S")
 
 
-MAX_POINTS = 4096  # of the loss curve; every checkpoint stores it, which takes about 2 kB of memory a point
+MAX_POINTS = 4096  # points of the loss curve; every checkpoint stores the curve, at about 2 kB of memory a point
 
 
 class Losses:
     """The loss curve, from the sums of all pipelines, some of which report late.
 
-    Beyond `MAX_POINTS` updates, it keeps every second, then every fourth and so on, and all of the `open_updates` last.
+    Beyond `MAX_POINTS` updates, it keeps every second point, then every fourth and so on, and the last `open_updates`.
 
     >>> losses = Losses(lambda sums: {"loss": sums["loss"] / sums["samples"]})
     >>> losses.add(1, {"loss": 2.0, "samples": 1.0})
@@ -145,7 +145,7 @@ class MetricsLogger:
     `validations` holds (update, loss), and `reached` (bytes sent between replicas, accuracy), for each validation.
     `extra` values (bubble, memory_bytes ...) go only to the writers. With `sdpipe`, the lines have SDPipe's words
     and count epochs from 0; otherwise from 1, as the progress bar does. The writers always count from 0. Every
-    record also has what `totals` returns. With `step_lines`, those are printed instead, and an epoch gets no line.
+    record also has what `totals` returns. With `step_lines`, its lines are printed instead, and an epoch gets no line.
     """
 
     def __init__(
@@ -173,11 +173,11 @@ class MetricsLogger:
 
     @property
     def curve(self) -> list[tuple[float, float]]:
-        """The loss by update, over all pipelines; that of a long run is thinned."""
+        """The loss by update, over all pipelines; a long run's curve is thinned."""
         return self.losses.points()
 
     def start(self, epochs: int, iterations: int, *, begun_epochs: int | None = None, **extra: Any) -> None:
-        """Log the start of the run; the line gives the `begun_epochs` of one that ends sooner."""
+        """Log the start of the run; for a run that ends before `epochs`, the line gives `begun_epochs`."""
         if self._step_lines is None:
             self.info(training_line(begun_epochs or epochs, iterations, sdpipe=self._sdpipe))
         self._write("start", {"epochs": epochs, "iterations": iterations, **extra})
@@ -206,7 +206,7 @@ class MetricsLogger:
         """Log and return the values of a window that ends at `batch` of the epoch and `update` of the run.
 
         All pipelines together trained `samples` in its `seconds`; `sums` has the metrics reported so far. The line
-        also shows those of `extra` that are `printed`.
+        also shows the values of `extra` that are named in `printed`.
         """
         means = self._criterion.means(sums)
         speed = samples / seconds if seconds > 0 else 0.0
@@ -248,7 +248,7 @@ class MetricsLogger:
     def validation(
         self, *, epoch: int, update: int, sums: Sums, trained_epochs: float | None = None, **extra: Any
     ) -> None:
-        """Log a validation; `sums` covers the whole validation set, and `extra` is all its metrics, if it has more."""
+        """Log a validation; `sums` covers the whole validation set; `extra` has all metrics, if any go beyond sums."""
         means = self._criterion.means(sums)
         line_format = self._criterion.log_format.validation
         if self._step_lines is None:

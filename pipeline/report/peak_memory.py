@@ -27,7 +27,7 @@ def peak_memory_bytes(device: str) -> int:
 
         return int(torch.cuda.max_memory_allocated(device))
     if is_switched_on(os.environ, TRIAL):
-        with suppress(OSError, KeyError):  # only Linux tells
+        with suppress(OSError, KeyError):  # only Linux has this file
             status = Path("/proc/self/status").read_text(encoding="utf-8", errors="replace")
             kilobytes = dict(re.findall(r"(\w+):\s+(\d+) kB", status))
             return 1024 * (int(kilobytes["VmHWM"]) - int(kilobytes["RssFile"]))

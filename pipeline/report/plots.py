@@ -13,7 +13,7 @@ from pipeline.core.trace import Span, format_stages, kind, number, stage_of, sta
 
 Curve = Sequence[tuple[float, float]]  # (update, loss)
 
-BOXES = {op.value: op.traits.box for op in Op}  # by the letters of an action
+BOXES = {op.value: op.traits.box for op in Op}  # an action's letters -> its box style
 PALEST = 0.6  # how far the colour of a worker's last stage is blended towards white
 _DPI = 110
 
@@ -102,7 +102,7 @@ def draw_accuracy_over_bytes(path: str | Path, reached: Curve) -> None:
 def draw_distances(path: str | Path, found: Mapping[float, Sequence[float]], *, best: float | None, title: str) -> None:
     """Write a PNG of the relative consensus distance per gossip round, for each step size.
 
-    The best one is drawn thicker; diverging ones leave the plot at the top.
+    The best step size's curve is drawn thicker; diverging curves leave the plot at the top.
     """
     names = {stepsize: f"{stepsize:.2g}" + (", the best" if stepsize == best else "") for stepsize in found}
     curves = {names[stepsize]: [1.0, *distances] for stepsize, distances in found.items()}
@@ -159,7 +159,7 @@ def draw_scaling(path: str | Path, found: Mapping[str, Sequence[tuple[int, float
 
 
 def _upper_edge(curve: Curve) -> float:
-    """Return 1.5 times the highest finite training loss, or inf without one."""
+    """Return 1.5 times the highest finite training loss, or inf if no loss is finite."""
     return 1.5 * max((loss for _, loss in curve if math.isfinite(loss)), default=math.inf)
 
 

@@ -49,7 +49,7 @@ class LauncherProgress:
 class BarProgress:
     """Draws a bar in the terminal's last line, at most every `INTERVAL_S`; what the process prints appears above it.
 
-    It has no thread, which could hold the lock of the bar or of the stream when a loader process is forked.
+    It uses no thread, since a thread could hold the bar's or the stream's lock when a loader process is forked.
     """
 
     INTERVAL_S = 0.1
@@ -84,7 +84,7 @@ class BarProgress:
 
 
 def _above_bar(console: Any, stream: TextIO) -> Any:
-    """Return a stand-in for a standard stream, which rich then uses in place of its own. Forks write past the bar."""
+    """Return a proxy for a standard stream, which rich uses in place of its own. Forked processes bypass the bar."""
     from rich.file_proxy import FileProxy
 
     owner = os.getpid()

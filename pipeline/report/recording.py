@@ -38,10 +38,10 @@ class Recording(NamedTuple):
 
 
 def write_recording(folder: str | Path, recording: Recording) -> Path:
-    """Write one rank's file, replacing that of an earlier run.
+    """Write one rank's file, replacing an earlier run's file.
 
     Raises:
-        UserError: it cannot be written.
+        UserError: the file cannot be written.
     """
     report = recording.report
     folder = Path(folder)

@@ -1,13 +1,13 @@
 """Keep the batches of updates that float16 has skipped out of the mean metrics.
 
-Their sums travel under other keys, so they are exchanged, added and stored like any others.
+Their sums are stored under other keys, so they are exchanged, added and saved like any other sums.
 """
 
 from __future__ import annotations
 
 from pipeline.report.log_format import Sums
 
-OVERFLOWS = "float16 overflows"  # the key of a further sum: the updates that any stage has skipped
+OVERFLOWS = "float16 overflows"  # key of an extra sum: the number of updates that any stage has skipped
 _SKIPPED = "skipped "
 
 
@@ -27,7 +27,7 @@ def all_samples(sums: Sums) -> float:
 
 
 def for_means(sums: Sums) -> dict[str, float]:
-    """Return the sums of the updates that were made; if there are none, those of the skipped ones.
+    """Return the sums of the updates that were made; if there are none, the sums of the skipped updates.
 
     >>> skipped = set_aside({"loss": float("inf"), "samples": 2.0})
     >>> for_means(skipped), for_means(skipped | {"loss": 3.0, "samples": 4.0})

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from pipeline.loading.epochs import StepSchedule
 from pipeline.report.log_format import metrics_text
 
-RECENT_LINES = 10  # whose speed predicts the time left
+RECENT_LINES = 10  # the speed over this many lines predicts the time left
 
 
 class _Mark(NamedTuple):
@@ -26,7 +26,7 @@ class _Mark(NamedTuple):
 
 
 class TimeLeft:
-    """Predicts the rest of a run from its recent speed, and from the share that validations and checkpoints have had.
+    """Predicts a run's remaining time from its recent speed and the share of time in validations and checkpoints.
 
     The first window includes warming up, so it counts only until there is a second.
     """
@@ -38,7 +38,7 @@ class TimeLeft:
         self._recent = deque[_Mark](maxlen=RECENT_LINES + 1)
 
     def after_window(self, batches: int, *, trained_s: float, window_batches: int, window_s: float) -> float:
-        """Return the seconds left after a window; `batches` and `trained_s` are those of the whole job."""
+        """Return the seconds left after a window; `batches` and `trained_s` are the whole job's totals."""
         now = _Mark(batches, trained_s, self._clock())
         self._first = self._first or now
         self._recent.append(now)
@@ -55,7 +55,7 @@ class StepLines:
     """Formats the progress and the validations of a run.
 
     Args:
-        extra_updates: returns how many more updates than steps the job has made, since pipelines were missing.
+        extra_updates: returns how many more updates than steps the job has made because pipelines were missing.
         only_evaluates: the run has no length, since it reads no training data.
     """
 

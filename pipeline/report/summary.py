@@ -65,7 +65,7 @@ class RankReport:
     versions: int
     peak_bytes: int
     bytes_sent: int
-    bytes_between_hosts: int = 0  # of those, its share of what all-reduce has sent to other hosts
+    bytes_between_hosts: int = 0  # the part of `bytes_sent` that is this rank's share of inter-host all-reduce
     mixing: Mapping[str, Any] | None = None  # statistics of mixing: counts of group sizes, waited_s, ...
     busy_s: float | None = None  # seconds spent computing; if None, estimated from `spans`
     reduce_s: float | None = None  # seconds spent waiting for all-reduce; None in an elastic job, or without replicas
@@ -109,7 +109,7 @@ def totals(reports: Sequence[RankReport], job: Totals | None = None) -> dict[str
     """Return the job's totals. All stages of a pipeline see the same samples, so only one of them counts.
 
     Args:
-        job: what it has trained over all its attempts.
+        job: the job's counters over all its attempts.
     """
     speeds: dict[int, float] = {}
     for report in reports:
@@ -174,7 +174,7 @@ def mixing_text(reports: Sequence[RankReport]) -> str:
     waited = sum(replica_seconds(mixing) for mixing in mixed) / max(1e-9, sum(report.seconds for report in reports))
     lost = sorted({pipeline for mixing in mixed for pipeline in mixing["lost"]})
     parts.append(f"workers waited for their replicas {waited:.1%} of the time")
-    spans = [mixing["staleness"] for mixing in mixed if mixing.get("staleness")]  # of rounds in the background
+    spans = [mixing["staleness"] for mixing in mixed if mixing.get("staleness")]  # background rounds only
     if spans:
         parts.append(f"a round spans {sum(spans) / len(spans):.1f} updates, up to {max(spans):.1f} on one worker")
     sent = sum(mixing.get("mixed_bytes", 0) for mixing in mixed)
@@ -216,7 +216,7 @@ def staleness_text(reports: Sequence[RankReport]) -> str:
 
 
 def whole_job_text(reports: Sequence[RankReport], job: Totals | None) -> str:
-    """Say what the whole job has trained, if the reports cover only a part of that."""
+    """Say what the whole job has trained, if the reports cover only a part of the job."""
     if job is None or not _was_interrupted(reports, job):
         return ""
     attempts = "1 attempt" if job.attempt == 1 else f"{job.attempt} attempts"
@@ -250,7 +250,7 @@ def terminal_width(reports: Sequence[RankReport]) -> int:
     """Return the width that this process's lines may have, or 0 without a terminal."""
     if (columns := os.environ.get(COLUMNS, "")).isdigit():
         prefixes = (len(f"[{report.host}/{report.stage}/{report.pipeline}] ") for report in reports)
-        return max(1, int(columns) - max(prefixes, default=0))  # the launcher puts one before each line
+        return max(1, int(columns) - max(prefixes, default=0))  # the launcher puts a prefix before each line
     return 0 if "HETURUN_CONTROL" in os.environ else shutil.get_terminal_size((0, 0)).columns
 
 
@@ -272,9 +272,9 @@ def write_reports(
 
     Args:
         reached: (bytes exchanged between replicas, accuracy) at each validation.
-        plots: whether to draw any.
-        job: what it has trained over all its attempts.
-        cores: those that the job has on the host of the lowest rank.
+        plots: whether to draw the plots.
+        job: the job's counters over all its attempts.
+        cores: the number of cores that the job has on the host of the lowest rank.
 
     Raises:
         UserError: a file cannot be written.
@@ -352,7 +352,7 @@ _COLUMNS = (
 )
 
 
-_DISPENSABLE = ("weight versions", "idle", "device", "sent", "busy")  # in a narrow terminal, in this order
+_DISPENSABLE = ("weight versions", "idle", "device", "sent", "busy")  # dropped in this order in a narrow terminal
 
 
 def _cells(report: RankReport) -> list[str]:

@@ -1,6 +1,6 @@
 """Send a run's metrics to Weights & Biases and MLflow, under the names that transformers' Trainer gives them.
 
-Each tracker has a thread of its own, so one that fails or does not answer never holds up training.
+Each tracker has its own thread, so a tracker that fails or does not answer never holds up training.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 
 logger = get_logger(__name__)
 
-CLOSE_S = 60.0  # for all trackers to write what is left
-MAX_FAILURES = 5  # in a row, after which a tracker is given up
+CLOSE_S = 60.0  # time allowed for all trackers to write their remaining records
+MAX_FAILURES = 5  # a tracker is disabled after this many consecutive failures
 PROJECT = "heturun"
 RUN_TAG = "heturun.run"
 
@@ -43,7 +43,7 @@ class Tracker(Protocol):
 
 
 class WandB:
-    """Writes to the script's own W&B run, or else to one in $WANDB_PROJECT."""
+    """Writes to the script's own W&B run, or else to a run in $WANDB_PROJECT."""
 
     def __init__(self) -> None:
         self._wandb = import_module("wandb")
@@ -57,7 +57,7 @@ class WandB:
                 id=os.environ.get("WANDB_RUN_ID", run),
                 name=name or None,
                 resume="allow",
-                settings={"console": "off"},  # it would replace sys.stdout
+                settings={"console": "off"},  # W&B's console capture would replace sys.stdout
             )
         self._run.config.update(dict(config), allow_val_change=True)
         self._run.define_metric("train/global_step")
@@ -76,7 +76,7 @@ class WandB:
 
 
 class MLflow:
-    """Writes to the script's own MLflow run, or else to one in $MLFLOW_EXPERIMENT_NAME."""
+    """Writes to the script's own MLflow run, or else to a run in $MLFLOW_EXPERIMENT_NAME."""
 
     def __init__(self) -> None:
         self._mlflow = import_module("mlflow")

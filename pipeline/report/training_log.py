@@ -65,7 +65,7 @@ class MetricsExchange(Protocol):
     """The exchange of metric sums between a job's last stages.
 
     Attributes:
-        in_step: whether all of them make the same updates at the same time.
+        in_step: whether all last stages make the same updates at the same time.
     """
 
     in_step: bool
@@ -149,13 +149,13 @@ class TrainingLog:
         is_logging_rank: whether this rank prints and writes; it may change during the run.
         length: returns the number of samples of a global batch.
         run_name: the name of TensorBoard's directory, the same on every rank; `restore` may replace it.
-        own_writer: gets every event on this rank, and two of this pipeline alone: `update`, whose sums may still be on
-            the device, and `pipeline`, its means over an epoch.
+        own_writer: gets every event on this rank, and two events about this pipeline alone: `update`, whose sums may
+            still be on the device, and `pipeline`, the means over an epoch.
         clock: the clock, in seconds.
         recover: as for `DivergenceCheck`.
-        of_updates: what the record of the start says about an update, such as its global batch.
+        of_updates: facts about an update, such as its global batch size, for the `start` record.
         on_window: called with the batches done and the values of every progress line.
-        live_batch: that of an elastic job.
+        live_batch: tracks an elastic job's global batch as pipelines leave and join.
         loss_scale: under float16, returns the loss scale, and the overflows that this pipeline has had to report.
     """
 
@@ -184,8 +184,8 @@ class TrainingLog:
     ) -> None:
         self._live_batch = live_batch
         self._loss_scale = loss_scale
-        self._own_overflows = 0  # that are in this pipeline's sums already
-        self._skipped_updates = 0  # of all pipelines
+        self._own_overflows = 0  # overflows already counted in this pipeline's sums
+        self._skipped_updates = 0  # total over all pipelines
         self._step_lines: StepLines | None = None
         if settings.logs_steps:
             self._step_lines = StepLines(
@@ -193,7 +193,7 @@ class TrainingLog:
             )
         self._of_updates = of_updates
         self._on_window = on_window
-        self._grad_norm: float | None = None  # of the last update
+        self._grad_norm: float | None = None  # the last update's gradient norm
         self._settings = settings
         self._step_schedule = step_schedule
         self._is_logging_rank = is_logging_rank
@@ -227,9 +227,9 @@ class TrainingLog:
         self._updates = list[float]()
         self._were_skipped = list[bool]()
         self.own_loss: float | None = None  # this pipeline's last loss read from the device
-        self._own: list[Row] = []  # read from the device, not yet shared
-        self._window: list[Row] = []  # of all pipelines, since the last line
-        self._epoch_sums: dict[str, float] = {}  # of this pipeline
+        self._own: list[Row] = []  # rows read from the device, not yet shared
+        self._window: list[Row] = []  # all pipelines' rows since the last line
+        self._epoch_sums: dict[str, float] = {}  # this pipeline's sums in the current epoch
         self._window_start: Totals | None = None  # None until the next update
         self._window_busy = 0.0
         self._batches = 0
@@ -237,7 +237,7 @@ class TrainingLog:
         self._mixed: Mapping[str, float] = {}  # the mixing statistics at the end of the last epoch
 
     def _open_writers(self, is_first_event: bool) -> tuple[ScalarWriter, ...]:
-        """Return TensorBoard's writer and that of the metrics file. Only the run's start may fail for their paths."""
+        """Return the TensorBoard writer and the metrics file's writer. A bad path raises only at the run's start."""
         directory = Path(self._settings.runs) / self._run_name
         open_board = partial(TensorBoard, directory, means=tuple(self._means({})))
         board = None
@@ -261,7 +261,7 @@ class TrainingLog:
 
     @property
     def _metrics_path(self) -> Path | None:
-        """--metrics; by default a file in --out, which a run that trains nothing leaves as it is."""
+        """The path of --metrics; by default a file in --out, unless the run trains nothing."""
         if self._settings.metrics is not None:
             return Path(self._settings.metrics)
         if self._settings.evaluate or self._step_schedule.start >= self._step_schedule.total_batches:
@@ -300,7 +300,7 @@ class TrainingLog:
         """Discard the open window after this pipeline has (re)joined, since its speed would be wrong."""
         self._window_start = None
         self._window = []
-        self._read(check=False)  # these losses are of the weights that it had before
+        self._read(check=False)  # these losses belong to the weights from before the join
         self._watch.reset()
         if self._live_batch is not None:
             self._live_batch.joined()
@@ -313,7 +313,7 @@ class TrainingLog:
                 self.warning(line)
 
     def finished(self, batches: int) -> None:
-        """State the number of updates at the end of a run, if it differs from that of its steps."""
+        """Log the number of updates at the end of a run, if it differs from the number of steps."""
         if self._live_batch is not None:
             self._live_batch.reach(self._step_schedule.updates_after(batches))
             self.info(self._live_batch.closing_line())
@@ -419,7 +419,7 @@ class TrainingLog:
         return line_due(before, self._batches, every=every, per_epoch=per_epoch)
 
     def _read(self, *, check: bool = True) -> None:
-        """Read this pipeline's sums from the device, which waits for it."""
+        """Read this pipeline's sums from the device, which waits for the device."""
         new_rows: list[Row] = []
         for update, is_skipped, row in zip(self._updates, self._were_skipped, self._unread.take().each(), strict=True):
             new_rows.append((update, set_aside(row) if is_skipped else row))
@@ -497,7 +497,7 @@ class TrainingLog:
         update = self._step_schedule.updates_after(batches)
         samples = all_samples(sums)
         skips_lost_shares = self._live_batch is not None and self._live_batch.skips
-        if not self._listeners.in_step and not skips_lost_shares:  # a lost pipeline has taken its sums with it
+        if not self._listeners.in_step and not skips_lost_shares:  # a lost pipeline's sums are lost with it
             samples = max(samples, float(self.totals.of_epoch().trained_samples))
         self.log.epoch(
             epoch=(batches - 1) // self._step_schedule.batches_per_epoch,
@@ -508,7 +508,7 @@ class TrainingLog:
             seconds=self.totals.of_epoch().trained_s,
             **extra,
         )
-        if self._step_schedule.ends_epoch(batches):  # otherwise the run ends here, and a resumed one finishes the epoch
+        if self._step_schedule.ends_epoch(batches):  # otherwise the run ends here, and a resumed run finishes the epoch
             self._epoch_sums = {}
             self.totals.end_epoch()
 
@@ -650,7 +650,7 @@ def mixed_since(before: Mapping[str, float], now: Mapping[str, float]) -> dict[s
 
 
 class LoggingRankWriter:
-    """A writer that opens the real ones when this rank first logs as the logging rank.
+    """A writer that opens the real writers when this rank first logs as the logging rank.
 
     Args:
         open_writers: takes whether this is the run's first event, and returns the writers.
@@ -688,7 +688,7 @@ class LoggingRankWriter:
 
 
 def _continues_run(settings: Settings) -> bool:
-    """Return whether a resume carries its run on, and neither evaluates it nor branches into another --checkpoint."""
+    """Return whether a resume continues its run, and neither evaluates it nor branches into another --checkpoint."""
     if settings.evaluate:
         return False
     if settings.attempt is None and settings.resume and settings.checkpoint:

@@ -1,4 +1,4 @@
-"""Metric writers: JSON lines and TensorBoard, and one that keeps their records while a disk is full."""
+"""Metric writers: JSON lines, TensorBoard, and a wrapper that keeps their records while a disk is full."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ class ScalarWriter(Protocol):
 
 
 class RetryingWriter:
-    """A writer whose records wait while the real one fails, and which then opens that anew. It never raises for a disk.
+    """Queues records while the real writer fails, and reopens that writer to retry. A disk error never raises.
 
     The first retry comes with the next record, and the pauses then double. `close` makes a last attempt.
 
     Args:
-        name: of the destination, for the warnings.
-        reopen: returns a writer that continues the destination.
-        writer: the one to begin with, if it is open already.
+        name: the destination's name, for the warnings.
+        reopen: returns a writer that appends to the destination.
+        writer: the initial writer, if one is open already.
     """
 
     def __init__(
@@ -58,7 +58,7 @@ class RetryingWriter:
         self._writer = writer
         self._clock = clock
         self._waiting = deque[tuple[str, Mapping[str, Any]]](maxlen=MAX_WAITING_RECORDS)
-        self._pause_s = 0.0  # after the next failure; 0 while all is well
+        self._pause_s = 0.0  # pause after the next failure; 0 while writes succeed
         self._retry_at = 0.0
 
     def write(self, event: str, values: Mapping[str, Any]) -> None:
@@ -83,7 +83,7 @@ class RetryingWriter:
             try:
                 self._writer.write(*self._waiting[0])
             except OSError:
-                with suppress(OSError):  # it has failed already
+                with suppress(OSError):  # the writer has failed already
                     self._writer.close()
                 self._writer = None
                 raise
@@ -101,7 +101,7 @@ class RetryingWriter:
 
 
 def _reason(error: BaseException) -> str:
-    """Return the system's words for a failed write, or for what kept a writer from opening."""
+    """Return the system's error message for a failed write, or for a writer that could not be opened."""
     if isinstance(error, UserError) and error.__context__ is not None:
         error = error.__context__
     return getattr(error, "strerror", None) or str(error)
@@ -131,7 +131,7 @@ class JsonLines:
                 written += os.write(self._file.fileno(), line[written:])
         except OSError:
             if written:
-                with suppress(OSError):  # a pipe cannot take it back
+                with suppress(OSError):  # a pipe cannot be truncated
                     self._file.truncate(self._file.seek(-written, os.SEEK_CUR))
             raise
         self._line_break = b""
@@ -154,7 +154,7 @@ class TensorBoard:
 
     Args:
         means: the names of the criterion's metrics; each gets a tag in every group.
-        purge_step: the first update of a resumed run; TensorBoard hides what was logged from there on before.
+        purge_step: the first update of a resumed run; TensorBoard hides earlier records of this and later updates.
 
     Raises:
         UserError: the directory cannot be written.
@@ -246,7 +246,7 @@ class TensorBoard:
         self._writer.close()
 
 
-GROUPS = "groups_of_"  # followed by a size, the key of the number of groups of that size
+GROUPS = "groups_of_"  # key prefix: "groups_of_N" is the number of groups of size N
 
 
 def group_sizes(values: Mapping[str, Any]) -> dict[int, float]:

@@ -22,7 +22,7 @@ from pipeline.errors import UserError
 from pipeline.schedules.orders import SCHEDULES, schedule_of
 from pipeline.schedules.pipeline_spec import PipelineSpec
 
-SPLITTING = FilteredNames(SCHEDULES, lambda schedule: schedule.splits_batches)  # into micro-batches, with one update
+SPLITTING = FilteredNames(SCHEDULES, lambda schedule: schedule.splits_batches)  # one update for a batch's micro-batches
 INTERLEAVING = FilteredNames(SCHEDULES, lambda schedule: schedule.interleaves)
 V_SHAPED = FilteredNames(SCHEDULES, lambda schedule: schedule.v_shaped)
 ZERO_BUBBLE = FilteredNames(SCHEDULES, lambda schedule: schedule.splits_backward)
@@ -158,7 +158,7 @@ class ScheduleConfig(TrainingConfig):
         super().__post_init__()
         if isinstance(counts, tuple):
             self._divide_batch(counts)
-        elif self.microbatch_counts and max(self.microbatch_counts) != counts:  # one count has replaced them
+        elif self.microbatch_counts and max(self.microbatch_counts) != counts:  # a single count has replaced the list
             object.__setattr__(self, "microbatch_counts", None)
         if any(
             self.microbatches_of(pipeline) > size
@@ -238,11 +238,11 @@ class ScheduleConfig(TrainingConfig):
         return replace(self, pipeline=name)
 
     def of_pipeline(self, pipeline: int) -> Self:
-        """Return the config of a job in which all pipelines have this one's batch size and micro-batches."""
+        """Return the config of a job in which all pipelines have this pipeline's batch size and micro-batches."""
         return self._undivided(self.batch_size_of(pipeline), self.microbatches_of(pipeline))
 
     def without_shares(self) -> Self:
-        """Return the config with one batch size, as typed or else the largest, and the mean of several counts."""
+        """Return the config with one batch size (as typed, or else the largest) and the mean micro-batch count."""
         counts = self.microbatch_counts
         count = min(sum(counts) // len(counts), self.nominal_batch_size) if counts else self.microbatches
         return self._undivided(self.nominal_batch_size, count)
@@ -252,10 +252,10 @@ class ScheduleConfig(TrainingConfig):
         return replace(self, batch_size=batch_size, microbatches=count, microbatch_counts=None, **unset)
 
     def lags_norm(self, workers: int) -> bool:
-        """Return whether a gradient norm, if one is needed, follows the lagged rule; one worker's is always exact."""
+        """Return whether a gradient norm, if needed, follows the lagged rule; a single worker's norm is exact."""
         if not schedule_of(self.pipeline).flushes:
             return self.norm_rule != "exact" and workers > 1
-        if self.norm_rule == "lagged":  # with a plug-in, which is not loaded when the options are checked
+        if self.norm_rule == "lagged":  # possible with a plug-in, which is not loaded when the options are checked
             problem = _NO_FLUSH.problem.format(given="--norm-rule lagged", other=self.pipeline)
             raise UserError(problem, remedy=_NO_FLUSH.remedy)
         return False
@@ -273,7 +273,7 @@ class ScheduleConfig(TrainingConfig):
 
     @property
     def num_microbatches(self) -> int:
-        """The most micro-batches in a batch: as given; else 4 (at most the batch size), or 1 if none is split."""
+        """The most micro-batches in a batch: as given; else 4 (at most the batch size), or 1 without splitting."""
         if self.microbatches is not None:
             return self.microbatches
         return min(DEFAULT_MICROBATCHES, self.smallest_batch_size) if self.pipeline in SPLITTING else 1

@@ -12,7 +12,7 @@ computations. All compute the same sequence of events, and each keeps its own pa
 every send blocks until it is received, so the programs cannot deadlock, whatever the real costs. Receives are launched
 together with their sends, ahead of the actions that use them.
 
-A transfer starts only after the computations that precede it, so it is hidden only by those that lie between its
+A transfer starts only after the computations that precede it, so it is hidden only by the computations between its
 exchange and its use. Where further batches are in flight, messages therefore get a nominal delay (`nominal_delay`):
 
     stage 0    F5 XS B3 XR F6 XS B4 XR         gradient 4 travels during F6
@@ -42,9 +42,9 @@ _EXCHANGES = {(True, False): Op.EXCHANGE_SEND, (False, True): Op.EXCHANGE_RECV, 
 def nominal_delay(spec: PipelineSpec, source: int, to: int) -> int:
     """Return the nominal time from the exchange of an activation or its gradient to its use.
 
-    Each extra batch in flight across a boundary adds a forward and a backward to its round trip. The gradient gets one
-    forward of that, and the activation the rest. With more, the earlier stage would get further ahead, and its kernels
-    would hold SMs all the time. If no pass can run beside a transfer, it gets nothing, so that both directions cross.
+    Each extra batch in flight across a boundary adds a forward and a backward to its round trip. The gradient's delay
+    is one forward, the activation's the rest. A longer gradient delay would put the earlier stage further ahead, and
+    its kernels would hold SMs all the time. If no pass can overlap a transfer, it is 0, so that both directions cross.
 
     >>> spec = PipelineSpec(stages=3, in_flight=6)
     >>> [nominal_delay(spec, *ends) for ends in ((0, 1), (1, 0), (1, 2), (2, 1))]
@@ -69,13 +69,13 @@ class _OrderedWorker:
     busy_until: int = 0
     norm_sent: int = -1  # the micro-batch of its last lagged norm
     queued: dict[int, list[str]] = field(default_factory=dict)  # peer -> channels of messages not yet launched
-    # Launched messages that it has not yet used, each as the time from which it may.
+    # Launched messages that the worker has not yet used, each as the earliest time of its use.
     arrivals: dict[Partner, deque[int]] = field(default_factory=lambda: defaultdict(deque))
     peak_arrived: Counter[Partner] = field(default_factory=Counter)
 
     @property
     def must_launch(self) -> bool:
-        """Whether it has to wait for a busy peer; tied parameters are not urgent, and may be launched later."""
+        """Whether the worker must wait for a busy peer; tied parameters are not urgent, and may be launched later."""
         return any(channel[0] in URGENT for channels in self.queued.values() for channel in channels)
 
     def state(self, origin: int, now: int) -> Hashable:
@@ -89,7 +89,7 @@ class _OrderedWorker:
         return at, max(0, self.busy_until - now), norm_sent, queued, arrivals
 
     def wakes_at(self) -> list[int]:
-        """Return the times at which its computation ends, and at which its next messages arrive."""
+        """Return the times at which the worker's computation ends, and at which its next messages arrive."""
         return [self.busy_until, *(times[0] for times in self.arrivals.values() if times)]
 
     def step(self) -> Iterator[WorkerAction]:
@@ -129,14 +129,14 @@ class VirtualPipeline:
         self._spec = spec
         self._now = 0
         self.workers = [_OrderedWorker(number, actions) for number, actions in enumerate(programs)]
-        self._exchanges = Counter[tuple[int, int]]()  # so far, by pair
+        self._exchanges = Counter[tuple[int, int]]()  # number of exchanges so far, by pair of workers
 
     def is_past(self, microbatch: int) -> bool:
         """Return whether every worker's next action is of a later micro-batch."""
         return all(worker.at is not None and worker.at.microbatch > microbatch for worker in self.workers)
 
     def state(self, *, origin: int) -> Hashable:
-        """At a tick, return all that decides the further events, with micro-batches counted from `origin`."""
+        """At a tick, return the state that determines all later events, with micro-batches counted from `origin`."""
         return tuple(worker.state(origin, self._now) for worker in self.workers)
 
     def events(self) -> Iterator[WorkerAction]:
@@ -208,7 +208,10 @@ class VirtualPipeline:
                 yield from worker.step()
 
     def _must_launch(self, worker: _OrderedWorker) -> bool:
-        """A reduction by section may wait, through another pipeline, for the worker that a tied gradient goes to."""
+        """Return whether the worker must launch its queued messages before it continues.
+
+        A reduction by section may wait, through another pipeline, for the worker that a tied gradient goes to.
+        """
         reduces = self._spec.by_section and worker.at is not None and worker.at.op is Op.REDUCE
         return worker.must_launch or (reduces and bool(worker.queued))
 

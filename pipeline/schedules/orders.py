@@ -72,11 +72,11 @@ class Schedule:
 
     @property
     def spans_updates(self) -> bool:
-        """Whether it flushes once per update, and not after each accumulated batch."""
+        """Whether the schedule flushes once per update, and not after each accumulated batch."""
         return self.order in (one_forward_one_backward, zero_bubble, zero_bubble_h2)
 
     def stays_ahead(self, spec: PipelineSpec) -> bool:
-        """Return whether the first stage always reads a batch in its program before a later stage needs it in its own.
+        """Return whether the first stage's program always reads a batch before a later stage's program needs it.
 
         The transfers of tied weights lengthen the first stage's steps, so it then reads fewer batches ahead.
         """
@@ -104,7 +104,7 @@ def one_forward_one_backward(worker: int, spec: PipelineSpec, feed: Iterable[int
 
 
 def zero_bubble(worker: int, spec: PipelineSpec, feed: Iterable[int]) -> Program:
-    """Yield the ZB-H1 order, interleaved if a worker holds several stages; in the V placement, that of ZB-V.
+    """Yield the ZB-H1 order, interleaved if a worker holds several stages; in the V placement, the ZB-V order.
 
     Worker w runs its weight gradients w backwards late, so every worker has as many micro-batches in flight as the
     first. If a forward and both halves of a backward take equally long, the bubble is a third of 1F1B's.
@@ -119,7 +119,7 @@ def zero_bubble(worker: int, spec: PipelineSpec, feed: Iterable[int]) -> Program
 def zero_bubble_h2(worker: int, spec: PipelineSpec, feed: Iterable[int]) -> Program:
     """Yield the ZB-H2 order: workers run twice as far ahead as in ZB-H1, and postpone twice as many weight gradients.
 
-    No worker then waits within an update, and the first begins the next one while the others finish theirs.
+    No worker then waits within an update, and the first worker begins the next update while the others finish theirs.
     """
     for microbatches in _between_flushes(feed, spec):
         yield from _split_backwards(interleaved_order(worker, spec, microbatches, stride=2), worker, lag=2 * worker)
@@ -259,7 +259,7 @@ def compute_order(feed: Iterable[int], window: int) -> Program:
 def interleaved_order(worker: int, spec: PipelineSpec, batch: Iterable[int], *, stride: int | None = None) -> Program:
     """Return the order up to a flush: the worker's stages take turns, each on a group of at least W micro-batches.
 
-    With W workers, a group's first micro-batch has then passed all others when its next stage here is due. With equal
+    With W workers, a group's first micro-batch has then passed all workers when its next stage here is due. With equal
     groups the bubble is (W - 1) / (V M) of the time that M micro-batches take on V stages per worker, for any M >= W.
 
     Several stages per worker mean more messages to wait for. To hide them, workers run twice as far ahead of the last
@@ -279,7 +279,7 @@ def interleaved_order(worker: int, spec: PipelineSpec, batch: Iterable[int], *, 
 
 
 def v_order(worker: int, spec: PipelineSpec, batch: Iterable[int], *, split: bool = False) -> Program:
-    """Yield the order up to a flush in the V placement: that of ZB-V, with whole backwards unless `split`.
+    """Yield the ZB-V order up to a flush in the V placement, with whole backwards unless `split`.
 
     With W workers, each holds at most 2 W forwards of its two stages, as much as the first worker does under 1F1B.
     """
@@ -287,7 +287,7 @@ def v_order(worker: int, spec: PipelineSpec, batch: Iterable[int], *, split: boo
     down = worker
     up = spec.stages - 1 - worker
     rest = spec.workers - worker
-    # f, b, w: the next forward, backward and weight gradients of the earlier stage; F, B, W: those of the later one
+    # f, b, w: the next forward, backward and weight gradients of the earlier stage; F, B, W: the later stage's
     warm_up = "f" * (2 * rest - 1) + "Ff" * worker + "FBW" * rest
     steady = "fbwFBW" * max(spec.workers - 1, len(numbers) - spec.workers)
     cool_down = "bB" * worker + "bw" * rest + "W" * worker + "w" * worker

@@ -3,9 +3,9 @@
     warm-up      cycle        cycle  cycle  ...  cyc|le, drain
     simulated    simulated    repeated              | simulated again, on a feed without the repeated cycles
 
-The built-in schedules are periodic once the pipeline is full. So when the simulation returns to an earlier state, but
-for the micro-batches' numbers, all that lay between repeats as long as the feed goes on as before. The result equals
-that of `with_exchanges`, and the feed is read at the same points, where its waits cannot deadlock.
+The built-in schedules are periodic once the pipeline is full. So when the simulation returns to an earlier state, apart
+from the micro-batches' numbers, the actions in between repeat as long as the feed continues as before. The result
+equals that of `with_exchanges`, and the feed is read at the same points, where its waits cannot deadlock.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from pipeline.schedules.orders import Program
 from pipeline.schedules.pipeline_spec import PipelineSpec
 
 ProgramsFor = Callable[[Iterable[int]], Sequence[Program]]  # a feed -> all workers' programs, without exchanges
-MAX_RECORDED = 200_000  # actions in which a cycle is looked for
+MAX_RECORDED = 200_000  # the search for a cycle stops after this many actions
 
 
 class _Feed:
@@ -29,7 +29,7 @@ class _Feed:
 
     Attributes:
         numbers: the micro-batches read so far.
-        is_regular: whether it has not ended, its numbers are consecutive, and its updates evenly spaced.
+        is_regular: whether the feed has not ended, its numbers are consecutive, and its updates evenly spaced.
     """
 
     def __init__(self, feed: Iterable[int], spec: PipelineSpec) -> None:
@@ -68,9 +68,9 @@ class _Cycle(NamedTuple):
 
 def periodic_order(programs_for: ProgramsFor, feed: Iterable[int], worker: int, spec: PipelineSpec) -> Program:
     """Yield the program of `worker` with its exchanges, for a schedule whose order is periodic."""
-    exchanges = Counter[int]()  # by peer
+    exchanges = Counter[int]()  # number of exchanges so far, by peer
     for action in _actions(programs_for, _Feed(feed, spec), worker, spec):
-        if action.op.traits.is_exchange:  # these count on, whatever is repeated or left out
+        if action.op.traits.is_exchange:  # exchanges are numbered consecutively, whatever is repeated or left out
             yield Action(action.op, exchanges[action.peer], action.peer)
             exchanges[action.peer] += 1
         else:
@@ -87,13 +87,13 @@ def _actions(programs_for: ProgramsFor, feed: _Feed, worker: int, spec: Pipeline
 def _simulate_until_cycle(
     pipeline: VirtualPipeline, feed: _Feed, worker: int, spec: PipelineSpec
 ) -> Generator[Action, None, _Cycle | None]:
-    """Yield the worker's actions up to the end of the first cycle, which is returned; or all, if there is none."""
+    """Yield the worker's actions up to the end of the first cycle and return the cycle; without a cycle, yield all."""
     period = spec.microbatches * spec.accumulate * max(1, spec.mixing)
     entries: list[Action | None] = []
     num_read = 0
     updates = [0] * spec.workers
     last_of_warm_up = 0
-    seen: dict[Hashable, int] = {}  # state -> the entries up to it
+    seen: dict[Hashable, int] = {}  # state -> the number of entries up to that state
     events = pipeline.events_and_ticks()
     for event in events:
         entries += [None] * (len(feed.numbers) - num_read)

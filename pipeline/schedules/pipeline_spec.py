@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from pipeline.core.actions import Action
 
-TieLink = tuple[int, int]  # two workers: the owner of tied parameters, and one with copies of them
+TieLink = tuple[int, int]  # two workers: the owner of tied parameters, and a worker with copies of them
 
 
 class Partner(NamedTuple):
@@ -63,11 +63,11 @@ class PipelineSpec:
         paced: whether a staleness gate precedes every forward.
         norm: whether the global gradient norm is computed before every update.
         lagged_norm: whether that norm takes the other workers' parts from `workers` updates before, without waiting.
-        ties: the links that carry tied parameters; `tie` is shorthand for a single one.
+        ties: the links that carry tied parameters; `tie` is shorthand for a single link.
         ties_sent_before: whether the caller sends the tied weights before the program, which then sends none.
         ordered: whether all device transfers are launched in one shared order (`launch_order.py`).
-        waits_for_transfers: whether no computation can start beside those transfers, as with cuDNN's BatchNorm.
-        by_section: whether the replicas have other partitions, so that a reduction may depend on any of their workers.
+        waits_for_transfers: whether no computation can start during those transfers, as with cuDNN's BatchNorm.
+        by_section: whether the replicas' partitions differ, so that a reduction may depend on any of their workers.
     """
 
     stages: int
@@ -131,7 +131,7 @@ class PipelineSpec:
         return self.worker_of(self.stages - 1)
 
     def predicts_weights_on(self, worker: int) -> bool:
-        """Return whether a worker predicts weights; the last one never runs ahead of an update."""
+        """Return whether a worker predicts weights; the last worker never runs ahead of an update."""
         return self.predicts_weights and worker < self.workers - 1
 
     def reserved_transfers(self, worker: int) -> dict[int, int]:
