@@ -89,13 +89,13 @@ if _is_worker and not _is_split and DDP_ENTRY not in sys.orig_argv:
     from pipeline.cluster.early_device import is_importing_hook, select_gpu_early
 
     if not is_importing_hook():  # a DDP program chooses its own GPU, and needs all ranks
-        select_gpu_early()  # a worker of any launcher, whose script may load its model next
+        select_gpu_early()  # this is a worker of some launcher, and its script may load the model next
         from pipeline.core.rank_reads import note_reads
         from pipeline.unchanged.accelerate_state import note_prepared_loaders
 
         note_reads()
         note_prepared_loaders()
-        if STARTED_FOR in os.environ and "RANK" in os.environ:  # its script may build TrainingArguments next
+        if STARTED_FOR in os.environ and "RANK" in os.environ:  # the script may build TrainingArguments next
             from pipeline.unchanged.accelerate_state import prepare_worker
 
             prepare_worker()

@@ -26,7 +26,7 @@ logger = get_logger("pipeline.api.ddp_automatic")
 
 AUTOMATIC_HOOKS = RegistryEntry(entry_point="pipeline.api.ddp_automatic:AutomaticHooks", help="runs in the workers")
 WHEN_WRAPPING = RegistryEntry(entry_point="pipeline.api.ddp_wrappers:when_wrapping", help="runs in the workers")
-PATIENCE_S = 60.0  # for a DDP model, once the program seems to train without one
+PATIENCE_S = 60.0  # how long to wait for a DDP model, once the program seems to train without DDP
 POLL_S = 1.0
 
 
@@ -47,7 +47,7 @@ class ModelWatch:
 
     def _on_wrapper(self, wrapper: Any, model: Any) -> None:
         if self._hooks is None:
-            self._hooks = load(AUTOMATIC_HOOKS)()  # not with torch, whose importer may be the hook's own module
+            self._hooks = load(AUTOMATIC_HOOKS)()  # not in on_torch: the hook's own module may be importing torch
             self._step_hook.remove()
         self._hooks.watch(wrapper, model)
 
@@ -78,7 +78,7 @@ def _has_children() -> bool:
     if not hasattr(os, "waitid"):  # macOS
         return False
     try:
-        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)  # it neither blocks nor reaps
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)  # neither blocks nor reaps
     except ChildProcessError:
         return False
     return True
@@ -91,7 +91,7 @@ def main(words: Sequence[str]) -> None:
     program.switch_interpreter(DDP_ENTRY)
     program.set_import_path()
     ignore_root_logger()
-    order_communicators(os.environ)  # the hook's communicators run beside the program's
+    order_communicators(os.environ)  # the hook's communicators run concurrently with the program's
     asks_for_help = bool({"-h", "--help"} & set(program.arguments))
     watch = ModelWatch(program.name, may_warn=os.environ.get("RANK", "0") == "0" and not asks_for_help)
     when_imported("torch", watch.on_torch)  # the program may first set torch's variables

@@ -5,9 +5,9 @@
 There is one agent per host with the local and ssh launchers, and one per rank under mpirun. If the connection breaks,
 the launcher sends "stop" or mpirun sends SIGTERM, each process group gets SIGTERM and, after a grace period, SIGKILL.
 
-While the workers would save a checkpoint on SIGTERM or SIGUSR1, the agent reports those signals instead, and stays.
-If it then loses the launcher, it sends SIGTERM and grants the job's whole grace period, which mpirun's daemon is kept
-from cutting short.
+While the workers would save a checkpoint on SIGTERM or SIGUSR1, the agent reports those signals and keeps running.
+If it then loses the launcher, it sends SIGTERM and grants the job's whole grace period. It suspends mpirun's daemon,
+which would cut that period short.
 
 The agent needs only the standard library and `cryptography`. It spawns from its main thread, because PR_SET_PDEATHSIG
 fires when the spawning thread exits.
@@ -53,7 +53,7 @@ GRACE_S = DEADLINES.terminate_s
 MPIRUN_GRACE_S = 0.4  # mpirun itself sends SIGKILL a second after its SIGTERM
 ABORT_GRACE_S = 0.3  # time for a rank that called MPI_Abort to exit with its own status
 DRAIN_S = 0.5  # time to drain output after an exit; a grandchild may keep the pipe open
-LAST_WORDS_S = 0.1  # for the output of a process that has crashed to be queued before its exit
+LAST_WORDS_S = 0.1  # time to queue a crashed process's output before its exit is reported
 LOOPBACK = "127.0.0.1"  # the advertised address of a single-host job
 CONNECT_S = 20.0
 CLOSE_S = 5.0
@@ -72,7 +72,7 @@ class StopRequest(NamedTuple):
 
     what: str
     ranks: frozenset[int] | None = None  # None: all
-    number: int = 0  # of the signal
+    number: int = 0  # signal number
 
 
 class Child:
@@ -94,7 +94,7 @@ class Child:
                 os.killpg(self.process.pid, signum)
 
     def pass_signal(self, number: int) -> None:
-        """Deliver a signal as it came: a terminal's to the process group, any other to the process alone."""
+        """Deliver a signal as a shell would: SIGINT and SIGHUP to the process group, others to the process alone."""
         if number in (signal.SIGINT, signal.SIGHUP):
             self.signal(number)
         elif self.process.poll() is None:
@@ -118,11 +118,11 @@ class Agent:
         self.abandoned = False  # the launcher disconnected before the processes had exited
         self.job_ended = False  # the launcher has ended the whole job
         self.held = False  # whether the workers save on a signal
-        self.saving_s = 0.0  # their grace period
-        self.may_outlive_launcher = False  # to save
-        self.preempted = threading.Event()  # set when the launcher has asked them to
+        self.saving_s = 0.0  # the workers' grace period for saving
+        self.may_outlive_launcher = False  # whether the workers may still save after the launcher is lost
+        self.preempted = threading.Event()  # set when the launcher has asked the workers to save
         self.parent_pid = os.getppid()
-        self.program_rank: int | None = None  # under --split
+        self.program_rank: int | None = None  # rank that runs the user's program under --split
 
     def run(self, start: wire.ControlMessage) -> None:
         changes = {
@@ -134,7 +134,7 @@ class Agent:
         }
         self.program_rank = start.get("program_rank")
         self.may_outlive_launcher = bool(start.get("may_outlive_launcher"))
-        if "umask" in start:  # the launcher's, so that all hosts write alike into a shared directory
+        if "umask" in start:  # use the launcher's umask, so that all hosts set the same permissions
             os.umask(start["umask"])
         for process in start["processes"]:
             self._spawn(process, start["directory"], changes, start.get("ignored", ()))
@@ -178,8 +178,8 @@ class Agent:
     def _sits_out(self, number: int) -> bool:
         """Return whether the workers get to save after this signal.
 
-        The parent's death also arrives as SIGTERM. It ends them, unless it is part of a signal to the whole job, or
-        comes from the launcher's death.
+        The parent's death also arrives as SIGTERM. That ends the workers, unless the parent died from a signal to the
+        whole job or from the launcher's death.
         """
         if not self.held or number not in PREEMPTION_SIGNALS:
             return False
@@ -332,7 +332,7 @@ def with_threads(env: dict[str, str]) -> dict[str, str]:
 
 
 def advertised_address(address: str | None, interface: str | None, connected: str) -> str:
-    """Return the address to advertise to other hosts: that of `interface`, else `address`, else `connected`.
+    """Return the address to advertise to other hosts: the address of `interface`, else `address`, else `connected`.
 
     `connected` is the local address of the connection to the launcher.
     """
@@ -452,7 +452,7 @@ def _key(options: argparse.Namespace) -> str:
         return key
     if not options.key_on_stdin:
         return os.environ["HETURUN_KEY"]
-    with open(0, "rb", buffering=0, closefd=False) as unbuffered:  # what follows is a program's input
+    with open(0, "rb", buffering=0, closefd=False) as unbuffered:  # the rest of stdin is the program's input
         return unbuffered.readline().decode().strip()
 
 

@@ -33,7 +33,7 @@ BACKING_VARIABLES = (  # segment directories of Open MPI 5, Open MPI 4 and one-s
 )
 DAEMONS = ("prted", "orted")
 REMOVE_S = 2.0
-SAVING_S = 600.0  # for a suspended daemon's other agents, which end after the grace period
+SAVING_S = 600.0  # longest wait for a suspended daemon's other agents, which end after the grace period
 DISMISS = b"."
 
 
@@ -161,7 +161,7 @@ def end_daemon(starter: int) -> None:
 def suspend_daemon(starter: int) -> None:
     """Suspend mpirun's daemon on this host until `end_daemon`, so that its ranks can save without the launcher.
 
-    Once it misses mpirun it kills them, and if it exits they abort. Their messages do not pass through it.
+    The daemon kills the ranks once it loses mpirun, and they abort if it exits. Their messages do not pass through it.
     """
     _signal_daemon(starter, signal.SIGSTOP)
 

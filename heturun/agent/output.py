@@ -1,4 +1,4 @@
-"""Turn a process's output into lines, also those of a progress bar that rewrites one line."""
+"""Split a process's output into lines, including the states of a progress bar that rewrites one line."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from collections.abc import Iterator
 from typing import IO
 
 LONGEST_LINE_BYTES = 1 << 16
-SHORTEST_PAUSE_S = 3.0  # between two states of a bar
+SHORTEST_PAUSE_S = 3.0  # shortest time between two shown states of a progress bar
 LONGEST_PAUSE_S = 60.0
-PAUSE_SHARE = 0.05  # of the bar's age, which keeps the log of a long one short
+PAUSE_SHARE = 0.05  # the pause is this fraction of the bar's age, which keeps the log of a long bar short
 TERMINAL_ROWS = 24
 
-# What a live display, such as a bar from rich, writes to begin, to erase its last line and each one above, and to end.
+# Codes that a live display, such as rich's, writes to begin, to erase its last line and each line above, and to end.
 _HIDE_CURSOR = b"\x1b[?25l"
 _ERASE_LINE = b"\r\x1b[2K"
 _ERASE_ABOVE = b"\x1b[1A\x1b[2K"
@@ -28,14 +28,14 @@ _SHOW_CURSOR = b"\x1b[?25h"
 _SEPARATORS = re.compile(
     b"(\n|%b)" % b"|".join(map(re.escape, (_HIDE_CURSOR, _ERASE_LINE, _ERASE_ABOVE, _SHOW_CURSOR)))
 )
-_CURSOR_CODES = re.compile(r"\x1b\[[0-9;?]*[A-Za-ln-z]")  # all but those for colours, which end in m
+_CURSOR_CODES = re.compile(r"\x1b\[[0-9;?]*[A-Za-ln-z]")  # all codes except colour codes, which end in m
 _CONTROL_CODES = re.compile(r"\x1b(\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(\x07|\x1b\\)|[ -/]*[0-~])?|[\x07\x08]")
 
 
 class LineBuffer:
     """Splits output into lines. Times are passed in.
 
-    Of a line that is rewritten with carriage returns, it gives the last state, and before that one from time to time.
+    A line that is rewritten with carriage returns yields its last state, and an intermediate state from time to time.
     A live display of several lines is treated likewise. A line longer than 64 KiB is split.
     """
 
@@ -43,8 +43,8 @@ class LineBuffer:
         self._rest = b""
         self._is_live = False
         self._above: list[bytes] = []  # finished lines that the live display is likely to erase
-        self._height = 0  # how many lines it has erased above its last one, the last time
-        self._began_at = 0.0  # the unfinished line
+        self._height = 0  # lines that the display erased above its last line in the latest redraw
+        self._began_at = 0.0  # when the unfinished line began
         self._shown_at = 0.0
         self._shown: list[str] = []
 
@@ -59,7 +59,7 @@ class LineBuffer:
                 rest = b""
                 lines += self._release(keep=self._height)
             elif separator == _ERASE_LINE:
-                # A display ends in no newline. After one, the lines are another writer's, and must not be lost.
+                # A display never ends in a newline. After a newline, the lines are another writer's: keep them all.
                 lines += self._release(keep=self._height if rest else 0)
                 self._height = 0
                 rest = b"\r"
@@ -73,7 +73,7 @@ class LineBuffer:
             rest += text
         self._rest = rest
         if not self._is_live:  # a live display's carriage return may begin a separator whose end is yet to come
-            self._rest = rest[max(0, rest.rstrip(b"\r").rfind(b"\r")) :]  # without the earlier states
+            self._rest = rest[max(0, rest.rstrip(b"\r").rfind(b"\r")) :]  # drop the earlier states
         if len(self._rest) > LONGEST_LINE_BYTES:
             lines += [*self._release(keep=0), self._rest]
             self._rest = b""
@@ -83,7 +83,7 @@ class LineBuffer:
         return [_last_state(line) for line in lines]
 
     def _release(self, *, keep: int) -> list[bytes]:
-        """Remove and return the finished lines, but for the last `keep`."""
+        """Remove and return the finished lines, except the last `keep`."""
         count = max(0, len(self._above) - keep)
         released = self._above[:count]
         del self._above[:count]
@@ -91,7 +91,7 @@ class LineBuffer:
 
     @property
     def due_at(self) -> float | None:
-        """When the unfinished line's state is to be shown; None unless it is a bar's, and new."""
+        """When to show the unfinished line; None unless it is a progress bar whose state has changed."""
         if not self._is_live and b"\r" not in self._rest:
             return None
         if "".join(self.rest()).strip() in ("", "".join(self._shown).strip()):
@@ -100,7 +100,7 @@ class LineBuffer:
         return self._shown_at + min(max(pause_s, SHORTEST_PAUSE_S), LONGEST_PAUSE_S)
 
     def due_state(self, now: float) -> list[str]:
-        """Return that state as lines, if its time has come."""
+        """Return the progress bar's current state as lines, if it is due to be shown."""
         due_at = self.due_at
         if due_at is None or now < due_at:
             return []
@@ -151,7 +151,7 @@ def _read(pipe: IO[bytes]) -> bytes:
     try:
         return os.read(pipe.fileno(), 1 << 16)
     except OSError as error:
-        if error.errno != errno.EIO:  # which is the end of a pseudo-terminal's output
+        if error.errno != errno.EIO:  # EIO marks the end of a pseudo-terminal's output
             raise
         return b""
 

@@ -38,7 +38,7 @@ class SendQueue:
         self._waiting: deque[_Queued] = deque()
         self._bytes = 0
         self._in_flight: deque[int] = deque()
-        self._dropped: Counter[int] = Counter()  # lines, by rank
+        self._dropped: Counter[int] = Counter()  # number of dropped lines, by rank
         self._acked_at = time.monotonic()
         self._finishing = self._broken = False
         self._thread = threading.Thread(target=self._run, name="send-queue", daemon=True)

@@ -320,7 +320,7 @@ def _lacking(layout: Placement | None, launcher: str) -> list[str]:
 
 
 def _check_target(comparison: Comparison) -> None:
-    """Raise `UserError` if a run shows that the target cannot be met, so that no further one runs in vain."""
+    """Raise `UserError` if a run shows that the target cannot be met, so that no further trial runs in vain."""
     from heturun.compare.target import check_target
 
     if comparison.target is not None:

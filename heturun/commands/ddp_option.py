@@ -23,7 +23,7 @@ from pipeline.errors import UserError
 if TYPE_CHECKING:
     from heturun.launch.process_plan import ProcessPlan
 
-RUN_ID = "TORCHELASTIC_RUN_ID"  # by which torch and Lightning recognise a worker of torchrun
+RUN_ID = "TORCHELASTIC_RUN_ID"  # torch and Lightning recognise a torchrun worker by this variable
 DEFAULT_COLUMNS = 80
 
 _SET_BY_LOGIN = ("HOME", "USER", "LOGNAME", "SHELL", "PWD")
@@ -35,15 +35,16 @@ _ACCELERATE_SETTINGS = (
 
 
 def apply_ddp(options: Namespace) -> None:
-    """Check the options of a launch under --ddp, and set those that follow from it.
+    """Check the options of a launch under --ddp, and set the options that --ddp implies.
 
     Raises:
-        UserError: an option or the command does not go with --ddp.
+        UserError: an option or the command is incompatible with --ddp.
     """
     _check_options(options)
     _check_command(options.command)
     if options.compressor is not None:
-        python = "python3" if options.print == "k8s" else sys.executable  # other hosts have it at the same path
+        # other hosts have this Python at the same path
+        python = "python3" if options.print == "k8s" else sys.executable
         options.command = with_entry(options.command, DDP_ENTRY, python=python)
     if options.print == "k8s":  # the pods set the variables of each rank
         options.env = [f"{RUN_ID}=heturun", *options.env]
@@ -84,15 +85,15 @@ def _check_command(command: Sequence[str]) -> None:
             f"--ddp: the command starts a launcher of its own ({launcher}), but heturun starts the ranks; give it the "
             f"program, as in heturun -w 2 --ddp python3 train.py{settings}"
         )
-    if command[0].endswith(".py") and shutil.which(command[0]) is None:  # as torchrun would take it
+    if command[0].endswith(".py") and shutil.which(command[0]) is None:  # torchrun would accept a bare script
         raise UserError(f"--ddp: {command[0]} is not an executable on PATH; write python3 {command[0]}")
 
 
 def as_ddp_job(plan: ProcessPlan) -> ProcessPlan:
-    """Return a plan without a layout with torchrun's variables, but for those of `worker/ddp_rank.py`."""
+    """Add torchrun's variables to a plan that has no layout, except the variables that `worker/ddp_rank.py` sets."""
     hosts = [node.host for node in plan.nodes]
     defaults = {
-        "MASTER_ADDR": None,  # those in a host's shell belong to another job
+        "MASTER_ADDR": None,  # values in a host's shell belong to another job
         "MASTER_PORT": None,
         "TORCH_NCCL_ASYNC_ERROR_HANDLING": "1",
     }
@@ -114,7 +115,7 @@ def as_ddp_job(plan: ProcessPlan) -> ProcessPlan:
 
 
 def with_note_on_variables(plan: ProcessPlan, environ: Mapping[str, str]) -> ProcessPlan:
-    """Return the plan with a line on the variables that only this host has, and on those that the script mentions."""
+    """Return the plan with a note that some variables stay on this host, naming any that the script mentions."""
     if len(plan.nodes) == 1 or plan.allocation is not None:  # srun passes all variables on
         return plan
     quoted_words: set[str] = set()

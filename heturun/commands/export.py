@@ -18,7 +18,7 @@ With --merge, CHECKPOINT may also be the directory of an adapter, such as a Trai
 
 
 def main(argv: Sequence[str]) -> int:
-    """Export, and print where to."""
+    """Export the model, and print where it was written."""
     parser = subcommand_parser("export", usage=USAGE, about=__doc__, epilog=EPILOG)
     parser.add_argument("checkpoint", type=Path, metavar="CHECKPOINT", help="a checkpoint, or a directory of them")
     parser.add_argument("target", type=Path, metavar="DIR", help="the directory to write, or a .safetensors file")
@@ -28,7 +28,7 @@ def main(argv: Sequence[str]) -> int:
     warning = warning_for_reader(options.checkpoint)
     if warning is not None:
         print(f"heturun: {warning}", file=sys.stderr)
-    exporter = import_module("pipeline.export.from_checkpoint")  # by name, since it needs torch
+    exporter = import_module("pipeline.export.from_checkpoint")  # loaded lazily: imports torch
     export = exporter.merge_stored if options.merge else exporter.export_checkpoint
     print(export(options.checkpoint, options.target, options.init))
     return 0

@@ -79,7 +79,7 @@ def _disk_use(files: Sequence[os.stat_result]) -> str:
 
 
 def _delete(jobs: Sequence[str]) -> None:
-    """Delete the jobs with these names or key files; none if one is unknown or in use."""
+    """Delete the jobs with these names or key files; delete nothing if any job is unknown or in use."""
     states = {state.path: state for job in jobs for state in _states_to_delete(job)}
     try:
         for state in states.values():

@@ -131,7 +131,7 @@ def _check_address(address: str, remedy: str) -> None:
 
 
 def _note(line: str) -> None:
-    # Unbuffered, since a line that is left for a closed terminal would change the exit status.
+    # Unbuffered: a line left in the buffer of a closed terminal would change the exit status.
     with suppress(OSError):
         os.write(2, f"heturun: {line}\n".encode(errors="replace"))
 
@@ -150,7 +150,7 @@ def _check(options: Namespace, unknown: Sequence[str], command: Sequence[str]) -
 
 
 def _config(options: Namespace, given: Sequence[str]) -> HostConfig:
-    """Return what this host runs, with the variables that a launcher would set, and what it offers."""
+    """Return this host's config: its command, the variables that a launcher would set, and the workers it offers."""
     command = worker_command(options, [word for word in given if word != "--replan"])
     command, moved = without_layout_flags(with_early_import(command))
     moved_arguments = {USER_ARGS: shlex.join([*arguments_in(os.environ, USER_ARGS), *moved])} if moved else {}

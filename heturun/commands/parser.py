@@ -33,7 +33,7 @@ def add_trainer_option(parser: Parser) -> None:
 
 
 def worker_command(options: Namespace, command: Sequence[str]) -> list[str]:
-    """Return the command that a worker runs for the one that was typed, which differs under --trainer and --split."""
+    """Return the command that a worker runs; it differs from the typed command under --trainer and --split."""
     is_split = getattr(options, "split", False)
     if not (options.trainer or is_split):
         return list(command)

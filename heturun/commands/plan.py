@@ -87,7 +87,7 @@ def planned_command(
     keeps_sync: bool = False,
     tries_codecs: bool = False,
 ) -> tuple[str, list[str], list[str]]:
-    """Return the report on the best plans, and the training command and the variables (NAME=VALUE) for the first.
+    """Return the report on the best plans, and the best plan's training command and variables (NAME=VALUE).
 
     `keeps_sync`: do not search for a synchroniser, since the commands of hosts that join would lack it.
     `tries_codecs`: also propose a compressed all-reduce, which only a user who reads the plan may turn on.

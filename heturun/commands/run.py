@@ -269,7 +269,7 @@ def planned(argv: Sequence[str]) -> tuple[argparse.Namespace, ProcessPlan]:
 
 
 def _launcher_options(argv: Sequence[str]) -> argparse.Namespace:
-    """Return the launcher's options, checked, with those that they imply and with the command that a worker runs."""
+    """Parse and check the launcher's options, then add the implied options and the command that a worker runs."""
     options: argparse.Namespace = parser().parse_args(argv)
     if options.ddp:
         options.command = list(without_dashes(options.command))
@@ -296,20 +296,20 @@ def _launcher_options(argv: Sequence[str]) -> argparse.Namespace:
 
 
 def _with_worker_command(options: argparse.Namespace, *, launcher_flags: Sequence[str]) -> argparse.Namespace:
-    """Return the options with the command that a worker runs, and with those of --replan that follow the script."""
+    """Return the options with the command that a worker runs, and with any --replan flags that follow the script."""
     from heturun.launch.script_options import with_early_import
 
     command = with_early_import(worker_command(options, without_dashes(options.command)))
     if "--replan" in (*launcher_flags, *command) or "--start-afresh" in command:
         command, replan_flags = without_replan_flags(command)
-        if replan_flags:  # only the parser can tell where the command begins, so it has not seen these
+        if replan_flags:  # the first parse took these flags for part of the command
             options = parser().parse_args([*replan_flags, *launcher_flags])
     options.command = command
     return options
 
 
 def _worker_variables(options: argparse.Namespace, cluster_file: Cluster | None) -> dict[str, str]:
-    """Return the variables in which a worker looks for options: this shell's, the cluster file's and those of --env."""
+    """Return the variables in which a worker looks for options: from this shell, the cluster file and --env."""
     cluster_variables = {} if cluster_file is None else cluster_file.env
     return {**os.environ, **cluster_variables, **_given_environment(options.env, os.environ)}
 
@@ -373,7 +373,7 @@ def _apply_invite(options: argparse.Namespace) -> None:
 
 
 def without_replan_flags(command: Sequence[str]) -> tuple[list[str], list[str]]:
-    """Return a training script's command without --replan and its options, and those; its own flags stay."""
+    """Split a training script's command into the rest and the --replan flags. Flags that the script defines stay."""
     from pipeline.core.training_script import find_training_script
 
     script = find_training_script(command, Path())
@@ -421,7 +421,8 @@ def _plan(
     from heturun.launch.encryption import check_encryption
 
     offered = cluster
-    may_lack_workers = options.listen is not None and options.workers is not None  # hosts that join may bring them
+    # hosts that join may bring the workers
+    may_lack_workers = options.listen is not None and options.workers is not None
     if may_lack_workers:
         cluster = this_machine(workers=max(1, options.workers), servers=options.servers or 0)
     directory = working_directory()
@@ -479,7 +480,8 @@ def _plan(
     process_plan = with_predicted_devices(process_plan, local_hosts=() if options.print else here)
     _check_pipelines(options, len(process_plan.pipelines()))
     if not options.print and options.workers is None:
-        launcher = "ssh" if options.replan and options.launcher == "auto" else options.launcher  # it starts no steps
+        # --replan starts no job steps
+        launcher = "ssh" if options.replan and options.launcher == "auto" else options.launcher
         process_plan = with_job_steps(process_plan, launcher, os.environ, allocation)
     if options.ddp and not options.print:
         process_plan = with_terminals(with_note_on_variables(process_plan, os.environ))
@@ -488,7 +490,7 @@ def _plan(
 
 
 def _whole_cluster(cluster: Cluster, *, one_pipeline: bool) -> Placement:
-    """Return one pipeline through all workers, or else what `fit` takes without a layout: a pipeline on each."""
+    """Return one pipeline through all workers, or else `fit`'s default layout: one pipeline on each worker."""
     from heturun.commands.plan import available_devices
     from pipeline.placement import Placement, rcpu
 
@@ -546,7 +548,7 @@ def working_directory() -> str:
 
 
 def _allocation(options: argparse.Namespace) -> Allocation | None:
-    """Return the Slurm allocation if it is what gives the hosts."""
+    """Return the Slurm allocation if the job takes its hosts from Slurm, else None."""
     from heturun.launch.allocation import read_allocation
 
     if options.config is not None or options.workers is not None or options.print:
@@ -659,7 +661,7 @@ def _check_listen(options: argparse.Namespace) -> None:
 
 
 def _check_replan(options: argparse.Namespace) -> None:
-    """Raise `UserError` for what --replan does not support, and for its options without it."""
+    """Raise `UserError` for options that --replan does not support, or that need --replan when it is absent."""
     for name, seconds in (("--replan-after", options.replan_after), ("--wait-for-hosts", options.wait_for_hosts)):
         if seconds is not None and not options.replan:
             if name == "--replan-after":
@@ -678,7 +680,7 @@ def _check_replan(options: argparse.Namespace) -> None:
 
 
 def _check_pipelines(options: argparse.Namespace, pipelines: int) -> None:
-    if options.listen is not None:  # hosts that join may bring the others
+    if options.listen is not None:  # hosts that join may bring the missing pipelines
         pipelines = max(pipelines, options.min_replicas or 0)
     if options.min_replicas is not None and not 1 <= options.min_replicas <= pipelines:
         raise UserError(f"--min-replicas {options.min_replicas}: expected 1 to {pipelines}, the pipelines of this job")

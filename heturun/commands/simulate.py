@@ -45,7 +45,7 @@ def main(argv: Sequence[str]) -> int:
     add("command", nargs=argparse.REMAINDER, metavar="COMMAND...", help="the training command, with its options")
     options = parser.parse_args(argv)
     command = worker_command(options, without_dashes(options.command))
-    if options.replan or "--replan" in command:  # the launcher also takes it among the script's flags
+    if options.replan or "--replan" in command:  # the launcher also accepts --replan among the script's flags
         command, replan_flags = without_replan_flags(command)
         options.replan |= "--replan" in replan_flags
     if options.replan and options.plot is not None:

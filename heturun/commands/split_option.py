@@ -19,7 +19,7 @@ _ALTERNATIVES = "use --trainer for a Trainer's program, or heturun.fit"
 
 
 def _check(options: Namespace) -> None:
-    """Raise `UserError` for the options that do not go with --split."""
+    """Raise `UserError` for options that are incompatible with --split."""
     if options.trainer:
         raise UserError("--split and --trainer are two ways to run a program; give one of them")
     if options.replan or getattr(options, "invite", None):
@@ -35,7 +35,7 @@ def _check(options: Namespace) -> None:
 
 
 def apply_split(options: Namespace) -> None:
-    """Check the options of a launch under --split, and set those that follow from it."""
+    """Check the options of a launch under --split, and set the options that --split implies."""
     _check(options)
     if options.print:
         return

@@ -15,7 +15,7 @@ JITTER = 0.8  # rounds reach their first point at slightly different times
 
 
 class Band(NamedTuple):
-    """The least, the median and the greatest value of some curves at each place."""
+    """The minimum, median and maximum of several curves at each x value in `places`."""
 
     places: NDArray[np.float64]
     least: NDArray[np.float64]
@@ -24,9 +24,9 @@ class Band(NamedTuple):
 
 
 def band_of(curves: Sequence[Curve]) -> Band:
-    """Return the band at the places of the curve that ends in the middle; a curve that has ended keeps its last value.
+    """Return the band at the x values of the curve with the median end; a curve that has ended keeps its last value.
 
-    A curve counts from about its first place. Where half of the curves have diverged, there is no band.
+    A curve counts from about its first x value. Where half of the curves have diverged, there is no band.
 
     >>> band = band_of([[(1, 0.0), (3, 4.0)], [(1, 1.0), (2, 5.0)], [(1, 8.0), (5, 0.0)]])
     >>> [values.tolist() for values in band]
@@ -36,11 +36,11 @@ def band_of(curves: Sequence[Curve]) -> Band:
     middle = len(by_end) // 2
     places = by_end[middle][0]
     rows = np.array([np.interp(places, *curve) for curve in by_end])
-    rows[middle] = by_end[middle][1]  # it may have several values at one place
+    rows[middle] = by_end[middle][1]  # this curve may have several values at one x
     has_diverged = ~np.isfinite(rows)
     has_begun = np.array([places >= JITTER * curve[0][0] for curve in by_end])
     rows[has_diverged | ~has_begun] = np.nan
     rows[:, 2 * has_diverged.sum(axis=0) >= len(rows)] = np.nan
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", RuntimeWarning)  # where there is no band
+        warnings.simplefilter("ignore", RuntimeWarning)  # numpy warns where there is no band
         return Band(places, np.nanmin(rows, axis=0), np.nanmedian(rows, axis=0), np.nanmax(rows, axis=0))

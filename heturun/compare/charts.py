@@ -29,16 +29,16 @@ from pipeline.report.plots import smooth
 COLOURS = (
     "#4c78a8", "#f58518", "#54a24b", "#e45756", "#b279a2", "#72b7b2", "#9d755d", "#eeca3b", "#ff9da6", "#8e8e8e",
 )  # fmt: skip
-MARKERS = "os^Dv<>PX*"  # they tell the variants apart in print
-MOST_MARKERS = 25  # on a curve
-MOST_METRICS = 8  # that get a chart; the CSV has all
-SMOOTHED_FROM = 20  # points of a training loss
-LOG_SCALE_FROM = 10  # the ratio between the traffic of two runs
+MARKERS = "os^Dv<>PX*"  # markers tell the variants apart in print
+MOST_MARKERS = 25  # most markers on one curve
+MOST_METRICS = 8  # most metrics that get a chart; the CSV has all metrics
+SMOOTHED_FROM = 20  # a training loss with at least this many points is smoothed
+LOG_SCALE_FROM = 10  # the traffic axis is logarithmic if two runs' traffic differs by more than this factor
 DPI = 200
 VALIDATION = "validation-"  # a chart of a metric is named by this prefix and the metric
 TIME_TO_TARGET = "time-to-target"  # name of a chart
 X_MARGIN = 1.35  # x-axis length relative to the longest bar, to leave space for its label
-MOST_COLUMNS = 3  # of scenarios; further ones go below
+MOST_COLUMNS = 3  # most scenarios side by side; further scenarios go below
 
 
 class Theme(NamedTuple):
@@ -57,7 +57,7 @@ class Bars(NamedTuple):
 
     Attributes:
         values: gives a variant's figure in each round, or their median; infinity is a missed target.
-        ratio: gives its ratio to the first variant, if that is shown.
+        ratio: gives a variant's ratio to the first variant, if the chart shows ratios.
         as_dots: whether to draw dots on an axis that need not start at 0, for figures that differ little.
     """
 
@@ -69,7 +69,7 @@ class Bars(NamedTuple):
 
 
 class Axis(NamedTuple):
-    """An x-axis of curves: its name, the function that gives a validation's place on it, and that for its unit."""
+    """An x-axis of curves: its name, and the functions that give a validation's x value and the axis's unit."""
 
     name: str
     place: Callable[[Validation], float | None]
@@ -87,7 +87,7 @@ class Panel(NamedTuple):
     """A panel of curves.
 
     Attributes:
-        quantity, unit: of its y-axis.
+        quantity, unit: the name and the unit of the y-axis.
         aggregates: the variants of one scenario.
         curves: returns a variant's curve in each round.
         level: a value to mark with a dashed line.
@@ -309,7 +309,7 @@ def draw_curves(grid: Sequence[Sequence[Panel]], colours: Mapping[str, str], the
 
 
 def _set_x_axis(axes: Any, axis: Axis, unit: Unit, curves: Sequence[Curve]) -> None:
-    """Give a panel the scale that suits these curves, which are those of all scenarios."""
+    """Give a panel the x scale that suits `curves`, the curves of all scenarios."""
     ends = [curve[-1][0] for curve in curves if curve[-1][0] > 0] or [1.0]
     axes.set_xlabel(unit.after(axis.name))
     if axis is TRAFFIC and max(ends) > LOG_SCALE_FROM * min(ends):
@@ -380,7 +380,7 @@ def _by_hetero(aggregates: Sequence[Aggregate]) -> list[list[Aggregate]]:
 
 
 def _in_rows(scenarios: Sequence[list[Aggregate]]) -> list[Sequence[list[Aggregate]]]:
-    """Divide the scenarios into as few rows as fit a page, of which only the last may be shorter."""
+    """Divide the scenarios into the fewest rows that fit a page; only the last row may be shorter."""
     columns = math.ceil(len(scenarios) / math.ceil(len(scenarios) / MOST_COLUMNS))
     return [scenarios[first : first + columns] for first in range(0, len(scenarios), columns)]
 

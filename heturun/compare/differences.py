@@ -20,8 +20,8 @@ EARLIER_RELEASE = (
 )
 WITHOUT_REPLIES = "measured by heturun 0.6.0 or earlier, which did not count the bytes that parameter servers send"
 HAS_GAP = "its metrics lack some records, so it may have met a target sooner than they show"
-SETTING_SINCE_REPLIES = "flushes_each_batch"  # which the records of those releases lack
-MOST_LISTED = 3  # runs that share the most common value of a setting
+SETTING_SINCE_REPLIES = "flushes_each_batch"  # a setting that the records of 0.6.0 and earlier lack
+MOST_LISTED = 3  # if more runs share a setting's most common value, they are called "the others"
 LabelsByText = Mapping[str, Sequence[str]]
 
 
@@ -46,7 +46,7 @@ def describe_setups(comparison: Comparison) -> list[str]:
 
 
 def differences(comparison: Comparison) -> list[str]:
-    """Return a line for every setting that is not the same in all trials, and for runs that are equal in all."""
+    """Return a line for every setting that differs between trials, and for runs whose settings are all equal."""
     values_by_label = _values_by_label(comparison)
     names = dict.fromkeys(name for values in values_by_label.values() for name in values)
     lines = []
@@ -115,7 +115,7 @@ def warning_lines(comparison: Comparison) -> list[str]:
         for warning in warnings:
             if warning.endswith("share one host"):
                 warning += "; --hetero link:between=replicas,bandwidth=10Gbit makes every pipeline a host"
-            if (label, without_numbers(warning)) not in seen:  # else it is that of an earlier round
+            if (label, without_numbers(warning)) not in seen:  # else the warning repeats an earlier round's
                 seen.add((label, without_numbers(warning)))
                 labels_by_warning[warning][label] = None
 
@@ -155,7 +155,7 @@ def _successful_labels(comparison: Comparison) -> Iterable[str]:
 
 
 def _values_by_label(comparison: Comparison) -> dict[str, dict[str, tuple[str, ...]]]:
-    """Return the values that each setting has had in a run's trials, except those that the comparison varies."""
+    """Return the values that each setting has had in a run's trials, except settings that the comparison varies."""
     values_by_label: dict[str, dict[str, tuple[str, ...]]] = {}
     has_rounds = any(result.trial.round > 1 for result in comparison.results)
     varies_seed = comparison.target is not None if comparison.command else has_rounds

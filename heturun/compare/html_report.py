@@ -117,7 +117,7 @@ def _part(heading: str, *contents: str) -> str:
 
 
 def _table(aggregates: Sequence[Aggregate], wanted: Sequence[Column]) -> str:
-    """Return a table with a heading for each scenario, and below it what its columns mean."""
+    """Return a table with a heading for each scenario, followed by a legend of its columns."""
     columns, rows = table_cells(aggregates, (RUN, *wanted))
     if len(columns) < 2:
         return ""

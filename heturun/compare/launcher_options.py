@@ -15,9 +15,9 @@ from functools import cache
 from typing import NamedTuple
 
 ENV = "--env"
-# These decide when a killed pipeline returns, so they are measured only where a scenario kills some.
+# These options decide when a killed pipeline returns, so they affect only scenarios that kill pipelines.
 AFTER_A_KILL = ("--max-restarts", "--min-replicas", "--no-standby")
-# These say how a job starts, ends or recovers, and no time or sample that a report counts depends on them.
+# These options control how a job starts, ends or recovers; no reported time or sample count depends on them.
 MAY_CHANGE = (
     *AFTER_A_KILL,
     "--grace",
@@ -32,7 +32,7 @@ MAY_CHANGE = (
 )
 DIGEST = re.compile(r"<digest [0-9a-f]{8}>")
 DIGEST_ROUNDS = 200_000  # to make guessing slow
-LEAST_SECRET_LENGTH = 8  # a shorter value, such as 1, may stand in a message by chance
+LEAST_SECRET_LENGTH = 8  # a shorter value, such as 1, may appear in a message by coincidence
 
 
 class _Variable(NamedTuple):
@@ -97,7 +97,7 @@ def hide_env_values(text: str, launcher: Sequence[str]) -> str:
 
 
 def changed_options(stored: Sequence[str], requested: Sequence[str]) -> list[str]:
-    """Return the names of the options that differ, in whatever order they stand.
+    """Return the names of the options that differ, ignoring their order.
 
     A forwarded variable may have any value, so `--env NAME` and `--env NAME=VALUE` can take each other's place.
 
@@ -123,7 +123,7 @@ def _digests(launcher: Sequence[str]) -> dict[str, str | None]:
 
 
 def _values(launcher: Sequence[str]) -> dict[str, str]:
-    """Return the last value of every option but --env; that of a switch is empty."""
+    """Return the last value of every option except --env; a switch's value is empty."""
     values = {}
     name = ""
     for word in launcher:

@@ -1,8 +1,8 @@
 """Extract a training run's metrics from its --metrics file, its summary.json or its printed log.
 
 The --metrics file has the loss and the job's totals after each window of steps. Throughput is taken from the windows
-that start after the warm-up. Of many windows the last is left out too, in which the pipelines drain and wait for a
-straggler.
+that start after the warm-up. If there are many windows, the last is left out too, since in it the pipelines drain and
+wait for a straggler.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ VALIDATION = re.compile(r"(?:EVAL\s+|step [\d,]+(?:/.*)?: eval_)loss ([^\s,]+)")
 IDLE = re.compile(r"--hetero .* has done nothing: .*")
 WARNING = re.compile(r"\b(?:warning|[A-Z]\w*Warning): (.*\S)")
 GROUPS = "groups_of_"  # prefix of the group-size counters in a summary
-OF_UPDATES = ("global_batch", "gradient_age", "weight_lag")  # in the record of a run's start
+OF_UPDATES = ("global_batch", "gradient_age", "weight_lag")  # fields in the record of a run's start
 MANY_WINDOWS = 10
 RECENT = 0.1  # the loss at time t is averaged over this last fraction of t
-TOTALS = ("trained_s", "trained_samples", "attempt")  # in every record
-# The other numbers of a validation's record.
+TOTALS = ("trained_s", "trained_samples", "attempt")  # fields in every record
+# Numeric fields of a validation's record that are not metrics.
 NOT_METRICS = ("epoch", "trained_epochs", "update", "samples", "format", *TOTALS)
-# What the record of the settings has besides those that affect the training.
+# Fields of the settings record that do not affect training.
 NOT_SETTINGS = (
     *("event", "batches", "typed", "from_preset", "preset_unsuited", "preset_notes", "resume", *TOTALS, *SYNC_FIELDS),
     *("out", "runs", "name", "metrics", "checkpoint", "export", "trace", "no_plots", "log_level", "log_style"),
@@ -53,11 +53,11 @@ class Validation(NamedTuple):
     """A validation's metrics, and what the run had spent until then.
 
     Attributes:
-        seconds: of training, without start-up, validations and checkpoints.
-        samples: trained by all pipelines.
-        sent_bytes: between replicas.
-        metrics: by their names without `eval_`.
-        step, epochs: the updates and the epochs until then; None if the file does not tell.
+        seconds: training time, without start-up, validations and checkpoints.
+        samples: samples trained by all pipelines.
+        sent_bytes: bytes sent between replicas.
+        metrics: the values, keyed by their names without `eval_`.
+        step, epochs: the updates and the epochs until then; None if the file does not record them.
     """
 
     seconds: float
@@ -70,7 +70,7 @@ class Validation(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class RunMetrics:
-    """Metrics of one run; None where its output does not give one.
+    """Metrics of one run; a metric is None if the run's output lacks it.
 
     Attributes:
         samples_per_s, step_s: total throughput and step time, after the warm-up.
@@ -86,8 +86,8 @@ class RunMetrics:
         weight_lag: how far the servers' weights may lag behind other pipelines, in words.
         traffic_curve: (bytes sent between replicas, loss).
         settings: the options in effect, and what start-up has decided.
-        warnings: those in its log, and what else limits its figures.
-        is_unfinished: the run has not come to its end, so the figures are those so far.
+        warnings: the warnings in the run's log, and notes on whatever else limits its figures.
+        is_unfinished: the run has not ended, so the figures cover the training so far.
         gaps: where its metrics file lacks records, as after a full disk.
     """
 
@@ -125,7 +125,7 @@ class RunMetrics:
 
     @property
     def uncompressed(self) -> str:
-        """The mark of a run whose compressor did nothing; "" for any other."""
+        """The note on a run whose compressor did nothing; "" for any other run."""
         lines = list(filter(NOT_COMPRESSED.match, self.warnings))
         if not lines:
             return ""
@@ -188,7 +188,7 @@ def extract_metrics(
         warnings += source.pop("warnings", ())
         found |= {name: value for name, value in source.items() if value is not None}
     if history.attempts > 1:
-        found.pop("sent_bytes", None)  # it is that of the last attempt
+        found.pop("sent_bytes", None)  # the summary counts only the last attempt's bytes
     return RunMetrics(**found, warnings=tuple(warnings))
 
 
@@ -209,7 +209,7 @@ def loss_at(curve: Curve, seconds: float) -> float | None:
 
 
 def value_at_samples(validations: Sequence[Validation], metric: str, samples: float) -> float | None:
-    """Return a metric after so many samples, interpolated between two validations; None outside of them."""
+    """Return a metric after `samples` samples, interpolated between two validations; None outside their range."""
     if not validations or not validations[0].samples <= samples <= validations[-1].samples:
         return None
     values = [validation.metrics.get(metric, math.nan) for validation in validations]
@@ -239,7 +239,7 @@ def _from_history(history: History, warmup: int) -> dict[str, Any]:
     if history.last("validation"):
         found["validation"] = _number(history.last("validation").get("loss"))
     if settings.get("emulate"):
-        found["curve"] = ()  # also in place of the summary's and the log's
+        found["curve"] = ()  # this also discards the curves from the summary and the log
     else:
         found["curve"] = tuple((window["trained_s"], _number(window.get("loss"))) for window in windows) or None
         found["validations"] = _validations(history)
@@ -248,7 +248,7 @@ def _from_history(history: History, warmup: int) -> dict[str, Any]:
 
 
 def _traffic_curve(history: History) -> Curve:
-    """Return the losses against the bytes. Those are known at sync points; the steps in between share them evenly."""
+    """Return the losses against the bytes sent, which are recorded at sync points and interpolated in between."""
     updates = [0]
     sent_bytes = [0.0]
     windows = history.of_kind("window")
@@ -395,7 +395,7 @@ def _from_mixing(ranks: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
 
 
 def _from_log(log: str) -> dict[str, Any]:
-    """Read the throughput and the losses from printed lines; only SDPipe's have the times that a curve needs."""
+    """Read the throughput and the losses from printed lines; only SDPipe's lines have the times that a curve needs."""
     speeds = [float(found.replace(",", "")) for found in SPEED.findall(log)]
     elapsed_s = 0.0
     curve = []
@@ -405,7 +405,7 @@ def _from_log(log: str) -> dict[str, Any]:
     validations = VALIDATION.findall(log)
     warnings: dict[str, str] = {}
     for warning in (*WARNING.findall(log), *NOT_COMPRESSED.findall(log)):
-        if not IDLE.match(warning):  # that one qualifies a conclusion, and stands beside it
+        if not IDLE.match(warning):  # the idle warning qualifies a conclusion, and is printed next to it
             warnings.setdefault(without_numbers(warning), warning)
     return {
         "warnings": list(warnings.values()),

@@ -55,9 +55,9 @@ def _quantile(degrees_of_freedom: int, risk: float) -> float:
 def leaders(times: Mapping[str, Times]) -> list[str]:
     """Return the winner alone, or else the runs that may be the quickest, given their times per sample or to a target.
 
-    A winner's intervals lie before those of every other run, and it beats each in a paired t-test on the logarithms of
-    the times. Without a winner, any pair of runs could drop one from the list, so the pairs share the risk
-    (Bonferroni). One pair's few rounds are too weak for so small a risk, so that second test takes its noise from all
+    A winner's intervals precede every other run's, and it beats each run in a paired t-test on the logarithms of the
+    times. Without a winner, any pair of runs could remove a run from the list, so the pairs share the risk
+    (Bonferroni). One pair has too few rounds to test at so small a risk, so this second test pools the variance of all
     runs.
 
     >>> quick = Times({1: 5, 2: 10}, {1: 10, 2: 21})
@@ -87,14 +87,14 @@ def leaders(times: Mapping[str, Times]) -> list[str]:
 
 
 def quickest(seconds: Mapping[str, ByRound]) -> str:
-    """Return the run with the least median."""
+    """Return the run with the lowest median time."""
     return min(seconds, key=lambda label: median(seconds[label].values()))
 
 
 def are_level(times: Sequence[Times]) -> bool:
-    """Return whether the confidence interval of every pair's ratio is so narrow that neither has the least lead.
+    """Return whether the confidence interval of every pair's ratio rules out a lead of more than `LEAST_LEAD`.
 
-    That must hold wherever the times lie within their bounds.
+    The condition must hold for any times within the bounds.
 
     >>> steady = {1: 100, 2: 101, 3: 100}
     >>> exact, coarse = Times(steady, steady), Times({1: 50, 2: 50, 3: 50}, steady)
@@ -111,9 +111,9 @@ def are_level(times: Sequence[Times]) -> bool:
 
 
 def _leads(seconds: ByRound, others: ByRound) -> list[float]:
-    """Return the logarithm of each round's ratio; none if the others have reached a target that this run has missed.
+    """Return the log of each round's ratio `others / seconds`; empty if only `seconds` misses the target in a round.
 
-    A missed target takes infinitely long. It loses its round, but says nothing of the size of a lead.
+    A missed target counts as infinite time: the run loses that round, but the round says nothing of the lead's size.
     """
     leads = []
     for number in seconds.keys() & others.keys():
@@ -148,7 +148,7 @@ def _pooled_variance(seconds: Mapping[str, ByRound]) -> tuple[float, int]:
 
 
 def is_clearly_lower_loss(losses: ByRound, others: ByRound, curves: Sequence[Curve]) -> bool:
-    """Return whether losses are below the others by more than the rounds differ, and than the curves scatter.
+    """Return whether `losses` are below `others` by more than the noise between rounds and the curves' scatter.
 
     The mean of several rounds scatters less, so a smaller gap suffices.
     """
@@ -160,7 +160,7 @@ def is_clearly_lower_loss(losses: ByRound, others: ByRound, curves: Sequence[Cur
 
 
 def scatter(curve: Curve) -> float:
-    """Return how far a loss lies from the mean of its two neighbours, on average; inf if none has two.
+    """Return the mean distance of a loss from the mean of its two neighbours; inf for fewer than three losses.
 
     >>> scatter([(1, 9.0), (2, 7.0), (3, 5.0)]), scatter([(1, 2.0), (2, 3.0), (3, 2.0)])
     (0.0, 1.0)

@@ -12,7 +12,7 @@ from heturun.compare.verdicts import ONE_ROUND, UNRANKED, caveats, conclusions, 
 
 
 class Notes(NamedTuple):
-    """Sentences, and `lists` of lines by their headings. `partial` stands before all else, unless it is empty."""
+    """Sentences, and `lists` of lines by their headings. `partial` is shown first, unless it is empty."""
 
     partial: str
     conclusions: Sequence[str]

@@ -3,7 +3,7 @@
     attempt 1    window  window  checkpoint  window  window  X       the last two are dropped
     attempt 2                    settings    window  window  window
 
-The files of release 0.5.0 and earlier have no totals, so theirs are rebuilt from the windows' rates.
+The files of release 0.5.0 and earlier have no totals, so their totals are rebuilt from the windows' rates.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ class History(NamedTuple):
     """What a job has recorded.
 
     Attributes:
-        records: without those of training that a later attempt has repeated.
-        attempts: how many have written them.
+        records: the job's records, except for training that a later attempt has repeated.
+        attempts: the number of attempts that have written records.
         repeated_s: the training time of the dropped records, as far as it is known.
     """
 
@@ -40,7 +40,7 @@ class History(NamedTuple):
         return next(reversed(self.of_kind(kind)), {})
 
     def one_per_update(self, kind: str) -> list[Record]:
-        """Return the records of a kind that an update has only one of, less those that were written again."""
+        """Return the records of a kind that occurs once per update, dropping any that a later record supersedes."""
         records: list[Record] = []
         for record in self.of_kind(kind):
             if "update" in record:
@@ -84,7 +84,7 @@ def find_gaps(records: Sequence[Record], validated_at: Iterable[int]) -> tuple[G
 
 
 def _of_last_job(records: Sequence[Record]) -> Sequence[Record]:
-    """Drop the records of other jobs: a resumed job appends to whatever another has left in the same --out."""
+    """Drop the records of other jobs: a resumed job appends to whatever another job has left in the same --out."""
     first = 0
     checkpoint = None
     for position, record in enumerate(records):
@@ -97,7 +97,7 @@ def _of_last_job(records: Sequence[Record]) -> Sequence[Record]:
 
 
 def _is_within(path: str, directory: str) -> bool:
-    """Return whether a path may lie in a directory; either may be relative to one that is not known here."""
+    """Return whether `path` may be inside `directory`; either may be relative to an unknown working directory."""
     return PurePath(directory).name in PurePath(path).parts
 
 
@@ -129,7 +129,7 @@ def _with_totals_from_rates(history: History) -> list[Record]:
 
 
 def _windows_from_rates(history: History) -> list[Record]:
-    """Return the windows with totals. A fast pipeline writes several for one update, which are no repeats."""
+    """Return the windows with totals. A fast pipeline writes several windows for one update; these are not repeats."""
     windows: list[Record] = []
     has_resumed = False
     for record in history.of_kind("settings", "window"):

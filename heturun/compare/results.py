@@ -50,7 +50,7 @@ COMMAND_FOR_TRIAL = RegistryEntry(
     entry_point="pipeline.analysis.trial_flags:command_for_trial", help="loaded lazily: imports all configs"
 )
 # Format 2 adds the target and validations, 3 the totals, settings and warnings, 4 the trials that are unfinished,
-# and 5 the gaps in their metrics. A file has the lowest that holds it.
+# and 5 the gaps in their metrics. A file is written in the lowest format that can hold its content.
 RESULTS_FORMAT = 5
 DIVERGED = "the training has diverged"  # in the message of every `TrainingDiverged`
 WINDOWS = 25  # speed lines per run: the resolution of the warm-up's end and of the loss curve
@@ -70,7 +70,7 @@ class Trial(NamedTuple):
 
 
 class Outcome(Enum):
-    """What is known of a trial with a target. Only the first two enter medians and verdicts."""
+    """What is known of a trial with a target. Only REACHED and MISSED enter medians and verdicts."""
 
     REACHED = "reached"
     MISSED = "missed"
@@ -90,11 +90,11 @@ class Result:
         figures: its metrics.
         why: the error message if it failed, else empty.
         folder: its output directory; empty if it has not begun.
-        program: a digest of what it runs besides its command, if it may be resumed.
-        set_aside: the folders in which it has begun under other programs, by their digests.
+        program: a digest of the files and environment flags that the trial runs with, if it may be resumed.
+        set_aside: the directories in which the trial has begun under other programs, by program digest.
         idle: the run's warning that the --hetero scenario never took effect, if any.
-        version: of the heturun that has measured it; empty for 0.8.0 and earlier.
-        usage_error: the launcher's last line, if it has ended with the status of one. It is not stored.
+        version: the heturun version that has measured the trial; empty for 0.8.0 and earlier.
+        usage_error: the launcher's last line, if its exit status indicates a usage error. It is not stored.
     """
 
     trial: Trial
@@ -109,7 +109,7 @@ class Result:
 
     @property
     def is_complete(self) -> bool:
-        """Whether it has trained to its end."""
+        """Whether the trial has trained to its end."""
         return not self.why and not self.figures.is_unfinished
 
     @property
@@ -122,7 +122,7 @@ class Result:
         return self.is_complete or self.has_diverged
 
     def is_final(self, target: Target | None) -> bool:
-        """Return whether running it again would tell nothing more."""
+        """Return whether running the trial again would give no new information."""
         if target is None:
             return self.is_complete
         return self.has_ended and self.outcome(target) is not Outcome.UNRECORDED
@@ -151,13 +151,13 @@ class Comparison:
 
     Attributes:
         launcher: heturun's own options; if they were stored, with digests in place of the values of --env.
-        steps: those after the warm-up; 0 if the command says how long a run is.
-        target: with one, each round has its own seed.
-        stops_at_target: whether a trial ends at the first validation that meets it.
+        steps: the measured steps after the warm-up; 0 if the command says how long a run is.
+        target: the --target; if it is set, each round has its own seed.
+        stops_at_target: whether a trial ends at the first validation that meets the target.
         preset: the flags of the command's --preset.
-        results: in the order of the trials.
+        results: the trials' results, in the order of the trials.
         waiting: the trials that were asked for, and have no result yet.
-        typed: the arguments of the commands that have asked for its trials, without the values of --env.
+        typed: the arguments of the `heturun compare` commands that have asked for trials, without the values of --env.
     """
 
     command: tuple[str, ...] = ()
@@ -205,7 +205,7 @@ class Comparison:
                 flags += ["--epochs", str(total)]  # `fit` trains one epoch by default, which may have too few steps
         if self.target is not None:
             flags += ["--seed", str(trial.round - 1)]
-            if not self.as_threads:  # where several stages cannot save
+            if not self.as_threads:  # as threads, a job with several stages cannot save
                 flags += ["--checkpoint", f"{directory}/{CHECKPOINT}", "--resume"]
         flags += ["--out", directory, "--runs", f"{directory}/tensorboard", "--metrics", f"{directory}/{METRICS_FILE}"]
 
@@ -233,12 +233,12 @@ class Comparison:
         return replace(self, results=tuple(results.values())).asking_for(self.waiting)
 
     def asking_for(self, trials: Sequence[Trial]) -> Comparison:
-        """Return a copy in which those of `trials` that have no result are waiting."""
+        """Return a copy whose `waiting` holds the `trials` that have no result."""
         begun = {result.trial for result in self.results}
         return replace(self, waiting=tuple(trial for trial in trials if trial not in begun))
 
     def typed_as(self, arguments: Sequence[str], trials: Sequence[Trial]) -> Comparison:
-        """Return a copy that notes a command, in place of the earlier ones if its `trials` include all of theirs."""
+        """Return a copy that records a command; it replaces the earlier commands if `trials` covers all results."""
         commands = [] if all(result.trial in trials for result in self.results) else self.commands
         return replace(self, typed=tuple(dict.fromkeys([*commands, without_env_values(arguments)])))
 
@@ -355,7 +355,7 @@ def plan_trials(variants: Sequence[Variant], heteros: Sequence[str], rounds: int
 
 
 def next_trial(trials: Sequence[Trial], comparison: Comparison, failed: Sequence[Trial]) -> Trial | None:
-    """Return the interrupted trial, or else the first that is left; skip all rounds of those in `failed`."""
+    """Return the interrupted trial, or else the first pending trial; skip all rounds of the trials in `failed`."""
     done = {result.trial for result in comparison.results if result.is_final(comparison.target)}
     interrupted = {result.trial for result in comparison.results if not result.why} - done
     skipped = {trial[:2] for trial in failed}

@@ -1,4 +1,4 @@
-"""Arrange separate jobs as trials: those that differ only in --seed and --hetero are one run's rounds and scenarios."""
+"""Arrange separate jobs as trials: jobs that differ only in --seed and --hetero are one run's rounds and scenarios."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ MAY_DIFFER = ("seed", "hetero", "blocks_per_stage", "flushes_each_batch")  # sta
 
 class _Run(NamedTuple):
     settings: Mapping[str, Any]
-    jobs: dict[tuple[str, int], str]  # (scenario, seed) -> its name
+    jobs: dict[tuple[str, int], str]  # (scenario, seed) -> job name
 
 
 def trials_of_jobs(settings_by_job: Mapping[str, Mapping[str, Any]]) -> dict[str, Trial]:
-    """Return the trial that each job stands for. Equal seeds make a round; if runs share none, their order does."""
+    """Return the trial that each job stands for. Rounds pair equal seeds or, if runs share no seed, seeds in order."""
     runs = _runs(settings_by_job)
     own_seeds = [sorted({seed for _, seed in run.jobs}) for run in runs]
     runs_by_seed = Counter(seed for seeds in own_seeds for seed in seeds)
@@ -53,7 +53,7 @@ def _runs(settings_by_job: Mapping[str, Mapping[str, Any]]) -> list[_Run]:
 
 
 def _label(jobs: Sequence[str], among: Sequence[str]) -> str:
-    """Name several paths as a shell would, in a way that matches no other.
+    """Return a shell pattern that matches the paths in `jobs` and no other path in `among`.
 
     >>> _label(["0/a", "1/a"], ["0/a", "1/a", "0/b"]), _label(["run-10", "run-11"], ["run-10", "run-11", "run-12"])
     ('*/a', 'run-{10,11}')

@@ -33,8 +33,8 @@ from pipeline.errors import UserError
 
 POLL_S = 0.5  # interval for reading the trial's log
 END_S = 30.0  # time for an interrupted trial to stop its job on all hosts
-SAVE_S = 3600.0  # for one that saves first; its own launcher ends it after --grace
-COMPILED = "compiled"  # in a trial's directory
+SAVE_S = 3600.0  # the same for a trial that saves first; its own launcher ends it after --grace
+COMPILED = "compiled"  # torch.compile's cache, inside a trial's directory
 SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1)
 
 
@@ -42,7 +42,7 @@ def run_heturun(argv: Sequence[str], log: Path, *, printed: Callable[[str], obje
     """Run heturun with `argv` and return its exit status (128 + signal if killed).
 
     `printed` is called periodically with new log output. Call this on the main thread, with no other thread running.
-    A job that `saves` gets the time to do so if this process is interrupted, and continues its log.
+    If `saves`, the job gets time to save when this process is interrupted, and `log` is appended to.
     """
     with log.open("ab" if saves else "wb") as output, log.open(encoding="utf-8", errors="replace") as reader:
         process = subprocess.Popen(
@@ -102,7 +102,7 @@ def place_trial(trial: Trial, comparison: Comparison, out: Path, *, note: Callab
     taken = {trial_directory(out, result) for result in comparison.results}
     numbered = (out / TRIALS / f"{number:03}" for number in count(1))
     directory = next(path for path in numbered if not path.exists() and path not in taken)
-    folders: dict[str, str] = {}  # by program
+    folders: dict[str, str] = {}  # the trial's earlier directories, by program digest
     for earlier in comparison.results:
         if earlier.trial == trial and earlier.program:
             folders = {**earlier.set_aside, earlier.program: earlier.folder}
@@ -122,7 +122,7 @@ def place_trial(trial: Trial, comparison: Comparison, out: Path, *, note: Callab
 
 
 def _program_digest(trial: Trial, comparison: Comparison) -> str:
-    """Return a digest of the environment's flags and the command's files, and after a colon one of the run's files."""
+    """Return a digest of the environment's flags and the command's files, a colon, and a digest of the run's files."""
     flags = hashlib.sha256(os.fsencode(os.environ.get(USER_ARGS, ""))).hexdigest()[:8]
     return f"{flags}{files_digest(comparison.command, Path.cwd())}:{files_digest(trial.variant.options, Path.cwd())}"
 
@@ -166,7 +166,7 @@ def run_trial(
 
 
 def remove_state(result: Result) -> None:
-    """Remove what only a further start of a trial would need."""
+    """Remove a trial's checkpoint and compile cache, which only a resume would need."""
     for name in (CHECKPOINT, COMPILED):
         shutil.rmtree(Path(result.folder, name), ignore_errors=True)
 

@@ -35,7 +35,7 @@ def hetero_label(hetero: str) -> str:
     if not hetero:
         return ""
     profile = attempt(lambda: parse_profile(hetero))
-    if isinstance(profile, UserError):  # its trials have failed, and say why
+    if isinstance(profile, UserError):  # the scenario's trials have failed, and report this error
         return f"--hetero {hetero}"
     effects = [words for effect in split_effects(hetero) if (words := _describe_effect(effect))]
     if len(effects) == len(profile.links) + len(profile.replica_links):

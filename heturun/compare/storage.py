@@ -71,7 +71,7 @@ def read_run(place: Path, *, warmup: int, threads: bool = False, has_finished: b
 
     Args:
         threads: whether its workers were threads.
-        has_finished: whether that is known. If not, a summary beside its metrics may be that of an earlier job.
+        has_finished: whether the run is known to have finished. If not, its summary may belong to an earlier job.
 
     Raises:
         UserError: a file is unreadable or malformed.
@@ -102,7 +102,7 @@ def read_run(place: Path, *, warmup: int, threads: bool = False, has_finished: b
 
 
 def read_result(trial: Trial, place: Path, *, warmup: int, threads: bool = False, has_finished: bool = False) -> Result:
-    """Read what a trial or any other job has come to; as `read_run`."""
+    """Read the result of a trial or of any other job; the arguments are as for `read_run`."""
     figures = read_run(place, warmup=warmup, threads=threads, has_finished=has_finished)
     why = recorded_error(place) if figures.is_unfinished else ""
     idle = next(iter(IDLE.findall(_log(place))), "")
@@ -160,7 +160,7 @@ def _text(file: Path) -> str:
 
 
 def read_comparison(folder: Path) -> Comparison | None:
-    """Read a directory's results.json, and how far its unfinished trials have come; return None if there is none.
+    """Read a directory's results.json and the progress of its unfinished trials; return None without that file.
 
     Raises:
         UserError: the file is malformed.
@@ -197,7 +197,7 @@ def trial_directory(out: Path, result: Result) -> Path:
 
 
 def find_comparisons(directory: Path) -> list[Path]:
-    """Return the subdirectories that hold comparisons; none if `directory` is one itself."""
+    """Return the subdirectories that hold comparisons; empty if `directory` itself holds a comparison."""
     return [] if (directory / RESULTS).is_file() else sorted(file.parent for file in directory.glob(f"*/{RESULTS}"))
 
 

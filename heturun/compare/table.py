@@ -1,7 +1,7 @@
 """The table of a comparison: one row per variant and --hetero scenario, with medians over the rounds.
 
 Speed-up and loss at equal time are computed within each round, under the same machine load, before the median.
-A row without a finished run shows what its unfinished ones have so far, and says so.
+A row without a finished run shows the figures of its unfinished runs so far, and says so.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ class Aggregate:
         speed_up: throughput relative to the first variant.
         loss: the final training loss.
         equal_loss: the loss at the time when the round's fastest run finished.
-        equal_samples: while a row is unfinished, the samples that all have trained, and the validation loss there.
+        equal_samples: while a row is unfinished, the samples that all runs have trained, and the validation loss there.
         curves: (seconds, loss) of each round.
         costs: (bytes sent between replicas, loss) of each round.
-        validations: those of each round that has any.
-        why, idle: as in `Result`, from the first round that has one.
+        validations: the validations of each round that has any.
+        why, idle: as in `Result`, each from the first round in which it is set.
         to_target: the runs against --target, if that is given.
-        units: those of the whole report.
+        units: the units of the whole report.
     """
 
     label: str
@@ -94,7 +94,7 @@ def _aggregate(label: str, first: str, here: Sequence[Result], target: Target | 
     all_figures = rounds.values()
     finished = {number: figures for number, figures in rounds.items() if not figures.is_unfinished}
     equal_losses = _known({number: loss_at(finished[number].curve, _first_end(here, number)) for number in finished})
-    # A band would take a curve that is cut short for one that has ended.
+    # A band would mistake an interrupted curve for a finished curve.
     drawn = [result.figures for result in results if result.has_ended] or [result.figures for result in results]
     to_target = None
     if target is not None:
@@ -119,7 +119,7 @@ def _aggregate(label: str, first: str, here: Sequence[Result], target: Target | 
 
 
 def _shown_figures(results: Mapping[int, Result]) -> dict[int, RunMetrics]:
-    """Return the figures of a row's complete rounds; if it has none, of those that are unfinished."""
+    """Return the figures of a row's complete rounds or, if it has none, of its unfinished rounds."""
     complete = {number: result.figures for number, result in results.items() if result.is_complete}
     return complete or {number: result.figures for number, result in results.items() if not result.why}
 
@@ -232,7 +232,7 @@ def _with_range(values: Sequence[float], text: Callable[[float], str]) -> str:
 
 
 def _cost(costs: ByRound, unit: Unit) -> str:
-    """Format the rounds' costs to the target; one that has missed it counts as more than any other."""
+    """Format the rounds' costs to the target; a round that has missed the target counts as the most expensive."""
     return _with_range(list(costs.values()), lambda cost: "missed" if cost == math.inf else _number(cost, unit.size))
 
 

@@ -36,8 +36,8 @@ class Difference(NamedTuple):
     """The mean difference of a metric to the baseline's with the same seed.
 
     Attributes:
-        margin: of its 95 % interval; None for a single seed.
-        samples: after which the runs were compared; None if at their ends.
+        margin: half the width of the mean's 95 % confidence interval; None for a single seed.
+        samples: the sample count at which the runs were compared; None if they were compared at their ends.
     """
 
     value: float
@@ -50,8 +50,8 @@ class TargetRuns:
     """The runs of one variant in one scenario, measured against the target.
 
     Attributes:
-        runs: by round.
-        baseline: those of the first variant, whose rounds have the same seeds.
+        runs: the variant's results, by round.
+        baseline: the first variant's results, whose rounds have the same seeds.
         are_stopped: whether the runs ended at the target, so that their final values say nothing.
     """
 
@@ -99,14 +99,14 @@ class TargetRuns:
 
     @property
     def final_values(self) -> list[float]:
-        """The metric at the end of each run that has come to one."""
+        """The target's metric at the end of each run that has ended."""
         if self.are_stopped:
             return []
         return [self._final_value(result) for result in self.runs.values() if self._has_final_value(result)]
 
     @property
     def difference(self) -> Difference | None:
-        """That of the final values; while no pair of runs has them, that at the most samples that all have trained."""
+        """The difference of final values or, until a pair of runs has ended, at the latest sample count all share."""
         if self.runs is self.baseline:
             return None
         pairs = [(self.runs[number], self.baseline[number]) for number in self.runs.keys() & self.baseline.keys()]

@@ -1,4 +1,4 @@
-"""Units that suit the size of a figure, for runs of seconds and of days. A report has one for each quantity."""
+"""Units that suit a figure's magnitude, for runs of seconds and of days. A report uses one unit per quantity."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ NO_UNIT = Unit("", 1)
 PER_CENT = Unit("%", 0.01)
 TIMES = (Unit("s", 1), Unit("min", 60), Unit("h", 3600), Unit("days", 86400))
 BYTES = (Unit("kB", 1e3), Unit("MB", 1e6), Unit("GB", 1e9), Unit("TB", 1e12), Unit("PB", 1e15))
-LEAST_COUNT = 3  # of a unit, for it to be used
+LEAST_COUNT = 3  # a unit is used only if the largest value is at least this many times its size
 ACCURACY = re.compile(r"(^|_)acc(uracy|\d*)$")
 
 
 def unit_for(largest: float, units: Sequence[Unit]) -> Unit:
-    """Return the one of some ascending units in which to show values up to `largest`.
+    """Return the unit, from `units` in ascending order, in which to show values up to `largest`.
 
     >>> [unit_for(seconds, TIMES).name for seconds in (0.5, 150, 4000, 100_000, 600_000)]
     ['s', 's', 'min', 'h', 'days']

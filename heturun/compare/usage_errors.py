@@ -1,4 +1,4 @@
-"""Tell a usage error in the command that all runs share from one that only some runs have."""
+"""Distinguish a usage error in the command that all runs share from an error that only some runs have."""
 
 from __future__ import annotations
 

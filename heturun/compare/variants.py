@@ -117,7 +117,7 @@ def check_variants(variants: Sequence[Variant], heteros: Sequence[str], *, has_t
     """Check that no --run has an option that compare sets.
 
     Raises:
-        UserError: one has, or two runs have the same label.
+        UserError: a run has such an option, or two runs have the same label.
     """
     labels = [variant.label for variant in variants]
     twice = next((label for label in labels if labels.count(label) > 1), None)

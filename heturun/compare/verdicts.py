@@ -1,4 +1,4 @@
-"""The sentences above a comparison's table: who wins, as far as the rounds show it, and what limits that."""
+"""The sentences above a comparison's table: which run wins, as far as the rounds show, and the caveats."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def conclusions(aggregates: Sequence[Aggregate]) -> list[str]:
 
 
 def _idle_compressors(aggregates: Sequence[Aggregate]) -> list[str]:
-    """Return a sentence on each run whose compressor did nothing; it names the scenario, unless that holds in all."""
+    """Return a sentence on each run whose compressor did nothing, naming the scenario unless all are affected."""
     sentences = []
     for row in aggregates:
         if mark := row.figures.uncompressed:
@@ -91,7 +91,7 @@ def _idle_compressors(aggregates: Sequence[Aggregate]) -> list[str]:
 
 
 def _known_times(row: Aggregate) -> Times:
-    """Return what ranks a run: its times to the target, or else per sample."""
+    """Return the times that rank a run: its times to the target, or else its times per sample."""
     if row.to_target is not None:
         return row.to_target.times
     if row.figures.is_unfinished:
@@ -191,7 +191,7 @@ def _first_at_target(target: str, times: Mapping[str, Times], units: Units) -> s
 
 
 def _behind_leaders(times: Mapping[str, Times], first: Sequence[str]) -> str:
-    """Return a clause on the runs that are clearly slower, if there is no single winner to say that of."""
+    """Return a clause on the runs that are clearly slower; "" if there is a single winner."""
     slower = [label for label in times if label not in first]
     if len(first) == 1 or not slower:
         return ""
@@ -220,7 +220,7 @@ def _fastest(aggregates: Sequence[Aggregate], times: Mapping[str, Times]) -> str
 
 
 def _lowest_loss(aggregates: Sequence[Aggregate]) -> str:
-    """Say which variant has the lowest loss at equal time; "" if fewer than two have a finite one."""
+    """Say which variant has the lowest loss at equal time; "" if fewer than two variants have a finite loss."""
     trained = [row for row in aggregates if row.equal_loss is not None and math.isfinite(row.equal_loss)]
     if len(trained) < 2:
         return ""

@@ -144,7 +144,7 @@ def _heturun(reached_hosts: Sequence[ReachedHost]) -> list[Finding]:
 
 
 def _python(reached_hosts: Sequence[ReachedHost]) -> list[Finding]:
-    """Note different minor versions. Hosts exchange only plain values and tensors, so heturun itself does not mind."""
+    """Note different minor versions. Hosts exchange only plain values and tensors, so heturun itself is unaffected."""
     versions = [(host.host, host.facts.python) for host in reached_hosts]
     if len({version.rpartition(".")[0] for _, version in versions}) > 1:
         return [Finding("python", shared(versions), advice="your script and its libraries must run on each of them")]
@@ -152,7 +152,7 @@ def _python(reached_hosts: Sequence[ReachedHost]) -> list[Finding]:
 
 
 def _torch(reached_hosts: Sequence[ReachedHost]) -> list[Finding]:
-    """Check that all hosts have one release of torch. Its builds may differ, since old and new cards need that."""
+    """Check that all hosts have one release of torch. Builds may differ, since old and new GPUs need different ones."""
     versions = [(host.host, host.facts.torch or "none") for host in reached_hosts]
     releases = {version.partition("+")[0] for _, version in versions}
     builds = {version for _, version in versions}
