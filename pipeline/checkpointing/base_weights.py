@@ -4,7 +4,7 @@
                                                  ◄── restore ───
 
 Checkpoints and joining replicas get the state in that form. The checksum is computed every time, since code may change
-a frozen weight through `.data`, as it does an EMA teacher's. Such a weight is stored like any other.
+a frozen weight through `.data`, as with an EMA teacher. A weight that has changed is stored like any other.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class BaseReader:
         self._converted: dict[tuple[str, str], Source] = {}
 
     def open(self, origins: Iterable[Origin]) -> None:
-        """Open their sources now; an open file can be read even after it has been deleted or replaced."""
+        """Open the origins' sources now; an open file can be read even after it has been deleted or replaced."""
         # Under --replan another host may have named the source, which can be any model on the hub.
         is_own_choice = self._init is not None or current_attempt(os.environ) is None
         may_unpickle = is_own_choice or torch.__version__ >= "2.10"
@@ -80,7 +80,7 @@ def quantised_weights(stage: Stage) -> dict[str, nn.Module]:
 
 
 def by_reference(stage: Stage, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Return a stage's `tensors` ("model.NAME") with origins in place of the weights that are as they were read."""
+    """Return a stage's `tensors` ("model.NAME") with origins in place of the weights unchanged since loading."""
     state = dict(tensors)
     loaded = {} if stage.origins.self_contained else stage.origins.loaded
     layers = quantised_weights(stage) if loaded else {}
@@ -98,7 +98,7 @@ def by_reference(stage: Stage, tensors: Mapping[str, Tensor]) -> dict[str, Tenso
 
 @torch.no_grad()
 def restore(stage: Stage, origins: Mapping[str, Origin]) -> None:
-    """Give a stage's parameters the values that these origins stand for, reading only those that it does not hold.
+    """Give a stage's parameters the values that these origins stand for, reading only values that the stage lacks.
 
     Raises:
         UserError: the run has other initial weights, or they cannot be read.

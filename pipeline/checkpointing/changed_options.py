@@ -13,7 +13,7 @@ from pipeline.schedules.config import stored_microbatches
 from pipeline.settings import FLAGS, Settings
 from pipeline.sync.registry import SYNC_FIELDS, chosen
 
-# An option that is in none of these is taken to matter to training.
+# An option in neither of these two tuples is assumed to affect training.
 _OF_THE_JOB = (CheckpointConfig, LoggingConfig, PlacementConfig)
 _WITHOUT_EFFECT = (
     *("preset", "init", "init_partial", "data", "vocab", "workers", "test_io", "evaluate", "nan"),

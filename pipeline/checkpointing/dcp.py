@@ -3,10 +3,10 @@
     DIR/step-00000100/   __0_0.distcp  __1_0.distcp  .metadata    one file of tensors per stage, and their index
                          checkpoint.json                          settings, data position ...; checksums of all files
 
-Every stage writes its tensors independently, into a temporary directory that the first stage has made. The first then
-merges their metadata, checks that it may still write, and renames the directory (`directory.py`), so a kill at any
+Every stage writes its tensors independently, into a temporary directory that the first stage has made. The first stage
+then merges their metadata, checks that it may still write, and renames the directory (`directory.py`), so a kill at any
 moment leaves the last good checkpoint. Tensors are named "model.<parameter>", "optim.<parameter>.<state>" or as the
-caller likes; each stage saves and loads only its own. Those named "files.<path>" hold the model's configs and
+caller likes; each stage saves and loads only its own. Tensors named "files.<path>" hold the model's configs and
 tokenizer. The values have the writing pipeline's "partition" and, if the pipelines are unequal, all "partitions".
 
 The functions that read also take the folder of a snapshot, whose tensors are in the format of `tensor_files.py`.
@@ -95,8 +95,8 @@ def save(
 ) -> Path:
     """Write one checkpoint and return its path; called by all ranks of `group`, the stages of one pipeline.
 
-    Each rank passes its own `tensors`; a name that several pass is taken from the first. The first rank's `values`
-    (JSON) are stored. Without a group this process writes alone. The run's newest `keep` checkpoints stay.
+    Each rank passes its own `tensors`; a name that several ranks pass is taken from the lowest. The first rank's
+    `values` (JSON) are stored. Without a group this process writes alone. The run's newest `keep` checkpoints stay.
 
     Args:
         writer: returns the writer's identity, or raises `UserError` if another job holds the directory. Called on the
@@ -104,12 +104,12 @@ def save(
         ask: raises `Fenced` if this pipeline may no longer publish; called by every rank.
         finite: names of tensors that must be finite for the checkpoint to be written.
         disk: sets the deadlines; by default there are none.
-        is_optional: whether to give up soon if the disk does not answer at the start.
+        is_optional: whether to fail early if the disk does not answer at the start.
 
     Raises:
         UserError: the directory cannot be written, hangs or is not shared by all hosts, or a tensor is not finite.
         PeerLost: another rank of the group went away.
-        Fenced: on every rank, if `ask` raised it on one.
+        Fenced: on every rank, if `ask` raised it on any rank.
     """
     ranks = WriterGroup(group)
     directory = Path(directory)
@@ -219,7 +219,7 @@ def read_dtypes(checkpoint: str | Path) -> dict[str, torch.dtype]:
 
 
 def load(checkpoint: str | Path, wanted: Mapping[str, Tensor], *, live: Mapping[str, Tensor] | None = None) -> None:
-    """Fill the `wanted` tensors by name, wherever they lie; every rank calls it for itself, no process group needed.
+    """Fill the `wanted` tensors by name, from any stage's files; every rank calls this alone, with no process group.
 
     Args:
         live: the model's present state, which may have the frozen weights that a snapshot leaves out.
@@ -237,7 +237,7 @@ def _load(
     verified: set[str],
     live: Mapping[str, Tensor] | None = None,
 ) -> None:
-    """Fill the `wanted` tensors. Their files are checked unless they are in `verified`, and are added to it."""
+    """Fill the `wanted` tensors. Their files are checked unless they are in `verified`, and are added to that set."""
     _check_wanted(checkpoint, stored, wanted)
     left_out = left_out_of(checkpoint)
     if left_out:
@@ -254,7 +254,7 @@ def _load(
     mapped = {name: tensor.detach() for name, tensor in wanted.items() if is_mapped(tensor.data)}
     read(checkpoint, stored, {name: tensor for name, tensor in wanted.items() if name not in mapped})
 
-    # Writing to a mapped weight would make it private, and a frozen one usually has the stored value already.
+    # Writing to a mapped weight would make its pages private, and a frozen weight usually has the stored value already.
     for name, tensor in mapped.items():
         value = torch.empty_like(tensor)
         read(checkpoint, stored, {name: value})
@@ -282,13 +282,13 @@ def read_files(checkpoint: Path, stored: Metadata, wanted: Mapping[str, Tensor])
 
 
 def read_weights(checkpoint: str | Path, *, prefix: str = "model.", init: str | None = None) -> dict[str, Tensor]:
-    """Return the weights of all stages of a checkpoint under the model's own names; tied ones may come only once.
+    """Return the weights of all stages of a checkpoint under the model's own names; a tied weight may appear only once.
 
     Args:
-        init: where the frozen weights are that it leaves out, if they have moved.
+        init: new location of the frozen weights that the checkpoint leaves out, if they have moved.
 
     Raises:
-        UserError: the checkpoint is damaged, or those weights are gone or have changed.
+        UserError: the checkpoint is damaged, or the frozen weights are gone or have changed.
     """
     reader = _WeightReader(Path(checkpoint), prefix, init)
     stored_weights = reader.stored(reader.stored_names)
@@ -437,7 +437,7 @@ class WriterGroup:
         return [result for _, result in outcomes]
 
     def check_all(self, ask: Callable[[], object]) -> None:
-        """Call `ask` on every rank; if it raises on one, raise on all."""
+        """Call `ask` on every rank; if it raises on any rank, raise on all."""
 
         def ask_without_result() -> None:  # its result may not be JSON
             ask()
@@ -468,7 +468,7 @@ def _make_room(
     *,
     is_optional: bool,
 ) -> None:
-    """Have the first rank delete what may go, if the disk is too full for the tensors of all ranks."""
+    """Have the first rank delete expendable checkpoints, if the disk is too full for the tensors of all ranks."""
     size_bytes = sum(ranks.each(lambda: stored_bytes(tensors)))
 
     def make_room() -> None:
@@ -498,7 +498,7 @@ def _begin_together(
     on_folder: Callable[[Path, int], None] = lambda folder, stage: None,
 ) -> Path:
     """Return the temporary directory that the first rank makes; this host may have it under another path."""
-    made: list[Path] = []  # on the first rank, perhaps only after the others have given up
+    made: list[Path] = []  # filled on the first rank, perhaps only after the other ranks have stopped waiting
 
     def make() -> str:
         made.append(_begin(directory, step, writer()))
@@ -591,7 +591,7 @@ def _write_manifest(
 
 
 def _job_and_number(directory: Path, step: int, writer: Writer, *, pipelines: int | None) -> tuple[str, int]:
-    """Return them for a new checkpoint. By the job of one that it replaces, it finds that one's per-replica state."""
+    """Return a new checkpoint's job and number; keeping a replaced checkpoint's job keeps its per-replica state."""
     replaced = find_replaced(directory, step, writer)
     if replaced is None:
         return writer.job, next_number(directory)

@@ -8,7 +8,7 @@ torch writes the file as a pickle, which can run arbitrary code. It is read here
 few classes that it needs, and the result is validated before use.
 
 torch 2.16 appends a tensor's strides to its properties, which earlier versions cannot unpickle. Loading does not need
-them, so they are neither read nor written, and a checkpoint opens under every supported torch.
+the strides, so they are neither read nor written, and a checkpoint opens under every supported torch.
 """
 
 from __future__ import annotations
@@ -163,7 +163,7 @@ def file_of(stage: int, name: str) -> str:
 
 
 def to_index(tensors: Metadata) -> dict[str, StoredTensor]:
-    """Return the file, dtype and shape of every tensor that lies in a file."""
+    """Return the file, dtype and shape of every tensor that is stored in a file."""
     index = {}
     for place, info in tensors.storage_data.items():
         item = tensors.state_dict_metadata.get(place.fqn)

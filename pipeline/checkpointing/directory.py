@@ -1,7 +1,7 @@
 """The layout of a checkpoint directory: atomic publishing, finding the newest checkpoint, rotation and clean-up.
 
     DIR/step-00000100/                                one checkpoint
-    DIR/step-00000100/keep                            spares it from rotation
+    DIR/step-00000100/keep                            spares the checkpoint from rotation
     DIR/step-00000100/keep-advised                    likewise, since a warning has named it (`going_back.py`)
     DIR/damaged-step-00000150/                        set aside at a resume
     DIR/latest                                        "step-00000100"
@@ -9,8 +9,8 @@
     DIR/.lock                                         the job that writes here (`lock.py`)
 
 A checkpoint gets its name by one rename, after all its files have reached the disk; `latest` changes by another.
-Unfinished files are removed once their writer is certainly gone: it is of another job, which no longer holds the lock,
-or of an earlier generation of a pipeline. Rotation removes only the same run's checkpoints, oldest first.
+Unfinished files are removed once their writer is certainly gone: the writer belongs to another job, which no longer
+holds the lock, or to a pipeline's earlier generation. Rotation removes only the same run's checkpoints, oldest first.
 
 A checkpoint whose validation is outstanding is replaced by the next one of its step, which takes its name and number.
 """
@@ -31,12 +31,12 @@ from typing import NamedTuple
 from pipeline.checkpointing.manifest import HEAD_BYTES, Manifest, ManifestHeader, from_text, head
 from pipeline.core.io.atomic_write import atomic_replace, fsync_directory, write_bytes
 
-TRAINER_STATE_DIRECTORY = "heturun"  # in a Trainer's checkpoint-N: the stages' weights and optimiser state
+TRAINER_STATE_DIRECTORY = "heturun"  # subdirectory of a Trainer's checkpoint-N: weights and optimiser state
 VALUES_FILE = "checkpoint.json"
 POINTER = "latest"
 SPARED = "keep"
 ADVISED = "keep-advised"
-UNVALIDATED = "unvalidated"  # in the values of a checkpoint whose validation is outstanding
+UNVALIDATED = "unvalidated"  # key in a checkpoint's values: its validation is outstanding
 _NAME = re.compile(r"step-(\d+)(?:-(\d+))?")
 _UNFINISHED = re.compile(r"\.(?:step-.*|latest|lock)\.tmp-(?:([0-9a-f]+)\.p(\d+)\.g(\d+)\.)?[0-9a-f]+")
 _TAKEN = (errno.ENOTEMPTY, errno.EEXIST, errno.ENOTDIR)
@@ -45,13 +45,13 @@ _TAKEN = (errno.ENOTEMPTY, errno.EEXIST, errno.ENOTDIR)
 class Writer(NamedTuple):
     """The identity of a writer: its job, pipeline and generation, and the run, which spans the jobs that resume it.
 
-    `generations` are the newest known generations of all pipelines; older ones no longer write. `keep_every` makes it
-    spare every Nth checkpoint of a directory from rotation; 0 for none. Of the steps in `best`, it spares the first
-    that has a checkpoint.
+    `generations` are the newest known generations of all pipelines; older generations no longer write. With
+    `keep_every` = N, every Nth checkpoint of a directory is spared from rotation; 0 spares none. The first step in
+    `best` that has a checkpoint is spared too.
 
-    To make room on a full disk, it knows whether what it writes `is_per_replica`, the number of `pipelines`, the name
-    of the checkpoint that the job has `resumed`, and whether an earlier save has found that it `is_over_quota`.
-    A job that has resumed a snapshot instead knows its `snapshot_step`.
+    These fields serve to make room on a full disk: whether the save `is_per_replica`, the number of `pipelines`, the
+    name of the checkpoint that the job has `resumed`, and whether an earlier save found that the job `is_over_quota`.
+    A job that has resumed a snapshot instead sets `snapshot_step`.
     """
 
     job: str
@@ -74,7 +74,7 @@ class Writer(NamedTuple):
 
 
 def temporary_writer() -> Writer:
-    """Return a writer for a directory that has no other, for the duration of one checkpoint."""
+    """Return a writer for a directory that has no other writer, for the duration of one checkpoint."""
     return Writer(secrets.token_hex(8))
 
 
@@ -122,7 +122,7 @@ def begin(directory: Path, step: int, writer: Writer) -> Path:
 def publish(folder: Path, directory: Path, step: int, writer: Writer, *, keep: int) -> str:
     """Rename a finished checkpoint into place, update `latest` and remove the run's oldest; return its name."""
     if writer.keep_every and head_of(folder).number % writer.keep_every == 0:
-        (folder / SPARED).touch()  # a file, so that it also holds for later jobs without the option
+        (folder / SPARED).touch()  # a file, so that later jobs without the option also spare the checkpoint
     replaced = find_replaced(directory, step, writer)
     fsync_directory(folder)
     name = _rename_into_place(folder, directory, step)
@@ -140,9 +140,9 @@ def find_replaced(directory: Path, step: int, writer: Writer) -> tuple[Path, Man
     for newest in checkpoints(directory)[-1:]:
         header = head_of(newest)
         is_resumed = newest.name == writer.resumed or step == writer.snapshot_step
-        has_same_weights = header.job == writer.job or is_resumed  # not so after a roll-back
+        has_same_weights = header.job == writer.job or is_resumed  # false after a roll-back
         if header.step == step and has_same_weights and run_of(newest) == writer.run:
-            with suppress(ValueError):  # a damaged one stays
+            with suppress(ValueError):  # a damaged checkpoint stays
                 manifest = from_text((newest / VALUES_FILE).read_bytes())
                 if manifest.values.get(UNVALIDATED):
                     return newest, manifest
@@ -176,7 +176,7 @@ def find_latest(directory: str | Path) -> Path | None:
 
 
 def checkpoints(directory: Path) -> list[Path]:
-    """Return the complete checkpoints in a directory in the order of writing; those of format 1 by step."""
+    """Return the complete checkpoints in a directory in the order of writing; format 1 checkpoints sort by step."""
     if not directory.is_dir():
         return []
     entries = []
@@ -198,9 +198,9 @@ def find_step(directory: Path, step: int) -> Path | None:
 
 
 def newest_first(directory: Path) -> list[Path]:
-    """Return the checkpoints to try at a resume, damaged ones too: that of `latest`, then by the order of writing.
+    """Return the checkpoints to try at a resume, damaged ones too: the target of `latest`, then newest first.
 
-    One whose manifest does not tell when it was written comes early if its step is later than those of the others.
+    A checkpoint whose manifest has no sequence number comes early if its step is later than the others' steps.
     """
     step_of = {}
     for path in directory.iterdir():
@@ -216,7 +216,7 @@ def newest_first(directory: Path) -> list[Path]:
     latest = _read_pointer(directory)
     if latest is not None:
         candidates.insert(0, latest)
-    return list(dict.fromkeys(candidates))  # each one at its first position
+    return list(dict.fromkeys(candidates))  # each checkpoint at its first position
 
 
 def set_aside(checkpoint: Path) -> Path:
@@ -366,7 +366,7 @@ def _write_pointer(directory: Path, name: str, writer: Writer) -> None:
 
 
 def _rotate(directory: Path, writer: Writer, *, keep: int, but: str) -> None:
-    """Remove the run's checkpoints, except the newest `keep`, the best, those that are spared, and that named `but`."""
+    """Remove the run's checkpoints, except the newest `keep`, the best, the spared ones and the one named `but`."""
     same_run = [path for path in checkpoints(directory) if run_of(path) == writer.run]
     rotating = rotating_checkpoints(directory, writer)
     for old in same_run[:-keep]:
@@ -375,7 +375,7 @@ def _rotate(directory: Path, writer: Writer, *, keep: int, but: str) -> None:
 
 
 def _is_spared(checkpoint: Path) -> bool:
-    """Return whether a checkpoint is marked to be kept, or is the per-replica part of one that is."""
+    """Return whether a checkpoint is marked to be kept, or is the per-replica part of a marked checkpoint."""
     is_per_replica = checkpoint.parent.match(replica_folder(Path(), "*").name)
     if _is_marked(checkpoint) or not is_per_replica:
         return _is_marked(checkpoint)

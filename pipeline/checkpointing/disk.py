@@ -1,6 +1,6 @@
-"""Deadlines for a disk that may hang. No system call can be interrupted, so each runs on a thread that is left behind.
+"""Deadlines for a disk that may hang. A system call cannot be interrupted, so its thread is abandoned if it is late.
 
-While such a call is outstanding, no other is begun: they fail, as they would on a full disk.
+While an overdue call is outstanding, no other call is started: new calls fail, as they would on a full disk.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from pipeline.errors import UserError
 
 T = TypeVar("T")
 
-TIMEOUT_SHARE = 0.75  # of --timeout, so that the ranks that wait for this one neither time out nor drop it
-SLOWEST_BYTES_PER_S = 5e6  # a disk that writes as fast is slow, and does not hang
-INTERRUPTED_S = 2.0  # after Ctrl-C, for a write to end, so that its files can be removed
-SLICE_S = 1.0  # waits are counted in slices, so that a suspension of the job is no hang
+TIMEOUT_SHARE = 0.75  # fraction of --timeout, so that waiting ranks neither time out nor drop this rank
+SLOWEST_BYTES_PER_S = 5e6  # a disk that writes at least this fast counts as slow, not as hung
+INTERRUPTED_S = 2.0  # wait after Ctrl-C for a write to end, so that its files can be removed
+SLICE_S = 1.0  # waits are counted in slices, so that a suspension of the job does not count as a hang
 
 
 def disk_patience_s(*, timeout_s: float, is_optional: bool, hangs: int = 0, size_bytes: int = 0) -> float:
@@ -29,8 +29,8 @@ def disk_patience_s(*, timeout_s: float, is_optional: bool, hangs: int = 0, size
 
     Args:
         is_optional: whether the checkpoint is a periodic one, which may be left out.
-        hangs: how often the disk has answered too late. Each doubles the time, so a slow disk still gets checkpoints.
-        size_bytes: what is being written.
+        hangs: how often the disk has answered too late. Each hang doubles the wait, so a slow disk still gets saves.
+        size_bytes: the size of the data being written.
 
     >>> [disk_patience_s(timeout_s=300, is_optional=True, hangs=hangs) for hangs in (0, 1, 9)]
     [10.0, 20.0, 225.0]
@@ -66,7 +66,7 @@ class DiskTask(NamedTuple):
         return monotonic() - self.began
 
     def finishes_by(self, age_s: float) -> bool:
-        """Wait until it has finished or is this old; return whether it has finished."""
+        """Wait until the task has finished or is `age_s` old; return whether it has finished."""
         left_s = age_s - self.age_s
         while left_s > 0 and not self.future.done():
             wait([self.future], min(left_s, SLICE_S))
@@ -78,7 +78,7 @@ class Disk:
     """One rank's calls to a disk; `is_optional` and `size_bytes` are as in `disk_patience_s`.
 
     Args:
-        grace_s: what is left of a grace period, after which no call is waited for.
+        grace_s: time left in a grace period, after which no call is waited for.
     """
 
     def __init__(self, timeout_s: float, *, name: str = "the disk", grace_s: float = inf) -> None:
@@ -98,7 +98,7 @@ class Disk:
         """Return the result of `work`.
 
         Raises:
-            UserError: the disk has not answered this call in time, or an earlier one.
+            UserError: the disk has not answered this call, or an earlier call, in time.
         """
         if self._overdue is not None:
             if not self._overdue.finishes_by(self.patience_s(is_optional=is_optional)):
@@ -128,7 +128,7 @@ class Disk:
         if overdue is not None and not overdue.future.done():
             overdue.future.add_done_callback(lambda _: work())
             return
-        with suppress(UserError):  # its thread goes on
+        with suppress(UserError):  # the work continues on its thread
             self.call(work, is_optional=True)
 
     def _no_answer(self, task: DiskTask, *, is_optional: bool) -> UserError:

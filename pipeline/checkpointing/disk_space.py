@@ -2,10 +2,10 @@
 
 Rotation follows a save, so on such a disk it would never run again. Before a save that does not fit, its writer deletes
 the per-replica state that has no checkpoint, and then the oldest checkpoints, if that makes room. The newest intact
-checkpoint stays, as do a save in progress and all that rotation spares.
+checkpoint stays, as do a save in progress and every checkpoint that rotation spares.
 
-All pipelines write their per-replica state at once. Each therefore deletes only its own, and only the writer of the
-shared checkpoint deletes whole checkpoints.
+All pipelines write their per-replica state at once. Each therefore deletes only its own state, and only the writer of
+the shared checkpoint deletes whole checkpoints.
 """
 
 from __future__ import annotations
@@ -59,14 +59,14 @@ def size_on_disk(folders: Iterable[Path]) -> int:
     for folder in folders:
         for parent, _, names in os.walk(folder):
             for name in names:
-                with suppress(OSError):  # its writer has moved it
+                with suppress(OSError):  # the file's writer has moved it
                     stat = os.lstat(os.path.join(parent, name))
                     total += max(stat.st_size, stat.st_blocks * STAT_BLOCK_BYTES)
     return total
 
 
 def free_space(directory: Path) -> float:
-    """Return the free bytes of a directory's disk; infinity if it does not tell, as some mounted buckets do not."""
+    """Return the free bytes of a directory's disk; infinity if unknown, as with some mounted buckets."""
     try:
         usage = shutil.disk_usage(directory)
     except OSError:
@@ -129,7 +129,7 @@ class SpaceForSave:
         return self._writer.is_over_quota or self._missing_bytes() > 0
 
     def make_room(self) -> None:
-        """Delete what may go. This reads the newest checkpoint, to see that it is intact.
+        """Delete expendable checkpoints. This reads the newest checkpoint, to check that it is intact.
 
         Raises:
             UserError: per-replica state would take the room of the shared checkpoint.
@@ -150,7 +150,7 @@ class SpaceForSave:
             return
 
         count = count_to_delete(sizes, missing_bytes)
-        if not count:  # it may fit without the per-replica state
+        if not count:  # the checkpoint may fit without the per-replica state
             count = count_to_delete(sizes, self._shared_bytes() - free_space(self._directory))
         if self._writer.is_over_quota:  # how much a quota has left is unknown
             count = max(count, 1)
@@ -180,7 +180,7 @@ class SpaceForSave:
         newest = checkpoints(self._directory)[-1:]
         if self._is_per_replica:
             return size_on_disk(newest)
-        manifest_bytes = sum((path / VALUES_FILE).stat().st_size for path in newest)  # it holds the log so far
+        manifest_bytes = sum((path / VALUES_FILE).stat().st_size for path in newest)  # a manifest holds the log so far
         return self._size_bytes + manifest_bytes
 
     def _replica_bytes(self) -> int:
@@ -203,7 +203,7 @@ class SpaceForSave:
         return orphans
 
     def _expendable(self) -> list[Path]:
-        """Return the checkpoints that may go, oldest first."""
+        """Return the checkpoints that may be deleted, oldest first."""
         rotating = rotating_checkpoints(self._directory, self._writer)
         needed = set()
         for path in newest_first(self._directory):

@@ -1,4 +1,4 @@
-"""Decide which values that are not finite mean that a run has diverged, so that its weights must not be saved.
+"""Decide which non-finite values mean that a run has diverged, so that its weights must not be saved.
 
                                                   infinity      NaN
     trained parameters, running statistics        diverged      diverged

@@ -1,10 +1,10 @@
-"""Choose the pipeline that saves when an elastic job has no coordinator to ask. The directory decides.
+"""Choose the pipeline that saves when an elastic job has no coordinator to ask, by lock files in the directory.
 
     the job's lock is gone, or another job's ──► none: the run has finished, or has been resumed or rolled back
-    it is still being touched ─────────────────► none: this host is merely cut off
-    else the whole pipelines take turns ───────► the first saves; the next does only if that has failed
+    the lock is still being touched ───────────► none: this host is merely cut off
+    else the complete pipelines take turns ────► the first saves; the next saves only if that has failed
 
-The others wait for their turns, since the launcher may end the job once one of them exits.
+The other pipelines wait for their turns, since the launcher may end the job once one of them exits.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from pipeline.checkpointing.lock import DirectoryLock
 from pipeline.checkpointing.manifest import from_text
 
 TURN = ".lock-saver"
-SAVED_BY = "saved_by"  # in the values of an emergency checkpoint: the pipeline whose own weights it has
+SAVED_BY = "saved_by"  # key in an emergency checkpoint's values: the pipeline whose own weights it has
 
 
 class SaverElection:
-    """The part of one pipeline's first stage, which has the job's `lock`; `clock` and `sleep` are as there."""
+    """The election, as run by a pipeline's first stage with the job's `lock`; `clock`, `sleep`: see `DirectoryLock`."""
 
     def __init__(
         self, lock: DirectoryLock, pipeline: int, *, clock: Callable[[], float], sleep: Callable[[float], None]
@@ -40,7 +40,7 @@ class SaverElection:
         )
 
     def wins(self, step: int, *, may_be_cut_off: bool) -> bool:
-        """Wait for this pipeline's turn, and return whether it is to save its state as that of `step`."""
+        """Wait for this pipeline's turn, and return whether it is to save its state as the checkpoint of `step`."""
         if may_be_cut_off and not self._lock.falls_silent():
             return False
         with suppress(OSError):  # on a full disk the save may still make room, and two savers share no file
@@ -56,7 +56,7 @@ class SaverElection:
         path = Path(latest, VALUES_FILE)
         try:
             manifest = from_text(path.read_bytes())
-        except ValueError:  # it is damaged
+        except ValueError:  # the manifest is damaged
             return False
         return manifest.step >= step or (SAVED_BY in manifest.values and path.stat().st_mtime >= since)
 

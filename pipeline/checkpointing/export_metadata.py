@@ -1,4 +1,4 @@
-"""What describes exported weights: their safetensors metadata, transformers' config.json, and BERT's tokenizer."""
+"""The descriptions of exported weights: their safetensors metadata, transformers' config.json, and BERT's tokenizer."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from pipeline.zoo.registry import find_model
 logger = get_logger(__name__)
 
 GOOGLENET = "mxnet-googlenet"  # its exports record the pooling, see `googlenet_pooling.py`
-MODEL_FILES = "files."  # in a checkpoint, the prefix of the tensors that hold the bytes of configs and tokenizers
-METADATA = {"format": "pt"}  # of every export; transformers looks for it
+MODEL_FILES = "files."  # name prefix of a checkpoint's tensors that hold the bytes of configs and tokenizers
+METADATA = {"format": "pt"}  # every export has this metadata; transformers looks for it
 
 
 def export_metadata(stored_settings: Mapping[str, Any]) -> dict[str, str]:
@@ -48,10 +48,10 @@ def write_config_and_tokenizer(config: Mapping[str, Any], files: Mapping[str, by
     The files of another tokenizer are replaced only with the export that they belong to.
 
     Args:
-        files: the tokenizer's, by name.
+        files: the contents of the tokenizer's files, by name.
 
     Raises:
-        UserError: they cannot be written.
+        UserError: the files cannot be written.
     """
     replaces_export = _is_described(weights, _existing_config(weights))
     write_config(config, weights)
@@ -91,7 +91,7 @@ def write_config(config: Mapping[str, Any], weights: Path) -> None:
     describes, model.safetensors.
 
     Raises:
-        UserError: it cannot be written.
+        UserError: the file cannot be written.
     """
     if not config:
         return

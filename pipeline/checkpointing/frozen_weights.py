@@ -1,11 +1,11 @@
-"""Leave frozen weights out of snapshots, and verify them when one is resumed; see `pipeline.cluster.snapshots.frozen`.
+"""Leave frozen weights out of snapshots, and verify them at a resume; see `pipeline.cluster.snapshots.frozen`.
 
     start       each host notes the checksums of the frozen weights that its script has built
-    snapshot    a weight that is as in the job's first snapshot is only named; the writer's host stores it once
+    snapshot    a weight unchanged since the job's first snapshot is only named; the writer's host stores it once
     resume      a worker keeps its own weight if the checksum matches, else reads it from this host or from another
 
-Checksums are computed every time, since code may change a frozen weight through `.data`, as it does an EMA teacher's.
-Such a weight goes into the snapshots like any other. Weights that `init=` provides never get here (`base_weights.py`).
+Checksums are computed every time, since code may change a frozen weight through `.data`, as with an EMA teacher.
+A changed weight goes into the snapshots like any other. Weights from `init=` never get here (`base_weights.py`).
 """
 
 from __future__ import annotations
@@ -36,14 +36,14 @@ from pipeline.stage.stage import Stage
 logger = get_logger(__name__)
 
 BEST = "best."  # precedes the names in the copy of the best validation's weights
-_KEY = "bytes"  # of the one tensor in a file
-_HASHED_BYTES = 1 << 16  # of each chunk; the CRC, which is faster, covers all
+_KEY = "bytes"  # name of the only tensor in a file
+_HASHED_BYTES = 1 << 16  # bytes hashed at the start of each chunk; the CRC, which is faster, covers all bytes
 
 
 def frozen_names(stage: Stage, tensors: Mapping[str, Tensor], finite: Collection[str]) -> list[str]:
     """Return the names of those `tensors` of a stage's state that training is not expected to change.
 
-    Buffers are among them, since some libraries keep quantised weights there, but not those that must stay `finite`.
+    Buffers are included, since some libraries keep quantised weights there, except buffers that must stay `finite`.
     """
     weights = stage.weights
     parameters = {f"model.{name}": weights.parameters[slot] for name, slot in weights.slot_of.items()}
@@ -60,7 +60,7 @@ def frozen_names(stage: Stage, tensors: Mapping[str, Tensor], finite: Collection
 
 
 def note_built_weights(store: SnapshotStore, model: nn.Module) -> None:
-    """Record on this host which frozen weights its script builds, so that they are not copied to it."""
+    """Record on this host which frozen weights its script builds, so that they are not copied to the host."""
     tensors = []
     if not all(parameter.requires_grad for parameter in model.parameters()):
         untrained = {name: tensor for name, tensor in named_state(model) if not tensor.requires_grad}
@@ -76,10 +76,10 @@ def note_built_weights(store: SnapshotStore, model: nn.Module) -> None:
 
 
 class FrozenWriter:
-    """Decides which of a stage's frozen weights its snapshots leave out, and keeps these on its host.
+    """Decides which of a stage's frozen weights its snapshots leave out, and stores those weights on its host.
 
     Args:
-        resumed: what the snapshot that this attempt resumes has left out. Without it, the next snapshot decides.
+        resumed: the weights left out of the snapshot that this attempt resumes. If None, the next snapshot decides.
     """
 
     def __init__(self, store: SnapshotStore, resumed: Mapping[str, FrozenTensor] | None = None) -> None:
@@ -119,11 +119,11 @@ class FrozenWriter:
 def restore_frozen(
     snapshot: Path, index: Mapping[str, FrozenTensor], targets: Mapping[str, Tensor], live: Mapping[str, Tensor]
 ) -> None:
-    """Fill `targets` with tensors that a snapshot leaves out, taking those from the model's `live` state that match.
+    """Fill `targets` with tensors that a snapshot leaves out, using the model's `live` state where it matches.
 
     Raises:
-        UserError: one does not match, and no host has it intact.
-        PeerLost: a host that may have it does not answer.
+        UserError: a live tensor does not match, and no host has an intact copy.
+        PeerLost: a host that may have a copy does not answer.
     """
     differing = []
     for name, target in targets.items():

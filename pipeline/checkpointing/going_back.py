@@ -3,8 +3,8 @@
     DIR/step-00000100/keep-advised      spares the checkpoint from rotation
     OUTPUT_DIR/kept-checkpoint-100/     hard links to a Trainer's checkpoint-100, which transformers may remove
 
-Of these, a directory keeps the first and the latest: the loss may never have recovered from the first jump, or that
-may have been harmless.
+A directory keeps the first and the latest of these checkpoints: the loss may never have recovered from its first jump,
+or that jump may have been harmless.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from pipeline.errors import UserError, first_line
 logger = get_logger(__name__)
 
 KEPT_PREFIX = "kept-"
-DISK_S = 5.0  # training waits no longer for the disk
+DISK_S = 5.0  # longest time that training waits for the disk
 
 
 def advise_going_back(problem: str, directory: str | None, world: World) -> None:
@@ -64,7 +64,7 @@ def _keep_newest(directory: str | None, world: World) -> Path | None:
 
 
 def keep(checkpoint: Path) -> Path:
-    """Keep a checkpoint from rotation, release one if too many are kept, and return where it stays."""
+    """Spare a checkpoint from rotation, release another if too many are kept, and return the kept path."""
     if checkpoint.match("checkpoint-*"):
         return _keep_links(checkpoint)
     (checkpoint / ADVISED).touch()
@@ -91,5 +91,5 @@ def _keep_links(checkpoint: Path) -> Path:
 
 
 def _surplus(kept: list[Path], *, but: Path) -> list[Path]:
-    """Return those that are neither the first nor among the latest."""
+    """Return the kept checkpoints that are neither the first nor among the latest."""
     return [path for path in kept[1 : 1 - KEPT_FOR_ADVICE] if path != but]

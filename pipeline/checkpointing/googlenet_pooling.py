@@ -52,7 +52,7 @@ def _pooling_of_initial(path: str) -> str | None:
 
 
 def _pooling_of_params(path: str) -> str | None:
-    """Return the pooling in the PREFIX-symbol.json of PREFIX-EPOCH.params; None if that is absent or MXNet's own."""
+    """Return the pooling in the PREFIX-symbol.json of PREFIX-EPOCH.params; None if the file is absent or MXNet's."""
     prefix = path.rpartition("-")[0]
     try:
         symbol = parse_json(Path(f"{prefix}-symbol.json").read_bytes())

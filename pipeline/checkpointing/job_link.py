@@ -16,7 +16,7 @@ LINK_FILE = "replan-job.json"
 
 
 class JobLink(NamedTuple):
-    """The content of the file, which holds no secret. Release 0.9.0 wrote only the first five fields, and only once.
+    """The content of replan-job.json, which holds no secret. Release 0.9.0 wrote only the first five fields, once.
 
     Attributes:
         key_digest, run: the job's identity.
@@ -75,7 +75,7 @@ def unused_snapshots_warning(directory: Path, snapshots: str) -> str:
 
 
 def warning_from_link(directory: Path) -> str | None:
-    """Return that warning for a process without heturun's launcher, which knows only the link; None if none is due."""
+    """Return `unused_snapshots_warning`, if due, for a process without heturun's launcher; it knows only the link."""
     link = read_link(directory)
     newest = newest_checkpoint(directory)
     if link is None or link.checkpoint != ("" if newest is None else newest.name):

@@ -16,11 +16,11 @@ from pipeline.core.attempt import current_attempt
 from pipeline.core.resume_rule import LAST_SAVE, RESTART_VARIABLE, SHARED_DIRECTORY, Save
 from pipeline.errors import UserError
 
-_has_trained: list[bool] = []  # not empty once this process has made a step; it is then no new start
+_has_trained: list[bool] = []  # not empty once this process has made a step, and so no longer counts as starting
 
 
 def report_first_step(world: World) -> None:
-    """Tell the launcher, once, that this process has got through its start."""
+    """Tell the launcher, once, that this process has completed its start-up."""
     if not _has_trained:
         _has_trained.append(True)
         _publish(world, FIRST_STEP, "")
@@ -32,7 +32,7 @@ def report_resumed_validation(world: World) -> None:
 
 
 def report_step(world: World, step: int) -> None:
-    """Tell the launcher, from a last stage, which step of the job is done; it counts those that a resume repeats."""
+    """Tell the launcher, from a last stage, which step is done; the launcher counts the steps that a resume repeats."""
     if world.is_last_stage and isinstance(world.control, LauncherClient):
         world.control.report_step(step)
 
@@ -46,7 +46,7 @@ def report_save(world: World, save: Save) -> None:
     """Tell the launcher of a checkpoint that the job has written, or resumes."""
     path = Path(save.path)
     is_part_of_a_trainers = path.parent.name == TRAINER_STATE_DIRECTORY and path.parent.parent.match("checkpoint-*")
-    if not is_part_of_a_trainers:  # the Trainer reports the whole
+    if not is_part_of_a_trainers:  # the Trainer reports its whole checkpoint itself
         _publish(world, LAST_SAVE, save.to_json())
 
 
@@ -81,7 +81,7 @@ def last_save_before_start(world: World) -> Save | None:
 def check_on_sharing_host(world: World) -> None:
     """Raise `UserError` if this host has shared the job's directory, and does not see the last checkpoint now.
 
-    Even a pipeline that copies a live replica must see it, since it may write the next one.
+    Even a pipeline that copies a live replica must see that checkpoint, since the pipeline may write the next one.
     """
     save = last_save_before_start(world)
     if save is not None and world.control is not None and any(world.control.peek([SHARED_DIRECTORY])):
@@ -89,7 +89,7 @@ def check_on_sharing_host(world: World) -> None:
 
 
 def check_visible(save: Save | None, host: str) -> None:
-    """Raise `UserError` unless this host sees that checkpoint, damaged or not, or a later one of its run."""
+    """Raise `UserError` unless this host sees the checkpoint `save`, damaged or not, or a later one of its run."""
     if save is not None and not _is_visible(save):
         raise UserError(
             f"{host} cannot see {save.path}, the job's last checkpoint, and does not train without it; mount its disk, "
@@ -100,7 +100,7 @@ def check_visible(save: Save | None, host: str) -> None:
 def _is_visible(save: Save) -> bool:
     path = Path(save.path)
     try:
-        if (path / VALUES_FILE).is_file() and run_of(path) == save.run:  # a resumed one may have any name
+        if (path / VALUES_FILE).is_file() and run_of(path) == save.run:  # a resumed checkpoint may have any name
             return True
         return save.is_among({entry.name: run_of(entry) for entry in path.parent.iterdir()})
     except OSError:

@@ -3,12 +3,12 @@
     DIR/.lock       {"job": "5f0c91", "run": "77a0b2", "host": "w0 ...", "pid": 4711, "since": "12:03:44", ...}
 
 One process creates the file, and all of the job's candidate writers touch it every second. The lock is stale if its
-process on this host has ended and it is no longer touched, or if it is another host's and has not been touched for
-long. Its age is measured by the file system's clock, so the hosts' clocks need not agree.
+process on this host has ended and the file is no longer touched, or if it is another host's and has long been
+untouched. Its age is measured by the file system's clock, so the hosts' clocks need not agree.
 
 A job that is saving for the last time, as after the loss of its launcher, also touches DIR/.lock-ending. A new job
-waits for that one before it chooses the checkpoint to resume. A process that has lost contact with its job touches only
-that file, so the lock's age tells it whether the rest of the job lives (`emergency.py`).
+waits for that job before it chooses the checkpoint to resume. A process that has lost contact with its job touches only
+.lock-ending, so the age of .lock tells the process whether the rest of the job is alive (`emergency.py`).
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class Owner(NamedTuple):
     pid: int
     began: float  # the process's start time, since process ids are reused
     since: str
-    shared: bool  # whether other processes of the job may touch it when this one has ended
+    shared: bool  # whether other processes of the job may touch the lock after this process has ended
 
     @property
     def description(self) -> str:
@@ -102,11 +102,11 @@ def judge(owner: Owner | None, *, job: str, here: str, alive: bool, age_s: float
 
 
 class DirectoryLock:
-    """One job's lock on a directory; a thread keeps it fresh.
+    """One job's lock on a directory; a thread touches the lock file periodically.
 
     Args:
         shared: whether other processes of the job may continue after this one has ended.
-        touches: whether this process currently is one of those that touch the lock.
+        touches: whether this process is currently responsible for touching the lock.
         is_ending: whether this process has been asked to save and stop, or may have to save alone.
         clock, sleep: used while waiting to see whether another job's lock is stale.
     """
@@ -193,7 +193,7 @@ class DirectoryLock:
     def stop(self) -> None:
         """Stop touching the lock; it becomes stale unless other processes of the job touch it."""
         self._stopped.set()
-        self._thread.join(TOUCH_S)  # it may be blocked on a disk that hangs
+        self._thread.join(TOUCH_S)  # the thread may be blocked on a disk that hangs
 
     def _refresh(self) -> None:
         has_warned = False
@@ -206,12 +206,12 @@ class DirectoryLock:
                 if is_ending and self._read_own() is not None:
                     self._ending.touch()
                     has_marked_end = True
-                elif has_marked_end and not is_ending:  # it is in contact again
+                elif has_marked_end and not is_ending:  # this process is in contact with its job again
                     has_marked_end = False
                     self._ending.unlink()
             except FileNotFoundError:
-                continue  # another process of the job has released it
-            except OSError as error:  # it goes on trying, since a silent lock stands for a dead job
+                continue  # another process of the job has released the lock
+            except OSError as error:  # keep trying, since an untouched lock signals a dead job
                 if not has_warned:
                     logger.warning(f"warning: the lock {self.path} cannot be refreshed: {error}")
                 has_warned = True
@@ -236,7 +236,7 @@ class DirectoryLock:
         """Return the owner if it is this job, or None once the lock is gone or was removed as stale.
 
         Raises:
-            UserError: another job holds it.
+            UserError: another job holds the lock.
         """
         first_seen = self._read()
         announced = False
@@ -272,7 +272,7 @@ class DirectoryLock:
         return judge(owner, job=self.job, here=here, alive=alive, age_s=self._now() - lock.touched)
 
     def _remove(self, examined: _LockFile) -> None:
-        """Remove the lock that was examined; if another has replaced it meanwhile, put that back."""
+        """Remove the lock that was examined; if another lock has replaced it meanwhile, put the new one back."""
         aside = self.path.with_name(f"{NAME}.{secrets.token_hex(8)}")
         try:
             os.rename(self.path, aside)
@@ -302,7 +302,7 @@ class DirectoryLock:
 
 
 def wait_for_ending_job(directory: Path, *, clock: Callable[[], float], sleep: Callable[[float], None]) -> None:
-    """Wait while an earlier job is saving there for the last time. Its grace period bounds that."""
+    """Wait while an earlier job is saving into `directory` for the last time. That job's grace period ends the wait."""
     marker = directory / ENDING
     last_touched = None
     stale_at = 0.0
@@ -346,7 +346,7 @@ def _read_lock(path: Path) -> _LockFile | None:
 
 
 def this_host() -> str:
-    """Identify this host, its boot and its PID namespace: where this is equal, process ids can be compared."""
+    """Identify this host, its boot and its PID namespace; process ids are comparable where the result is equal."""
     parts = [socket.gethostname()]
     with suppress(OSError):
         parts.append(Path("/proc/sys/kernel/random/boot_id").read_text().strip())

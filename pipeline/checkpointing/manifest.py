@@ -6,7 +6,7 @@
 
 A run spans a fresh start and all the jobs that resume it; its checkpoints are numbered in the order of writing. Format
 1 had no run, job, number or sum. Format 3 is format 2 for a checkpoint that leaves frozen weights out
-(`base_weights.py`); a release that would miss them refuses it by that number.
+(`base_weights.py`); a release that cannot restore those weights refuses the checkpoint by its format number.
 """
 
 from __future__ import annotations
@@ -47,12 +47,12 @@ class Manifest:
 
     @property
     def resumed_from(self) -> str:
-        """The path that its job gave to --resume, or an empty string."""
+        """The path that the writing job gave to --resume, or an empty string."""
         return str(self.values.get("settings", {}).get("resume") or "")
 
 
 class ManifestHeader(NamedTuple):
-    """The fields that precede the values, which may be long."""
+    """The fields at the start of a manifest, which can be read without the possibly long values."""
 
     run: str
     job: str
@@ -96,7 +96,7 @@ def from_text(text: str | bytes) -> Manifest:
     """Parse and verify a manifest.
 
     Raises:
-        ValueError: it is damaged, or of a newer format.
+        ValueError: the manifest is damaged, or of a newer format.
     """
     try:
         fields = parse_json(text)
@@ -107,7 +107,7 @@ def from_text(text: str | bytes) -> Manifest:
     if fields["format"] > FORMAT:
         raise NewerFormat(f"is of format {fields['format']}, and this version knows those up to {FORMAT}")
     if fields["format"] > 1:
-        stored_sum = fields.pop("sum", None)  # it covers the other fields
+        stored_sum = fields.pop("sum", None)  # the sum covers all other fields
         if stored_sum != _sum(fields):
             raise ValueError("is damaged")
     step = fields.get("step")

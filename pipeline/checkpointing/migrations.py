@@ -167,7 +167,7 @@ def _unset_unused_overlap(stored: StoredSettings) -> StoredSettings:
     return stored
 
 
-# Applied in order, before absent fields are filled in. Each one returns settings of other releases unchanged.
+# Applied in order, before absent fields are filled in. Each migration returns settings of other releases unchanged.
 MIGRATIONS: tuple[Callable[[StoredSettings], StoredSettings], ...] = (_unset_unused_local_steps, _unset_unused_overlap)
 
 

@@ -7,7 +7,7 @@
 `weight_matching.py` finds a reader for each tensor of any model. Where the model has memory, the values are copied
 into it. A model on the meta device keeps the readers, and its blocks use them when they are built.
 
-If a file has different values under the names of one tied parameter, it is refused; on the meta device, the first is
+A file with different values under the names of one tied parameter is refused; on the meta device, the first value is
 taken with a warning. A run that resumes a checkpoint takes only the frozen weights from --init.
 """
 
@@ -44,7 +44,7 @@ logger = get_logger(__name__)
 
 UNUSED_ALIAS = "cls.predictions.bias"  # takes no part in BERT's forward; in an untied BERT it differs from decoder.bias
 UNLIKE_MXNET = ("mxnet-inception-v3", "mxnet-mobilenetv2")  # built from torchvision's layers, which are not MXNet's
-SHOWN = 4  # names in a line
+SHOWN = 4  # most names that a message lists per group
 SOME_CLASSES = (
     "to evaluate on images of only some classes, give --data a folder with just the validation images, such as "
     "DIR/val, and list all the weights' classes in DIR/LOC_synset_mapping.txt"
@@ -52,7 +52,7 @@ SOME_CLASSES = (
 
 
 def open_source(path: str | Path, config: Mapping[str, Any] | None = None) -> Source:
-    """Open a checkpoint, or else what `open_files` opens; raises `UserError` as that does."""
+    """Open a checkpoint, or else what `open_files` opens; raises `UserError` as `open_files` does."""
     directory = checkpoint_at(path)
     if directory is None:
         return open_files(path, config)
@@ -67,8 +67,8 @@ def open_source(path: str | Path, config: Mapping[str, Any] | None = None) -> So
 def _first_block_of_head(matched: Match, model: LayeredModel, blocks: Mapping[str, int]) -> int:
     """Return the index of the first block that --init-partial may leave freshly initialised.
 
-    A model that declares no head has as its head the last block with weights. If that block does not fit, the blocks
-    directly before it of which nothing fits belong to the head, too.
+    If a model declares no head, its last block with weights is the head. If that block does not fit, the blocks
+    directly before it in which no tensor fits belong to the head, too.
     """
     if model.head or not blocks:
         return len(model.blocks) - model.head
@@ -84,10 +84,10 @@ def _first_block_of_head(matched: Match, model: LayeredModel, blocks: Mapping[st
 def check_initial_weights(
     model: LayeredModel, source: Source, *, partial: bool, evaluates: bool = False
 ) -> tuple[Stored, str]:
-    """Return the readers for a model whose own values are all to be replaced, and a line about them.
+    """Return the readers for a model whose own values are all to be replaced, and a log line about them.
 
     Raises:
-        UserError: something does not fit; with `partial`, something outside the head, or everything.
+        UserError: a tensor does not fit; with `partial`, only if it is outside the head, or if no tensor fits.
     """
     state = ModelState.of(model)
     matched = match(state, source)
@@ -116,7 +116,7 @@ def check_initial_weights(
             phrases += first_shapes
         elif evaluates and matched.other_size:  # a fresh head would be of no use
             phrases += [*first_shapes, SOME_CLASSES]
-        elif len(model.blocks) == 1:  # its head cannot be told from its body
+        elif len(model.blocks) == 1:  # the model's head cannot be told from its body
             phrases += [*first_shapes, "if that is only a head, --init-partial leaves heads out"]
         else:
             phrases.append("--init-partial leaves heads out")
@@ -129,12 +129,12 @@ def check_initial_weights(
 
 
 def find_initial_weights(model: nn.Module, source: Source, *, partial: bool) -> tuple[Stored, str]:
-    """Return the readers for a module that keeps what the source lacks, and a line about them. No parameter is read.
+    """Return the readers for a module that keeps what the source lacks, and a log line. No parameter is read.
 
-    What the module has no tensor of the stored shape for, such as extra state, is put into it at once.
+    Stored values for which the module has no tensor of that shape, such as extra state, are loaded at once.
 
     Raises:
-        UserError: the source has none of its tensors; or, unless `partial`, has one with another shape.
+        UserError: the source has none of the module's tensors; or, unless `partial`, has one with another shape.
     """
     state = ModelState.of(model)
     matched = match(state, source)
@@ -206,7 +206,7 @@ def _tie_difference(copies: list[StoredTensor], model_name: str) -> str:
 
 
 def _compared_when_read(copies: list[StoredTensor], model_name: str) -> StoredTensor:
-    """Return the first copy of a tied parameter; only a stage that reads it compares it with the others."""
+    """Return the first copy of a tied parameter; only a stage that reads it compares it with the other copies."""
 
     def read(name: str) -> Tensor:
         difference = _tie_difference(copies, model_name)
@@ -230,12 +230,12 @@ def load_initial_weights(
     stage: Stage | None = None,
     before_copy: Callable[[], object] = lambda: None,
 ) -> str:
-    """Copy into a stage's `live` tensors ('model.NAME') what the source has for them; return a line about it.
+    """Copy into a stage's `live` tensors ('model.NAME') what the source has for them; return a log line.
 
     Args:
         partial: whether a head may be left as it is.
         evaluates: whether the run only validates on the images of --data, which changes an error's advice.
-        stage: takes the buffers and the extra state itself, which may change their shapes.
+        stage: if given, it restores the buffers and the extra state itself, which may change their shapes.
         before_copy: called once the model's own values are no longer needed.
 
     Raises:
@@ -275,7 +275,7 @@ def _derived_values(model: nn.Module, stored: Stored) -> DerivedValues:
 
 
 def _copy(stored: Stored, targets: Mapping[str, Tensor], modules: Modules) -> dict[str, Loaded]:
-    """Copy the stored values into the targets that have any, quantising as their layers do; return their origins."""
+    """Copy the stored values into their targets, quantising as the targets' layers do; return the origins."""
     layers = {f"{prefix}{path}weight": layer for prefix, module in modules for path, layer in quantised_layers(module)}
     loaded = {}
     for name, target in targets.items():

@@ -5,7 +5,7 @@
                         position: epoch, samples done in it      the rest of that epoch is batched again
                         updates                                  counting continues; the learning rate follows the epoch
 
-`MUST_MATCH` and `MAY_CHANGE` generate a table of the manual. Options in neither may change, and apply from then on.
+`MUST_MATCH` and `MAY_CHANGE` generate a table of the manual. Other options may change too, and apply from then on.
 After a change of the batch, `fit` keeps the size of the checkpoint's micro-batches if that divides the new batch, and
 `Pipeline` keeps their number. `pipedream` and `2bw` drain at every checkpoint, so a resumed run equals an uninterrupted
 one that saves at the same updates.
@@ -89,13 +89,13 @@ class ResumeState:
     """The checkpoint that a run resumes, with its position in the data and its number of updates.
 
     Attributes:
-        damaged: the checkpoints that were passed over, which the job sets aside.
+        damaged: the damaged checkpoints that were skipped, which the job sets aside.
     """
 
     folder: str
     position: DataPosition
     updates: int
-    settings: Mapping[str, Any] = dataclasses.field(default_factory=dict, compare=False)  # the stored ones, migrated
+    settings: Mapping[str, Any] = dataclasses.field(default_factory=dict, compare=False)  # the checkpoint's, migrated
     damaged: tuple[str, ...] = ()
 
     def to_values(self) -> dict[str, Any]:
@@ -118,7 +118,7 @@ class Batching(NamedTuple):
     """How a run's data depend on its batch size.
 
     Attributes:
-        drops_last: an epoch is cut to whole global batches.
+        drops_last: an epoch is truncated to whole global batches.
         sets_order: each pipeline reads its own data, which are interleaved batch by batch.
     """
 
@@ -140,8 +140,8 @@ def find_resume_state(
     """Return the newest checkpoint in `directory`, if this run may resume it.
 
     Args:
-        samples: those of an epoch, before any is dropped; None where only the weights have to fit.
-        pipelines: this run's, if they are known.
+        samples: samples per epoch, before any is dropped; None where only the weights have to fit.
+        pipelines: this run's number of pipelines, if it is known.
 
     Raises:
         UserError: there is no checkpoint, or it is of another model, optimiser or data set.
@@ -160,7 +160,7 @@ def find_resume_state(
 def checkpoint_partition(directory: str, pipeline: int | None = None) -> tuple[tuple[int, ...], dict[str, Any]]:
     """Return the blocks per stage of the newest checkpoint in `directory`, if it records them, and its settings.
 
-    They are those of `pipeline` if it had a partition of its own, else those of the pipeline that wrote it.
+    The counts are `pipeline`'s if it had a partition of its own, else those of the pipeline that wrote the checkpoint.
 
     Raises:
         UserError: there is no readable checkpoint.
@@ -232,7 +232,7 @@ def _check_same_samples(
             "weights only"
         )
     is_same_size = values["samples"] == samples
-    if batching.drops_last and "global_batch" not in values:  # up to 0.2.0, the size was stored after the cut
+    if batching.drops_last and "global_batch" not in values:  # up to 0.2.0, the size was stored after truncation
         is_same_size |= values["samples"] == samples - samples % sum(_stored_batch_sizes(values))
     if batching.sets_order and (values["position"]["samples"] or not is_same_size):
         stored_size = values["settings"]["batch_size"]
@@ -260,7 +260,7 @@ def _stored_batch_sizes(values: Mapping[str, Any]) -> list[int]:
 
 
 def stored_global_batch(values: Mapping[str, Any]) -> int:
-    """Return the samples per update of a checkpoint's run; up to 0.2.0, only its options tell."""
+    """Return the samples per update of a checkpoint's run; up to 0.2.0, they follow only from its options."""
     return int(values.get("global_batch") or sum(_stored_batch_sizes(values)) * values["settings"]["accumulate"])
 
 
@@ -275,7 +275,7 @@ def global_batch_warning(stored: int, global_batch: int, *, folder: str) -> str:
 
 
 def synchroniser_warning(stored: Mapping[str, Any], settings: Settings, *, origin: str) -> str:
-    """Return the warning for a resume under another synchroniser than that of the `stored` settings, else ""."""
+    """Return the warning for a resume whose synchroniser differs from the one in the `stored` settings, else ""."""
     before = chosen(stored.get)
     now = settings.synchroniser
     if before == now:

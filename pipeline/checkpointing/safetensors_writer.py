@@ -1,4 +1,4 @@
-"""Write safetensors files: from tensors that are all at hand, or as a stream that needs one at a time."""
+"""Write safetensors files: from tensors that are all in memory, or as a stream that needs one tensor at a time."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 _LENGTH_BYTES = 8  # a file starts with the length of its header
-_ALIGNMENT = 16  # of the first tensor; enough for any dtype
+_ALIGNMENT = 16  # byte alignment of the first tensor; enough for any dtype
 
 
 class Entry(NamedTuple):
@@ -34,7 +34,7 @@ class Entry(NamedTuple):
 def save_tensors(tensors: Mapping[str, Tensor], path: Path, metadata: Mapping[str, str]) -> None:
     """Write tensors to a file. They may be on any device, have any strides, and share memory."""
     on_host = {name: tensor.detach().cpu().contiguous() for name, tensor in tensors.items()}
-    # safetensors refuses tensors that overlap. Only those are copied, since a whole model may lie in one storage.
+    # safetensors refuses tensors that overlap. Only those are copied, since a whole model may share one storage.
     end = 0
     for name, tensor in sorted(on_host.items(), key=lambda item: item[1].data_ptr()):
         if tensor.data_ptr() < end or not tensor.numel():
@@ -42,7 +42,7 @@ def save_tensors(tensors: Mapping[str, Tensor], path: Path, metadata: Mapping[st
         else:
             end = tensor.data_ptr() + tensor.nbytes
 
-    # safetensors 0.8 puts a file in its place that only the owner can read, whatever the umask.
+    # safetensors 0.8 replaces `path` with a file that only the owner can read, whatever the umask.
     path.touch()
     usual_mode = stat.S_IMODE(path.stat().st_mode)
     safetensors.torch.save_file(on_host, path, metadata=dict(metadata))
@@ -55,7 +55,7 @@ def stream_file(
     read: Callable[[Entry], Iterable[bytes | memoryview]],
     metadata: Mapping[str, str] | None = None,
 ) -> Iterator[bytes | memoryview]:
-    """Yield the bytes of a file, which are the same under any version of the library; `read` yields a tensor's."""
+    """Yield a file's bytes, which are the same under any version of the library; `read` yields one tensor's bytes."""
     entries = sorted(entries, key=lambda entry: -entry.dtype.itemsize)  # aligns each tensor for its dtype
     fields: dict[str, Any] = {}
     if metadata:

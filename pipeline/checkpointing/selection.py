@@ -1,8 +1,8 @@
 """Choose the checkpoint that --resume continues from, so that repeating a command never loses progress.
 
-    --checkpoint NEW --resume                the newest intact one in NEW, if there is any
+    --checkpoint NEW --resume                the newest intact checkpoint in NEW, if there is any
     --checkpoint NEW --resume OLD            the same, if NEW has the continuation of OLD; else OLD
-    --checkpoint NEW --resume NEW/step-N     a roll-back; the newest intact one if this command has written it
+    --checkpoint NEW --resume NEW/step-N     a roll-back; the newest intact checkpoint if this command has written it
 
 Nothing is changed here. The job sets damaged checkpoints aside once it holds the lock (`store.py`).
 """
@@ -27,7 +27,7 @@ from pipeline.core.startup import report_progress
 from pipeline.errors import UserError
 from pipeline.settings import Settings
 
-# A roll-back in which one of these differs is another attempt, and not a requeued job.
+# A roll-back in which one of these options differs is another attempt, and not a requeued job.
 ATTEMPT_OPTIONS = ("learning_rate", "lr_schedule", "momentum", "weight_decay", "clip_grad_norm", "amp", "sync")
 
 
@@ -35,7 +35,7 @@ class Selection(NamedTuple):
     """Where a run resumes.
 
     Attributes:
-        path: a checkpoint, or a directory whose newest one is meant; None for a new run.
+        path: a checkpoint, or a directory that stands for its newest checkpoint; None for a new run.
         damaged: the checkpoints to set aside.
         warnings: why `path` is not what the options name.
     """
@@ -49,7 +49,7 @@ def select_checkpoint(settings: Settings) -> Selection:
     """Return where a run with these settings resumes.
 
     Raises:
-        UserError: it must continue in the --checkpoint directory, and all checkpoints there are damaged.
+        UserError: the run must continue in the --checkpoint directory, and all checkpoints there are damaged.
     """
     resume_dir = settings.resume_directory
     checkpoint_dir = settings.checkpoint
@@ -85,7 +85,7 @@ def _has_continuation(own: Path, given: Path, settings: Settings) -> bool:
     start = None if start_path is None else _manifest(start_path)
     if given.resolve().parent == own.resolve():  # a roll-back
         return is_repeated_command and _same_attempt(newest.values["settings"], settings)
-    if start is None or not start.run:  # it is gone or damaged, or of a release that had no run ids
+    if start is None or not start.run:  # `given` is gone or damaged, or from a release that had no run ids
         return is_repeated_command
     if start.run != newest.run:
         return False
@@ -104,7 +104,7 @@ def _was_resumed_from(manifest: Manifest, path: Path) -> bool:
 
 def _same_attempt(stored: Mapping[str, Any], settings: Settings) -> bool:
     """Return whether each of `ATTEMPT_OPTIONS` that the user has given has its stored value, as has the codec."""
-    if settings.takes_codecs and settings.compressor != stored.get("compressor"):  # also if left out
+    if settings.takes_codecs and settings.compressor != stored.get("compressor"):  # also if --compressor is left out
         return False
     for name in ATTEMPT_OPTIONS:
         value = getattr(settings, name)
@@ -117,7 +117,7 @@ def _same_attempt(stored: Mapping[str, Any], settings: Settings) -> bool:
 def _manifest(checkpoint: Path) -> Manifest | None:
     try:
         return from_text((checkpoint / VALUES_FILE).read_bytes())
-    except (OSError, ValueError):  # `find_damage` or loading reports it
+    except (OSError, ValueError):  # `find_damage` or loading reports the error
         return None
 
 
@@ -148,7 +148,7 @@ def _newest_intact(directory: Path) -> Selection:
 def find_damage(checkpoint: Path) -> str | None:
     """Return which file of a checkpoint is missing or fails its checksum, or None.
 
-    A read error or a newer format is no damage: the checkpoint may be good, and loading it reports the cause.
+    A read error or a newer format is not damage: the checkpoint may be good, and loading it reports the cause.
     """
     try:
         return _read_damage(checkpoint)
@@ -157,7 +157,7 @@ def find_damage(checkpoint: Path) -> str | None:
 
 
 def is_intact(checkpoint: Path) -> bool:
-    """Return whether all files of a checkpoint can be read, and have their checksums."""
+    """Return whether all files of a checkpoint can be read, and match their checksums."""
     try:
         return _read_damage(checkpoint) is None
     except (OSError, NewerFormat):

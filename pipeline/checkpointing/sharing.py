@@ -28,13 +28,13 @@ def spans_hosts(world: World) -> bool:
 
 @contextmanager
 def marker_in(directory: str | None) -> Iterator[str]:
-    """Context with the name of a new file in `directory`. With None, no file is made."""
+    """Create a marker file in `directory` for the body, and yield its name. With None, no file is made."""
     name = f".shared-{secrets.token_hex(8)}"
     if directory is None:
         yield name
         return
     marker = Path(directory, name)
-    with suppress(OSError):  # the check of the outputs reports it
+    with suppress(OSError):  # the check of the output paths reports the error
         marker.parent.mkdir(parents=True, exist_ok=True)
         marker.touch()
     try:
@@ -54,7 +54,7 @@ def hosts_without_marker(directory: str | None, name: str, collectives: Collecti
 
 
 def hosts_without(directory: str | None, collectives: Collectives) -> list[str]:
-    """Return the hosts whose `directory` is not the leader's. A rank that joins late gets the answer of the start."""
+    """Return the hosts whose `directory` is not the leader's. A rank that joins late gets the result from start-up."""
     collectives.connect()
     makes_marker = collectives.is_leader and not collectives.joined_late
     with marker_in(directory if makes_marker else None) as own_name:
@@ -75,7 +75,7 @@ def warn_unless_shared(directory: str, collectives: Collectives, *, option: str)
 
 
 def report_sharing(directory: str, hosts: Sequence[str], world: World, *, option: str) -> None:
-    """On the rank that has made the marker: warn of the `hosts` without it, or tell the launcher that all see it."""
+    """On the rank that made the marker: warn of the `hosts` that lack it, or tell the launcher that all see it."""
     if world.host in hosts:
         return
     if hosts:

@@ -45,20 +45,20 @@ logger = get_logger(__name__)
 SHARED = "shared"
 REPLICA = "replica"
 
-EXIT_S = 2.0  # of the grace period, which the per-replica state leaves for the job to end in order
-QUOTA_SAVES = 20  # make room after a write has exceeded a quota; the next finds out whether that was raised
-AFTER_FAILURE_S = 2.0  # for a background write to finish when training has failed
+EXIT_S = 2.0  # part of the grace period that a per-replica save leaves for an orderly exit
+QUOTA_SAVES = 20  # saves that make room after a quota error; the next save tests whether the quota was raised
+AFTER_FAILURE_S = 2.0  # time that a background write gets to finish when training has failed
 
 
 class CheckpointStore:
     """One rank's access to the --checkpoint directory.
 
     Args:
-        resume: the checkpoint that the run resumes; by default the newest one of --resume.
+        resume: the checkpoint that the run resumes; by default the newest checkpoint in --resume.
 
     Attributes:
         run: the id of the run, once this rank has taken the lock; else "".
-        failure: why the newest checkpoint is missing; "" if it is not.
+        failure: why the newest checkpoint was not written; "" if it was.
         save_s: how long this rank's last shared checkpoint took.
     """
 
@@ -70,21 +70,22 @@ class CheckpointStore:
         self.run = ""
         self._lock: DirectoryLock | None = None
         self.disk = Disk(collectives.world.timeout_s)
-        self._writes: list[tuple[str, BackgroundWrite]] = []  # those of one sync point, in order, with their kinds
-        self._has_warned_of_delay = False  # of these writes
+        self._writes: list[tuple[str, BackgroundWrite]] = []  # one sync point's writes, in order, with their kinds
+        self._has_warned_of_delay = False  # whether the delay of `_writes` has been reported
         self._buffers: dict[str, StagingBuffers] = {}
         self._saves_alone = False
         self._reported: Path | None = None  # the last checkpoint that the launcher was told of
-        self._saved_step: int | None = None  # of the directory's newest checkpoint, if this job saved or resumed it
+        # step of the directory's newest checkpoint, if this job saved or resumed it
+        self._saved_step: int | None = None
         if resume is not None and Path(resume.folder).parent == self._directory:
             self._saved_step = resume.updates
-        self._snapshot_step: int | None = None  # of the snapshot that this job has resumed
+        self._snapshot_step: int | None = None  # step of the snapshot that this job has resumed
         if resume is not None and local_snapshot(resume.folder):
             self._snapshot_step = resume.updates
         self._has_warned_of_grace = False
         self.save_s = 0.0
         self._quota_saves_left = 0  # a quota shows only when a write fails
-        self._has_deleted_in_vain = False  # for that quota, since the last save
+        self._has_deleted_in_vain = False  # whether deleting has failed to satisfy the quota since the last save
         self.failure = ""
 
     @contextmanager
@@ -98,7 +99,7 @@ class CheckpointStore:
         if self._directory is None:
             yield
             return
-        import_module("pipeline.checkpointing.background")  # takes a second, which no checkpoint should wait
+        import_module("pipeline.checkpointing.background")  # takes a second, which no checkpoint should wait for
         if collectives.world.stage != 0:
             self._raise_everywhere(None)
             with self._finishing_writes():
@@ -140,7 +141,7 @@ class CheckpointStore:
         """Yield whether this pipeline writes the emergency checkpoint, in the body; called by all its stages.
 
         Args:
-            size_bytes: of this stage's state. The wait for another pipeline's save grows with it, as that one's does.
+            size_bytes: size of this stage's state. The wait for another pipeline's save grows with it, like the save.
 
         Raises:
             UserError: the disk fails or hangs.
@@ -156,13 +157,13 @@ class CheckpointStore:
         stages = WriterGroup(world.pipeline_group())
         try:
             with stages.reporting(f"checkpoint {self._directory}, step {step}"):
-                # The saver has the time for the whole state twice: to make room, and to write.
+                # The saver gets the time for the whole state twice: to make room, and to write.
                 saver_bytes = 2 * sum(stages.each(lambda: size_bytes))
                 waiting = None
                 if election is not None:
                     wins = partial(election.wins, step, may_be_cut_off=may_be_cut_off)
                     waiting = DiskTask.start(lambda: self.disk.call(wins, size_bytes=saver_bytes))
-                # The other stages wait only for --timeout at a time, so the first one tells them that it still waits.
+                # The other stages wait only for --timeout at a time, so the first stage tells them it still waits.
                 has_won = None
                 while has_won is None:
                     has_won = stages.from_first(lambda: _result_within(waiting, TIMEOUT_SHARE * world.timeout_s))
@@ -174,7 +175,7 @@ class CheckpointStore:
                 self.disk.clean_up(election.close)
 
     def _raise_everywhere(self, error: UserError | None) -> None:
-        """Raise the lead's error; in a static job on all ranks, which would otherwise wait for it."""
+        """Raise the lead pipeline's error; in a static job on all ranks, which would otherwise wait for the lead."""
         if not self._collectives.is_elastic:
             self._collectives.broadcast_from_zero(error)
         elif error is not None:
@@ -268,7 +269,7 @@ class CheckpointStore:
         self._quota_saves_left = max(0, self._quota_saves_left - 1)
         self._has_deleted_in_vain = False
         world = self._collectives.world
-        if world.stage == 0 and checkpoint != self._reported:  # else it has replaced an unvalidated one
+        if world.stage == 0 and checkpoint != self._reported:  # an equal path has replaced an unvalidated checkpoint
             self._reported = checkpoint
             report_save(world, Save(str(checkpoint), step, self.run))
 
@@ -321,7 +322,8 @@ class CheckpointStore:
         from pipeline.checkpointing.background import BackgroundWrite, StagingBuffers
 
         if background:
-            if any(kind == earlier_kind for earlier_kind, _ in self._writes):  # its buffers may still be in use
+            # the buffers of this kind may still be in use
+            if any(kind == earlier_kind for earlier_kind, _ in self._writes):
                 self.wait_for_writes(background=True)
             world = self._collectives.world
             generation, _ = self._collectives.generations()
@@ -362,7 +364,7 @@ class CheckpointStore:
         from pipeline.checkpointing.background import REPLICAS_S
 
         writing_s = self.disk.patience_s(is_optional=is_optional, size_bytes=write.size_bytes)
-        if is_optional and self._collectives.is_elastic:  # it may also wait for another pipeline
+        if is_optional and self._collectives.is_elastic:  # the write may also wait for another pipeline
             return min(writing_s + REPLICAS_S, self.disk.patience_s(is_optional=False))
         return writing_s
 
@@ -420,7 +422,7 @@ class CheckpointStore:
 
     @contextmanager
     def _finishing_writes(self) -> Iterator[None]:
-        """After the body, give the background writes a moment, and keep the rest from being published."""
+        """After the body, give the background writes a moment to finish, and cancel the unfinished ones."""
         grace_s = AFTER_FAILURE_S
         try:
             yield

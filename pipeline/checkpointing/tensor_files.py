@@ -1,9 +1,9 @@
-"""The files in which tensors travel between hosts. Unlike those of torch.distributed.checkpoint, they hold no pickle.
+"""The files in which tensors travel between hosts. Unlike torch.distributed.checkpoint's files, they hold no pickle.
 
     __1_0.safetensors    the bytes of each tensor, under its name
     part-1.index         JSON: the name of a tensor -> its file, dtype and shape
 
-Tensors are stored as bytes because safetensors lacks some of torch's dtypes. The index is apart so that a host can
+Tensors are stored as bytes because safetensors lacks some of torch's dtypes. The index is separate so that a host can
 find out which of the large files it needs.
 """
 
@@ -49,7 +49,7 @@ def chunks(sizes: Mapping[str, int], tensor_of: Callable[[str], Tensor]) -> Iter
         slice_length = SLICE // flat.element_size()
         for start in range(0, len(flat), slice_length):
             piece = flat[start : start + slice_length]
-            # A copy also on a CPU: after `numpy`, memory cannot be resized.
+            # Copy on a CPU too: after `numpy`, a tensor's memory cannot be resized.
             on_host = torch.empty(len(piece), dtype=piece.dtype, device="cpu").copy_(piece)
             yield on_host.view(torch.uint8).numpy().data
 
@@ -90,10 +90,10 @@ def index_text(index: Mapping[str, StoredTensor]) -> str:
 
 
 def read_index(*paths: Path) -> dict[str, StoredTensor]:
-    """Merge index files, which may come from another host; a tensor that several list is taken from the first.
+    """Merge index files, which may come from another host; a tensor that several files list is taken from the first.
 
     Raises:
-        OSError, ValueError: one cannot be read, or is invalid.
+        OSError, ValueError: a file cannot be read, or is invalid.
     """
     index: dict[str, StoredTensor] = {}
     for path in paths:

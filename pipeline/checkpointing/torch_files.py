@@ -2,7 +2,7 @@
 
     since 1.6    a zip archive, which torch reads itself
     before       pickles of a header, the object and its storages' keys; then each storage as | count | elements |
-    in 2017      a tar archive with the members storages, tensors and pickle; torchvision's first ResNets are such
+    in 2017      a tar archive with the members storages, tensors and pickle; used by torchvision's first ResNets
 
 Later releases of torch read the two early formats only if the file may run code. In all three, a class or function that
 weights do not need, such as a training script's `argparse.Namespace`, is replaced by `Foreign` and never imported.
@@ -24,7 +24,7 @@ from torch import Tensor, nn
 from typing_extensions import override
 
 _MAGIC_NUMBER = 0x1950A86A20F9469CFC6C  # the first pickle of the format before 1.6
-_SAFE_GLOBALS_LOCK = threading.Lock()  # torch has one list of them for the process, whose threads may all be workers
+_SAFE_GLOBALS_LOCK = threading.Lock()  # torch has one list of safe globals per process, whose threads may be workers
 _STORAGE_DTYPES = {
     "DoubleStorage": torch.float64,
     "FloatStorage": torch.float32,
@@ -160,7 +160,7 @@ def _fill(storage: Tensor, file: Any) -> None:
 
 
 def _rebuild_tensor(storage: Tensor, offset: int, size: Sequence[int], stride: Sequence[int], *_: Any) -> Tensor:
-    return storage.as_strided(size, stride, storage.storage_offset() + offset)  # it checks the bounds
+    return storage.as_strided(size, stride, storage.storage_offset() + offset)  # as_strided checks the bounds
 
 
 def _rebuild_parameter(tensor: Tensor, *_: Any) -> Tensor:
@@ -185,7 +185,7 @@ class _Unpickler(pickle.Unpickler):
 
 
 def _unpickle(file: IO[bytes], resolve: Callable[[Any], Any] | None = None) -> Any:
-    """Read the next pickle. `resolve` returns what a reference to something outside it stands for."""
+    """Read the next pickle. `resolve` maps a persistent id, a reference to outside the pickle, to its object."""
     unpickler: Any = _Unpickler(file, encoding="latin1")  # Python 2's strings may hold any bytes
     if resolve is not None:
         unpickler.persistent_load = resolve

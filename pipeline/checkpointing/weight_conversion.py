@@ -29,11 +29,11 @@ from pipeline.models.origins import Read
 from pipeline.models.replay.trial import explained
 from pipeline.models.replay.units import named_state
 
-CONVERTED = " (converted)"  # ends the name of a converted tensor, since a stored one may have the same name
+CONVERTED = " (converted)"  # suffix of a converted tensor's name, since a stored tensor may have the same name
 
 
 class Paired(NamedTuple):
-    """A source, and the name in it for each of a model's names that has one."""
+    """A source, and a map from the model's tensor names to their names in the source."""
 
     source: Source
     names: dict[str, str]
@@ -41,7 +41,7 @@ class Paired(NamedTuple):
 
 @dataclass
 class _Conversion:
-    """Stored tensors that one of transformers' `WeightConverter`s turns into one or several of the model's.
+    """Stored tensors that one of transformers' `WeightConverter`s turns into one or several of the model's tensors.
 
     Attributes:
         context: the converter's keyword arguments.
@@ -55,7 +55,7 @@ class _Conversion:
 
     def run(self, read: Read) -> dict[str, Tensor]:
         """Return the results by their names in the model."""
-        converter = copy.deepcopy(self.converter)  # it collects its inputs in itself
+        converter = copy.deepcopy(self.converter)  # a converter accumulates its inputs as state
         for name, pattern in self.inputs.items():
             converter.add_tensor(self.first_target, name, pattern, partial(read, name))
         what = f"the initial weights for {self.first_target} cannot be converted"
@@ -107,7 +107,7 @@ def convert(source: Source, model: Any, state: Mapping[str, Tensor]) -> Paired:
 
 
 def _plan(source: Source, model: Any, state: Mapping[str, Tensor]) -> tuple[dict[str, str], list[_Conversion]]:
-    """Return the model's name -> the stored one for the tensors that are at most renamed, and the conversions."""
+    """Return model name -> stored name for the tensors that are at most renamed, and the conversions."""
     from transformers.conversion_mapping import get_model_conversion_mapping
     from transformers.core_model_loading import WeightConverter, WeightRenaming, dot_natural_key, rename_source_key
 
@@ -127,7 +127,7 @@ def _plan(source: Source, model: Any, state: Mapping[str, Tensor]) -> tuple[dict
             conversion.inputs[stored] = pattern
         elif name in state:
             names.setdefault(name, stored)
-        elif stored in state:  # it has the model's name already
+        elif stored in state:  # the tensor is stored under the model's name already
             names.setdefault(stored, stored)
     return names, list(conversions.values())
 
@@ -137,7 +137,7 @@ def reverted(model: Any, tensors: Iterable[tuple[str, Tensor]]) -> Iterator[tupl
     from transformers.core_model_loading import revert_weight_conversion
 
     model = with_tensors(model, lambda tensor: tensor)
-    model._weight_conversions = None  # those with which it was loaded may include a quantiser's
+    model._weight_conversions = None  # the conversions from loading may include a quantiser's
     state = {name: torch.empty(tensor.shape, device="meta") for name, tensor in named_state(model)}
     stored = revert_weight_conversion(model, dict(state))
     source = Source("", {name: tensor.shape for name, tensor in stored.items()}, stored.__getitem__)
@@ -159,7 +159,7 @@ def reverted(model: Any, tensors: Iterable[tuple[str, Tensor]]) -> Iterator[tupl
 def converted_for(source: Source, class_name: str) -> Source:
     """Return the source as `convert` gives it for a class of transformers, built from the source's config.json.
 
-    So a frozen weight that a checkpoint only refers to can be read without the script's model.
+    This lets a frozen weight that a checkpoint only refers to be read without the script's model.
 
     Raises:
         UserError: there is no such class or config.

@@ -54,7 +54,7 @@ class Source:
 
     @property
     def address(self) -> str:
-        """The name that opens it again from any working directory; "" for a checkpoint, which rotation removes."""
+        """The name that reopens the source from any working directory; "" for a checkpoint, which rotation removes."""
         if self.format == "checkpoint":
             return ""
         return self.where if is_hub_model_id(self.where) else os.path.abspath(self.where)
@@ -71,7 +71,7 @@ def open_files(path: str | Path, config: Mapping[str, Any] | None = None, *, may
     """Open a file, a directory or a model on the hub; its config.json, if any, must agree with `config`.
 
     Raises:
-        UserError: it cannot be read, holds no tensors, or is of another configuration.
+        UserError: the source cannot be read, holds no tensors, or is of another configuration.
     """
     if is_hub_model_id(path):
         return replace(open_files(_download(str(path)), config, may_unpickle=may_unpickle), where=str(path))
@@ -94,7 +94,7 @@ def model_folder(path: Path) -> Path:
     """Return the folder of the transformer or U-Net in a diffusers pipeline's directory, and any other path as it is.
 
     Raises:
-        UserError: the pipeline has none, or several.
+        UserError: the pipeline has no such component, or several.
     """
     has_own_weights = any(any(path.glob(f"{name}*")) for name in _MAIN_FILES)
     if has_own_weights or not (path / _PIPELINE_INDEX).is_file():
@@ -246,7 +246,7 @@ def _open_safetensors(path: Path) -> Source:
 def _open_state_dict(path: Path, may_unpickle: bool) -> Source:
     if not may_unpickle:
         raise UserError(f"{path} is a pickle, which can run code before torch 2.10")
-    if may_be_fetched(path):  # a snapshot names the files of its frozen weights, and could name one of its own
+    if may_be_fetched(path):  # a snapshot names its frozen weights' files, and could name a file that it brought
         raise UserError(f"{path} may have come from another host, so it is not unpickled; give a safetensors file")
     try:
         with path.open("rb") as file:
@@ -266,7 +266,7 @@ def _open_state_dict(path: Path, may_unpickle: bool) -> Source:
         if isinstance(value, Foreign):
             raise _no_state_dict(path, f"{name!r:.60} is an object of another class")
         if isinstance(value, Tensor) or str(name).endswith(EXTRA_STATE):
-            with suppress(TypeError):  # the module then keeps its own
+            with suppress(TypeError):  # the module then keeps its own extra state
                 tensors[str(name)] = packed(value)
     return _in_memory(path, tensors, "torch")
 
