@@ -1,9 +1,9 @@
 """Remember what has been read of one micro-batch, so that its inputs and its targets come from one read.
 
-Inputs and targets are separate data sets, which wrappers may join, slice or replace. Those that come from the same
-sample meet here, whatever lies around them. Nothing outlives the micro-batch, so nothing can be stale.
+Inputs and targets are separate data sets, which wrappers may join, slice or replace. An input and a target of the same
+sample share a read here, however they are wrapped. Nothing outlives the micro-batch, so nothing can be stale.
 
-A feed also says here that its micro-batch is for real. Any other read is a trial, such as those of the start-up.
+A feed also marks its micro-batch here as one for training or evaluation. Any other read, as at start-up, is a trial.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def reading_microbatch(
     """Let `read_once` remember its results during the body, which reads the samples of these keys.
 
     Args:
-        on_sample: a feed's listener to `note_sample`; without one, the read is a trial.
+        on_sample: the feed's callback, which `note_sample` calls; without a callback, the read is a trial.
     """
     outer = _current.keys, _current.results, _current.on_sample
     _current.keys = keys
@@ -54,7 +54,7 @@ def is_trial() -> bool:
 
 
 def note_sample(index: int) -> None:
-    """Tell the feed, if there is one, which sample is being read; `NO_SAMPLE` once that is done."""
+    """Tell the feed, if there is one, which sample is being read; `NO_SAMPLE` once the read has ended."""
     if _current.on_sample is not None:
         _current.on_sample(index)
 

@@ -1,4 +1,4 @@
-"""Retry the read of a sample after an I/O error, and name the sample in the error that remains."""
+"""Retry the read of a sample after an I/O error, and name the sample if the error persists."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from pipeline.errors import SampleReadError, UserError, first_line, one_line
 
 T = TypeVar("T")
 
-PAUSES_S = (0.1, 0.3, 1.0)  # before each further attempt
+PAUSES_S = (0.1, 0.3, 1.0)  # the pause before each retry
 BAD_PATH = (errno.ENOENT, errno.EACCES, errno.EISDIR, errno.ENOTDIR)  # mistakes that no restart corrects
 NETWORK_DOWN = (errno.ESTALE, errno.ENOTCONN, errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.ENETDOWN, errno.ENETUNREACH)
-OTHER_SAMPLES = 6  # are read to tell a bad sample from a bad disk
+OTHER_SAMPLES = 6  # how many other samples are read to distinguish a bad sample from a bad disk
 
 
 def read_sample(
@@ -27,7 +27,7 @@ def read_sample(
 ) -> T:
     """Return `read()`, which is tried again after an I/O error; `name()` names the sample.
 
-    If it fails although `reads_others()`, the error is marked as that of a bad sample, which no restart mends.
+    If the read fails although `reads_others()` is true, the error is marked as a bad sample, which no restart fixes.
 
     Raises:
         SampleReadError: the I/O error persists. A missing or forbidden file, like any other error, keeps its type.
@@ -60,14 +60,14 @@ def read_sample(
 
 
 def blame_sample(error: Exception, name: Callable[[], str], reads_others: Callable[[], bool]) -> None:
-    """Mark an error as that of a bad sample if others can be read, unless it is a timeout or a connection error."""
+    """Blame an error on its sample if other samples can be read, unless it is a timeout or a connection error."""
     for link in error_chain(error):
         is_network_down = isinstance(link, OSError) and link.errno in NETWORK_DOWN
         if is_network_down or report_of(link).is_outage or bad_sample_of(link):
             return
     if not reads_others():
         return
-    if isinstance(error, UserError | SampleReadError):  # it names the sample
+    if isinstance(error, UserError | SampleReadError):  # the error already names the sample
         mark_bad_sample(error, one_line(error))
     else:
         mark_bad_sample(error, f"{name()} cannot be read ({first_line(error)}), although other samples can")

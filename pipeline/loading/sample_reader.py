@@ -1,10 +1,10 @@
 """Read a user's map-style data set as if each sample were read alone, under a seed of its own.
 
-Two shortcuts give the same samples sooner. Data that are only stored need no seed, which takes far longer than reading
-them. And a data set with `__getitems__` is asked for a whole micro-batch, as by torch's DataLoader, unless it draws
+Two shortcuts give the same samples sooner. Data that are only stored are not seeded, as seeding takes far longer than
+the read. And a data set with `__getitems__` is asked for a whole micro-batch, as by torch's DataLoader, unless it draws
 random numbers or its samples depend on their batch.
 
-As in torch, a data set may have only `__getitems__`, and that may return a whole batch in place of its samples.
+As in torch, a data set may have only `__getitems__`, which may return a whole batch in place of a list of samples.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ from pipeline.stage.rng import python_and_numpy_states
 
 logger = get_logger(__name__)
 
-COMPARED_SAMPLES = 16  # are read both alone and together, before `__getitems__` is trusted
+COMPARED_SAMPLES = 16  # samples that are read both alone and together before `__getitems__` is trusted
 
 
 class SampleReader:
     """Reads the samples of `data` by (epoch, index). An index may exceed its length; see `SamplerOrder`.
 
     Args:
-        has_collate_fn: whether a DataLoader has a function that torch would give the result of `__getitems__`.
+        has_collate_fn: whether a DataLoader has a `collate_fn`, to which torch would pass the result of `__getitems__`.
     """
 
     def __init__(self, data: Any, seed: int, split: int, *, has_collate_fn: bool = False) -> None:
@@ -46,13 +46,13 @@ class SampleReader:
         self._split = split
         self._has_collate_fn = has_collate_fn
         self._has_only_getitems = has_only_getitems(data)
-        self._is_getitems_exact: bool | None = None  # None until it has been compared
+        self._is_getitems_exact: bool | None = None  # None until `_compare` has run
 
     def __len__(self) -> int:
         return len(self.data)
 
     def one(self, key: tuple[int, int]) -> Any:
-        """Return a sample as the data set has it."""
+        """Return one sample, as the data set returns it."""
         index = key[1] % len(self.data)
         if is_only_stored(self.data):
             return self.data[index]
@@ -81,7 +81,7 @@ class SampleReader:
         try:
             # Two sizes, since a batch may be a tuple of as many tensors as it has samples.
             return not all(_are_samples(self.whole([(0, 0)] * size), size) for size in (1, 2))
-        except Exception as error:  # reading the sample alone names it
+        except Exception as error:  # reading the sample alone gives an error that names the sample
             logger.debug("__getitems__ has failed: %r", error)
             return False
 
@@ -99,7 +99,7 @@ class SampleReader:
             if self._is_getitems_exact is None:
                 self._is_getitems_exact = self._compare()
             return self._getitems(keys) if self._is_getitems_exact else None
-        except Exception as error:  # reading them one by one tries again, and names the sample
+        except Exception as error:  # reading the samples one by one retries, and names the bad sample
             logger.debug("__getitems__ has failed: %r", error)
             self._is_getitems_exact = bool(self._is_getitems_exact)
             return None
@@ -112,7 +112,7 @@ class SampleReader:
         return samples is not None and all(map(_is_same, samples, map(self.one, keys)))
 
     def _getitems(self, keys: Sequence[tuple[int, int]]) -> list[Any] | None:
-        """Call `__getitems__`; None if it has drawn random numbers, or has returned something else than samples."""
+        """Call `__getitems__`; None if it has drawn random numbers, or has returned anything other than samples."""
         size = len(self.data)
         with seeded_for_sample(self._seed, self._split, keys[0]):
             torch_state = torch.default_generator.get_state()

@@ -10,12 +10,12 @@ The last slice may be short, but is equally short on all pipelines, so all make 
 2 M - 1 if each needs two samples).
 
 With `every_sample`, as in `heturun.fit`, the last slice is trained whole. Shares then differ by one sample, and
-micro-batches for which none is left are empty. If the slice cannot give every pipeline a sample, several train copies
+micro-batches with no sample left are empty. If the slice cannot give every pipeline a sample, several train copies
 of the same share, so that all still make the update.
 
-With a batch size per pipeline, slice k has their sum, and the last slice is divided in proportion to them.
+With a batch size per pipeline, slice k is as long as their sum, and the last slice is divided in proportion to them.
 
-If the global batch was divided anew, a `Tail` keeps the last slice as the first division had it, and it is then shared
+If the global batch has been redivided, a `Tail` keeps the last slice as the first division had it. That slice is shared
 as with `every_sample`.
 """
 
@@ -78,7 +78,7 @@ def _count_batches(size: int, global_batch: int, pipelines: int, min_samples: in
 
 
 def _apportion(samples: int, sizes: tuple[int, ...], min_samples: int) -> list[int]:
-    """Divide at most `sum(sizes)` samples: `min_samples` for each pipeline, the rest in proportion to its room.
+    """Divide at most `sum(sizes)` samples: `min_samples` per pipeline, the rest in proportion to spare capacity.
 
     >>> _apportion(39, (64, 64, 16), 4)
     [16, 16, 7]
@@ -116,11 +116,11 @@ class Tail(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class TrainSampler:
-    """The training samples of one pipeline, by a batch number that runs on across epochs.
+    """The training samples of one pipeline, by a batch number that continues across epochs.
 
     Attributes:
-        batch_size: per pipeline.
-        batch_sizes: that of each pipeline, if they differ; `batch_size` is then the largest.
+        batch_size: samples in one pipeline's batch.
+        batch_sizes: the batch size of each pipeline, if they differ; `batch_size` is then the largest.
         microbatches, min_samples: every batch is split into exactly M = `microbatches` parts of at least `min_samples`
             samples, whose sizes differ by at most one. Micro-batch n is part n % M of batch n // M.
         start_position: where a resumed run starts, perhaps with another number of pipelines. The rest of that epoch is
@@ -180,7 +180,7 @@ class TrainSampler:
 
     @property
     def _least_share(self) -> int:
-        """The samples that a pipeline needs; with a `tail`, some of its micro-batches may stay empty."""
+        """The fewest samples that a pipeline needs; with a `tail`, some of its micro-batches may stay empty."""
         return self.min_samples * (1 if self.tail else self.microbatches)
 
     @property
@@ -236,7 +236,7 @@ class TrainSampler:
         return (self.start_position.epoch + 1) * self.batches_per_epoch - self._batches(samples)
 
     def _batch_samples(self, before: int) -> int:
-        """Return the samples that are there for the global batch after `before` samples of the epoch."""
+        """Return how many samples are available for the global batch that follows `before` samples of the epoch."""
         if self.resumed_samples is not None:
             return self._global_batch
         return min(self._global_batch, self.size - before)
@@ -252,7 +252,7 @@ class TrainSampler:
             start, length, _ = self._span(batch)
             return start, start + length
 
-        last_row = batches[-self.pipelines :]  # only there may several batches have the same samples
+        last_row = batches[-self.pipelines :]  # only in this row may several batches have the same samples
         trained = {places(batch) for batch in last_row if batch not in untrained}
         _, end = max(map(places, last_row))
         missing = set(map(places, untrained)) - trained
@@ -280,11 +280,11 @@ class TrainSampler:
         return self._span(batch).length
 
     def copies(self, batch: int) -> int:
-        """Return how many pipelines train the samples that this one has in `batch`."""
+        """Return how many pipelines train the samples that this pipeline has in `batch`."""
         return self._span(batch).copies
 
     def joint_length(self, batch: int) -> int:
-        """Return the samples of all pipelines that have a batch of this number."""
+        """Return the total number of samples of all pipelines that have a batch with this number."""
         before = self._before(batch)
         return min(self._batch_samples(before), sum(self._lengths(before)))
 
@@ -297,7 +297,7 @@ class TrainSampler:
 
     @property
     def has_unequal_batch(self) -> bool:
-        """Whether that holds for the last batch of the first epoch, which may be resumed, or of the later ones."""
+        """Whether the last batch `is_unequal`, in the first epoch (which may be resumed) or in later epochs."""
         return any(self.is_unequal((self.start_position.epoch + n) * self.batches_per_epoch - 1) for n in (1, 2))
 
     def _lengths(self, before: int) -> list[int]:
@@ -378,7 +378,7 @@ class InterleavedSampler(TrainSampler):
     in turn thus read exactly what a static all-reduce job reads, and share a short last batch evenly.
 
     Attributes:
-        team: the number of pipelines that share an index; `pipeline` is this one's rank among them.
+        team: the number of pipelines that share an index; `pipeline` is this pipeline's rank among them.
         keep_tail: give the samples left over from splitting the last row evenly to its first batches, one each.
     """
 
@@ -449,8 +449,8 @@ class ValidationSampler:
     their samples.
 
     Attributes:
-        microbatches, min_samples: a batch is split evenly, into parts no larger than this many micro-batches of a
-            whole batch are, unless one would then have fewer than `min_samples`.
+        microbatches, min_samples: a batch is split evenly, into parts no larger than the `microbatches` parts of a
+            whole batch, unless a part would then have fewer than `min_samples` samples.
     """
 
     size: int

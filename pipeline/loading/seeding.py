@@ -30,7 +30,7 @@ VALIDATION = 1
 def generator_lock() -> AbstractContextManager[None]:
     """Return the lock under which stages seed the global generators, which workers that are threads share.
 
-    It may be taken again by the thread that holds it. A loader process takes no lock: it has one thread, and may have
+    The thread that holds the lock may take it again. A loader process takes no lock: it has one thread, and may have
     been forked while another thread held the lock.
     """
     if GENERATOR_LOCK.held_by_this_thread() or get_worker_info() is not None:
@@ -71,7 +71,7 @@ class SeededSamples:
     seed: int
     split: int
     startup: StartupProcess = field(default_factory=StartupProcess)
-    read_with_inputs = True  # as targets: a user's code belongs in the loader processes
+    read_with_inputs = True  # applies to targets: a user's code belongs in the loader processes
 
     def __len__(self) -> int:
         return len(self.samples)

@@ -6,8 +6,8 @@
     last stage     └─► targets of 0 1 2                  └─► of 3 4 5
 
 The loss is divided by a count over the whole update, so the last stage needs all its targets before its first forward.
-Inputs that would exceed a bound on memory until then are dropped, and read again when their turn comes. A stream
-cannot go back, so its inputs wait in a temporary file.
+Inputs that would exceed a memory limit while they wait are dropped, and read again when they are needed. A stream
+cannot be rewound, so its inputs wait in a temporary file.
 """
 
 from __future__ import annotations
@@ -30,18 +30,18 @@ from pipeline.models.dtypes import dtype_name, dtype_named
 from pipeline.transport.protocol import DTYPES, Tensors, Transport
 
 CHANNEL = "L"
-HOST_MEMORY_SHARE = 1 / 8  # for the inputs that all first stages of a host hold or prefetch
-HELD_DEVICE_BYTES = 32 << 20  # of samples that a data set keeps on a GPU
+HOST_MEMORY_SHARE = 1 / 8  # share of host memory for the inputs that all its first stages hold or prefetch
+HELD_DEVICE_BYTES = 32 << 20  # limit on the held inputs if a data set keeps its samples on a GPU
 
 
 @dataclass(frozen=True, kw_only=True)
 class Updates:
-    """The groups of micro-batches whose targets the last stage needs at once; by default each is a group.
+    """The groups of micro-batches whose targets the last stage needs at once; by default, groups of one.
 
     Attributes:
         ends: micro-batch -> whether it is the last of its update.
-        length: the micro-batches of a whole update.
-        most_bytes: of the inputs that are held or prefetched, besides the two micro-batches of each loader process.
+        length: the number of micro-batches in a whole update.
+        most_bytes: limit on the inputs that are held or prefetched, besides two micro-batches per loader process.
         can_read_again: whether inputs beyond that bound may be dropped.
     """
 
@@ -51,7 +51,7 @@ class Updates:
     can_read_again: bool = True
 
     def stop_of(self, microbatch: int) -> int:
-        """Return the first micro-batch of the update after this one's."""
+        """Return the first micro-batch of the update that follows the update of `microbatch`."""
         while not self.ends(microbatch):
             microbatch += 1
         return microbatch + 1
@@ -68,7 +68,7 @@ class Updates:
 
 
 class _Spilled(NamedTuple):
-    """Where a micro-batch's inputs lie in the `_SpillFile`."""
+    """Where a micro-batch's inputs are stored in the `_SpillFile`."""
 
     offset: int
     size: int
@@ -109,12 +109,12 @@ class _SpillFile:
 
     def close(self) -> None:
         if self._file is not None:
-            with suppress(OSError):  # `write` has reported it
+            with suppress(OSError):  # `write` has reported the error
                 self._file.close()
 
 
 class SentTargets:
-    """One worker's end of the messages that carry targets, each those of one update.
+    """One worker's end of the messages that carry targets. Each message holds the targets of one update.
 
     Args:
         last_worker: the worker with the last stage; the first stage is on worker 0.
@@ -124,9 +124,9 @@ class SentTargets:
         self._transport = transport
         self._updates = updates
         self._last_worker = last_worker
-        self._unsent: deque[Sequence[Batch]] = deque()  # where both stages are on this worker
+        self._unsent: deque[Sequence[Batch]] = deque()  # targets queued locally, if both stages are on this worker
         self._unconfirmed: deque[int] = deque()  # the first micro-batch of each message that may be under way
-        self._largest_bytes = 0  # of a micro-batch's inputs so far
+        self._largest_bytes = 0  # size of the largest micro-batch's inputs so far
 
     # --- the first stage
 
@@ -179,7 +179,8 @@ class SentTargets:
                 held[microbatch] = inputs
                 held_bytes += size_bytes
             elif is_on_host and not self._updates.can_read_again:
-                has_subclass = any(type(tensor) is not Tensor for tensor in inputs)  # it would have to be unpickled
+                # a subclass would have to be unpickled
+                has_subclass = any(type(tensor) is not Tensor for tensor in inputs)
                 held[microbatch] = inputs if has_subclass else file.write(inputs)
         return held, all_targets
 
@@ -204,7 +205,7 @@ class SentTargets:
     # --- the last stage
 
     def targets(self, first: int, *, pin_memory: bool) -> Feed:
-        """Yield the targets from micro-batch `first` on; the first stage must have begun each update before."""
+        """Yield the targets from micro-batch `first` on; the first stage must already have begun each update."""
         while True:
             if self._last_worker:
                 targets = _unpacked(self._transport.recv(0, CHANNEL, first), pin_memory=pin_memory)
@@ -218,7 +219,7 @@ class SentTargets:
 
 
 def _packed(targets: Sequence[Batch]) -> Tensors:
-    """Return one message of the targets of several micro-batches: their sizes and dtypes, then each column of all."""
+    """Pack the targets of several micro-batches into one message: sizes and dtypes, then each column, concatenated."""
     sizes = [len(batch[0]) if batch else 0 for batch in targets]
     columns = [torch.cat(parts).cpu() for parts in zip(*filter(None, targets), strict=True)]
     dtypes = [dtype_name(column.dtype) for column in columns]

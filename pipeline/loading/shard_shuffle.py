@@ -35,8 +35,8 @@ class ShardShuffle:
     """The order of samples that are numbered shard after shard. It depends only on the seed and the epoch.
 
     Args:
-        sizes: the samples of each shard.
-        window: the most shards that are mixed. Windows differ by at most one shard, so that the last one mixes too.
+        sizes: the number of samples in each shard.
+        window: the most shards that are mixed. Windows differ by at most one shard, so that the last window mixes too.
     """
 
     def __init__(self, sizes: Sequence[int], *, window: int) -> None:
@@ -64,7 +64,7 @@ class ShardShuffle:
         return chosen
 
     def window_after(self, shards: ArrayLike, *, epoch: int, seed: int) -> list[int]:
-        """Return the shards that are read after the window of `shards`; none unless these are all of one window."""
+        """Return the shards that are read after the window of `shards`; [] unless `shards` are all in one window."""
         numbers = _window_numbers(self, epoch, seed)[np.asarray(shards)]
         if (numbers != numbers[0]).any():
             return []

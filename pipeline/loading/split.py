@@ -14,20 +14,20 @@ from pipeline.loading.user_sampler import SamplerOrder
 
 @dataclass(frozen=True, kw_only=True)
 class Split:
-    """`size` samples. Image sets give `num_classes`; token sets give `vocab_size` and `sequence_length`.
+    """One split, of `size` samples. Image sets give `num_classes`; token sets give `vocab_size` and `sequence_length`.
 
     Attributes:
         places: the number of parallel streams for truncated BPTT, whose samples are read in order; 0 to shuffle.
         stream: whether the samples come from an iterable data set, and so are read in order by the training process.
         reader: the reader of that iterable data set.
-        is_collated_stream: whether that has a `collate` of the user's, which loader processes can run.
+        is_collated_stream: whether the stream has a user's `collate`, which loader processes can run.
         order: the user's sampler, which draws `size` samples in an epoch.
-        max_predictions: the most masked tokens of a sample of BERT's, if that is known.
+        max_predictions: the most masked tokens in a BERT sample, if known.
         shard_shuffle: the order in which the samples are fast to read, unless `--shuffle rows` asks for a random one.
-        loader_options: of a user's map-style data set; None leaves the loader processes to `--workers`.
-        kept_feeds: where its persistent loader processes are, if they outlive the evaluations of a user's own loop.
-        startup: where the start-up reads that data set.
-        draws: its `digest_of_draws`, which the pipelines compare.
+        loader_options: how a user's map-style data set is loaded; None leaves the loader processes to `--workers`.
+        kept_feeds: holds that data set's persistent loader processes, if they outlive the evaluations of a user's loop.
+        startup: the process that reads that data set during start-up.
+        draws: that data set's `digest_of_draws`, which the pipelines compare.
     """
 
     inputs: Samples

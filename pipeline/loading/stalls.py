@@ -1,4 +1,4 @@
-"""Look into a loader process that sends nothing: where it is, and whether it waits for a lock. Does not import torch.
+"""Inspect a loader process that sends nothing: its stack, and whether it waits for a lock. Does not import torch.
 
 A fork inherits every lock, but none of the threads that held them. Locks of Python, glibc and most libraries wait on a
 private futex, which only a thread of the same process can release. Linux shows that wait in /proc/PID/task/TID/syscall.
@@ -15,9 +15,9 @@ from itertools import takewhile
 from multiprocessing.connection import Connection
 from pathlib import Path
 
-STACK_SIGNAL = signal.SIGURG  # is ignored by a process that has no handler yet
-STACK_S = 1.0  # for a process to begin writing its stack
-STACK_PAUSE_S = 0.1  # the silence that ends a stack
+STACK_SIGNAL = signal.SIGURG  # a process that has no handler yet ignores this signal
+STACK_S = 1.0  # time allowed for a process to begin writing its stack
+STACK_PAUSE_S = 0.1  # a pause this long in the output marks the end of a stack
 # The numbers of the system calls futex and rt_sigtimedwait.
 _SYSCALLS = {"x86_64": ("202", "128"), "aarch64": ("98", "137"), "ppc64le": ("221", "176")}
 _FUTEX, _SIGNAL_WAIT = _SYSCALLS.get(platform.machine(), (None, None))
@@ -44,7 +44,7 @@ def is_deadlocked(pid: int) -> bool:
 
 
 def _system_call(thread: Path) -> list[str]:
-    """Return the number and the arguments of the system call in which a thread is blocked, or else one other word."""
+    """Return the number and the arguments of the system call that blocks a thread; else a word such as "unknown"."""
     try:
         return (thread / "syscall").read_text().split() or ["unknown"]
     except OSError:

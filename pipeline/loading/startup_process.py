@@ -38,13 +38,13 @@ from pipeline.loading.read_once import is_trial, reading_microbatch
 
 T = TypeVar("T")
 
-ANSWER_BYTES = 128 << 20  # of the memory through which a fork answers; only what it writes is allocated
+ANSWER_BYTES = 128 << 20  # size of the shared memory through which a fork answers; only written pages are allocated
 _NUMPY_DTYPES = (torch.uint8, torch.int32, torch.int64, torch.bool, torch.float32, torch.float64)
 _running: set[StartupProcess] = set()
 
 
 class CannotSend(Exception):
-    """The arguments of a call cannot be pickled, or not be unpickled in the process."""
+    """The arguments of a call cannot be pickled, or cannot be unpickled in the loader process."""
 
 
 class StartupProcess:
@@ -53,7 +53,7 @@ class StartupProcess:
     Args:
         options: with no workers, the functions run in the caller's process.
         shared: the objects that the process has a copy of. Among a call's arguments, they stand for those copies.
-        seed: the process's, in place of `options.startup_seed`.
+        seed: the seed of the loader process, in place of `options.startup_seed`.
     """
 
     def __init__(
@@ -68,13 +68,13 @@ class StartupProcess:
 
     @override
     def __reduce__(self) -> tuple[Any, ...]:
-        return StartupProcess, ()  # it is pickled only for a loader process, which reads by itself
+        return StartupProcess, ()  # only pickled for a loader process, which reads the data itself
 
     def call(self, function: Callable[..., T], *args: Any, is_long: bool = False) -> T:
         """Return `function(*args)`, or raise its exception. Within a feed's read, it runs in the caller's process.
 
         Args:
-            is_long: it may go through all the data, so the timeout of a read does not apply.
+            is_long: the function may iterate over all the data, so the timeout of a read does not apply.
 
         Raises:
             CannotSend: the function has not been called.
@@ -84,13 +84,13 @@ class StartupProcess:
         request = io.BytesIO()
         try:
             _RequestPickler(request, self._shared).dump((function, args))
-        except Exception as error:  # any object may refuse in its own way
+        except Exception as error:  # an object may raise any exception when it is pickled
             raise CannotSend(type_and_message(error)) from error
         with self._lock:
             processes = self._started()
             try:
                 answer = processes.result(processes.submit(request.getvalue(), turn=0), is_long=is_long)
-            except BaseException:  # it may still be reading
+            except BaseException:  # the loader process may still be reading
                 self.close()
                 raise
             if isinstance(answer, int):
@@ -103,7 +103,7 @@ class StartupProcess:
         return result
 
     def start(self) -> None:
-        """Start the process now, so that one which is no fork imports its modules while the caller does other work."""
+        """Start the process now, so that a spawned process imports its modules while the caller does other work."""
         if self._options.workers:
             with self._lock:
                 self._started()
@@ -134,14 +134,14 @@ class StartupProcess:
 
 
 def end_startup_processes() -> None:
-    """End all such processes. A fork keeps alive whatever its parent frees later, such as the other stages' weights."""
+    """End all start-up processes. A fork keeps alive what its parent frees later, such as the other stages' weights."""
     for process in list(_running):
         process.close()
 
 
 @dataclass(frozen=True)
 class _Caller:
-    """The `Reader` of the process."""
+    """The `Reader` of the start-up process, which runs the requested calls."""
 
     shared: Sequence[object]
     memory: mmap.mmap | None
@@ -163,7 +163,7 @@ class _Caller:
 
     def _answer(self, result: Any) -> bytes | int:
         if self.memory is not None:
-            with suppress(Exception):  # it is too large, or `pickled` reports the error
+            with suppress(Exception):  # either the result is too large, or `pickled` reports the error
                 self.memory.seek(0)
                 ResultPickler(self.memory, pickle.HIGHEST_PROTOCOL).dump(result)
                 return self.memory.tell()
@@ -174,11 +174,11 @@ class _Caller:
 
 
 class LoaderTraceback(Exception):
-    """The traceback of an exception in a loader process, as the last of its causes."""
+    """The traceback of an exception in a loader process, attached as that exception's last cause."""
 
 
 class _Failure(NamedTuple):
-    """An exception and those that have led to it, which pickling would lose."""
+    """An exception with its chain of causes, which pickling would lose."""
 
     chain: list[BaseException]
     traceback: str
@@ -190,7 +190,7 @@ class _Failure(NamedTuple):
 
 
 def _sendable(error: BaseException) -> BaseException:
-    with suppress(Exception):  # its constructor may take other arguments than it stores
+    with suppress(Exception):  # the error's constructor may take other arguments than it stores
         if str(pickle.loads(pickled(error))) == str(error):
             return error
     stand_in = RuntimeError(type_and_message(error))
@@ -261,7 +261,7 @@ def _is_importable(value: type | FunctionType) -> bool:
 def _by_value(kind: type | FunctionType) -> bytes:
     try:
         return bytes(cloudpickle.dumps(kind))
-    except Exception:  # its methods may use anything, and the parent probably has it
+    except Exception:  # methods may refer to anything, and the parent probably has the original
         return b""
 
 
@@ -279,7 +279,7 @@ def _class_of_parent(address: int, name: str, by_value: bytes) -> Any:
 
 @cache
 def _function_of_parent(address: int, name: str, by_value: bytes) -> Any:
-    """Likewise for a function, which later batches are compared with by its identity."""
+    """Like `_class_of_parent`, for a function; later batches are compared with the function by identity."""
     for candidate in gc.get_objects():
         if id(candidate) == address and type(candidate) is FunctionType and candidate.__qualname__ == name:
             return candidate

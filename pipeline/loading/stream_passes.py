@@ -1,4 +1,4 @@
-"""Count the passes that a stream has begun, since some seed each shuffle with that number.
+"""Count the passes that a stream has begun, since some streams seed each shuffle with that number.
 
 MosaicML's `StreamingDataset` and WebDataset's `detshuffle` have no `set_epoch`, and count the calls of `__iter__`. A
 run that resumes in the third epoch must thus begin two passes first, or it would train the rest of another order. The
@@ -27,8 +27,8 @@ class EpochStart(NamedTuple):
     """How a stream has begun an epoch.
 
     Attributes:
-        extra_passes: those that it had begun before, beyond one for each earlier epoch.
-        checksums: of its first samples.
+        extra_passes: the passes that the stream had begun before, beyond one for each earlier epoch.
+        checksums: the checksums of the epoch's first samples.
     """
 
     epoch: int
@@ -45,25 +45,25 @@ _counts: WeakKeyDictionary[Any, _Count] = WeakKeyDictionary()  # a stream may ha
 
 
 class PassCounter:
-    """The passes of one reader's stream."""
+    """Counts the passes over one reader's stream."""
 
     def __init__(self, stream: Any) -> None:
         self._count = _Count()
-        with suppress(TypeError):  # it has no hash, or allows no weak reference
+        with suppress(TypeError):  # the stream has no hash, or allows no weak reference
             self._count = _counts.setdefault(stream, self._count)
         self._begun_at_first = self._count.begun
         self._extra = self._count.begun
         is_read_once = isinstance(stream, Iterator) and not isinstance(stream, IterableDataset)
         self._may_count = not is_read_once and not hasattr(stream, "set_epoch")
         self._catches_up = False
-        self._checksums: dict[int, list[int]] = {}  # of the first samples, by epoch
+        self._checksums: dict[int, list[int]] = {}  # epoch -> checksums of its first samples
         self._expected: EpochStart | None = None
 
     def follow(self, stored: EpochStart | None) -> bool:
-        """Make up for the passes that the reader leaves out from now on, as far as those of a checkpoint's run.
+        """From now on, make up for the passes that the reader skips, to match the count of a checkpoint's run.
 
         Returns:
-            Whether the pass at hand is of no use, since that run had begun more before it.
+            Whether the current pass must be discarded, since that run had begun more passes before it.
         """
         self._catches_up = self._may_count
         if stored is None:
@@ -77,20 +77,20 @@ class PassCounter:
         return is_behind
 
     def missed(self, number: int) -> int:
-        """Return how many passes the stream has to begin before the one with this number."""
+        """Return how many passes the stream has to begin before pass `number`."""
         return max(0, number + self._extra - self._count.begun) if self._catches_up else 0
 
     def note_empty_pass(self) -> None:
         self._count.begun += 1
 
     def note_pass(self, number: int, *, from_state: bool) -> None:
-        if from_state:  # that includes the count
+        if from_state:  # the loaded state includes the count
             self._count.begun = number + self._extra
         self._extra = self._count.begun - number
         self._count.begun += 1
 
     def note_first_state(self) -> None:
-        """Say that the stream has loaded the state that it had at first."""
+        """Record that the stream has loaded its initial state."""
         self._count.begun = self._begun_at_first
 
     def note_sample(self, epoch: int, index: int, checksum: int) -> None:

@@ -33,7 +33,7 @@ _NUMPY_DTYPES = (torch.uint8, torch.int16, torch.int32, torch.int64, torch.bool,
 class StreamProcesses(LoaderProcesses):
     """`LoaderProcesses` for a `reader` whose samples come from `stream`.
 
-    An error of the stream is raised only when its micro-batch is needed, since a run may end before.
+    An error of the stream is raised only when its micro-batch is needed, since a run may end before then.
     """
 
     def __init__(
@@ -42,8 +42,8 @@ class StreamProcesses(LoaderProcesses):
         super().__init__(_Receiver(stream, reader), count, received=received, timeout_s=timeout_s)
         self._stream = stream
         self._local_reader = reader
-        self._unread: list[Read] = []  # in the order of their submission
-        # Of the others: the request to a process, the stream's error, or None for one that is collated here.
+        self._unread: list[Read] = []  # reads whose samples are not yet taken from the stream, oldest first
+        # For every other read: the request to a process, the stream's error, or None if it is collated here.
         self._outcomes: dict[Read, Read | Exception | None] = {}
         self._has_unpickled = False
         self._has_warned = False

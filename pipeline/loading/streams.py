@@ -5,7 +5,7 @@
     pipeline 1    . . 2 3 . . 6 7 . .
 
 Every reader iterates over the whole stream under the same seeds, and a resumed run skips to its position. A stream
-with `state_dict` and `load_state_dict` skips only from a bookmark: a state that was taken a little earlier. One
+with `state_dict` and `load_state_dict` skips only from a bookmark: a state that was taken a little earlier. A stream
 that counts its passes is first brought to the same count (`stream_passes.py`).
 
 A stream never learns its rank (`core/hidden_rank.py`), since it would yield only a part of the samples.
@@ -41,15 +41,15 @@ from pipeline.models.sample_walker import SampleWalker
 
 logger = get_logger(__name__, rank_zero_only=True)
 
-WINDOW_BYTES = 64 << 20  # of recent samples, at first
-AHEAD_BYTES = 512 << 20  # of the samples that are read in advance for loader processes
+WINDOW_BYTES = 64 << 20  # initial limit on the recent samples that are kept
+AHEAD_BYTES = 512 << 20  # limit on the samples that are read in advance for loader processes
 VALIDATION_BYTES = 2 << 30  # the most that a validation stream may hold
 _SAMPLE_BYTES = 4096  # the least that a sample is taken to cost
 _END = object()
-BOOKMARK_EVERY = 8  # samples, at least
-BOOKMARK_SHARE = 0.02  # of the time, at most
-BOOKMARKS = 4  # that are kept, since a reader may be ahead of the job
-MOST_BOOKMARKS = 64  # with those among the samples that are read in advance
+BOOKMARK_EVERY = 8  # fewest samples between two bookmarks
+BOOKMARK_SHARE = 0.02  # largest share of the time that is spent on bookmarks
+BOOKMARKS = 4  # bookmarks that are kept, since a reader may be ahead of the job
+MOST_BOOKMARKS = 64  # limit that includes the bookmarks among the samples read in advance
 
 
 class Bookmark(NamedTuple):
@@ -64,7 +64,7 @@ class Bookmark(NamedTuple):
 
 def is_stream(data: Any) -> bool:
     """Whether a data set can only be iterated over. Hugging Face's streams have a `__getitem__`, for columns."""
-    if isinstance(data, DataLoader):  # it yields batches, not samples
+    if isinstance(data, DataLoader):  # a DataLoader yields batches, not samples
         return False
     indexed = hasattr(data, "__getitem__") and hasattr(data, "__len__")
     return isinstance(data, IterableDataset) or (isinstance(data, Iterable) and not indexed)
@@ -93,10 +93,10 @@ class StreamReader:
         self._failed = False  # the last read raised, after which a generator seems to have ended
         self._epoch = self._next = self._passes = 0
         self._recent: deque[tuple[Any, int]] = deque()  # the samples before `_next`, with `_bytes` before each
-        self._bytes = 0  # of all samples so far
+        self._bytes = 0  # total size of all samples so far
         self._held: tuple[int, int] | None = None  # the epoch and index of `hold_from`
         self._bytes_before_held = 0
-        self._sent: Mapping[tuple[int, int], Any] | None = None  # in a loader process
+        self._sent: Mapping[tuple[int, int], Any] | None = None  # in a loader process, the samples that it was sent
         self._is_reading = False
         self._most_bytes = WINDOW_BYTES
         self._stateful: Any = stream if _has_state(stream) else None
@@ -104,7 +104,7 @@ class StreamReader:
         self._bookmarks: deque[Bookmark] = deque(maxlen=0)
         self._bookmark_due = 0.0
         self._tried_bookmark = False
-        self._loaded: Bookmark | None = None  # until the stream is known to have left it behind
+        self._loaded: Bookmark | None = None  # the restored bookmark, until the stream is known not to return to it
 
     def __len__(self) -> int:
         return self._size
@@ -116,7 +116,7 @@ class StreamReader:
         """Return a sample.
 
         Raises:
-            UserError: the stream ends before it, or would have to start again and cannot.
+            UserError: the stream ends before the sample, or would have to start again and cannot.
         """
         if self._sent is not None:
             return self._sent[epoch, index]
@@ -146,7 +146,7 @@ class StreamReader:
 
     @contextmanager
     def reading(self) -> Iterator[None]:
-        """Fork the generators once for all calls of `read` in the body; that costs more than most samples."""
+        """Fork the generators once for all calls of `read` in the body; forking costs more than most samples."""
         with generator_lock():
             if self._is_reading:
                 yield
@@ -163,7 +163,7 @@ class StreamReader:
         self._sent = samples
 
     def hold_from(self, key: tuple[int, int]) -> None:
-        """Say that the job has come to this sample. Later ones are read in advance, and kept in case it needs them."""
+        """Record that the job has reached this sample. Later samples are read in advance, and kept for the job."""
         with generator_lock():
             behind = (self._epoch - key[0]) * self._size + self._next - key[1]
             self._held = key
@@ -179,7 +179,7 @@ class StreamReader:
         return 0 if self._held is None else self._bytes - self._bytes_before_held
 
     def follow(self, start: EpochStart | None) -> None:
-        """Before `restore` and `skip`, say how a checkpoint's run had begun its epoch; None if that is not known.
+        """Before `restore` and `skip`, record how a checkpoint's run had begun its epoch; None if that is not known.
 
         From now on, the stream begins a pass for each epoch that is left out.
         """
@@ -211,7 +211,7 @@ class StreamReader:
                 return left
 
     def keep_bookmarks(self) -> None:
-        """Take the stream's state now and then, if it has one."""
+        """From now on, save the stream's state periodically, if it has a `state_dict`."""
         with generator_lock():
             self._bookmarks = deque(self._bookmarks, maxlen=0 if self._stateful is None else MOST_BOOKMARKS)
 
@@ -224,7 +224,7 @@ class StreamReader:
     def restore(self, mark: Bookmark) -> bool:
         """Continue from a bookmark; return False if other samples follow it now, and the stream is at its start again.
 
-        A state need not be exact: that of a shuffled Hugging Face stream lacks the shuffle buffer.
+        A state need not be exact: the state of a shuffled Hugging Face stream lacks the shuffle buffer.
         """
         with generator_lock(), as_one_process():
             if self._stateful is None or self._tried_bookmark:  # workers that are threads share a reader
@@ -237,7 +237,7 @@ class StreamReader:
             try:
                 self._begin_pass(mark.passes, mark)
                 following = [_checksum(self.read(mark.epoch, mark.next + n)) for n in range(len(mark.following))]
-            except Exception as error:  # such as the state of another stream; a read error recurs in skipping
+            except Exception as error:  # the state may be another stream's; a read error recurs in skipping
                 logger.debug(f"the stream's state cannot be loaded: {error!r}")
                 following = []
             if following == mark.following:
@@ -249,7 +249,7 @@ class StreamReader:
             return False
 
     def _unload(self) -> None:
-        """Undo `restore`, after which the stream may begin a pass at the bookmark."""
+        """Undo `restore`, since a restored stream may begin its next pass at the bookmark."""
         if self._loaded is not None and self._stateful is not None:
             self._stateful.load_state_dict(deepcopy(self._first_state))
             self._counter.note_first_state()
@@ -267,7 +267,7 @@ class StreamReader:
             return None
 
     def _take_and_mark(self) -> Any:
-        """Return the next sample; take a bookmark before it if one is due, and note its checksum in the last one."""
+        """Return the next sample; take a bookmark before it if one is due, and add its checksum to the newest mark."""
         marks = self._bookmarks
         started = perf_counter()
         if not marks.maxlen or self._stateful is None:
@@ -382,7 +382,7 @@ def validation_samples(stream: Iterable[Any], seed: int) -> list[Any]:
 
 
 def _has_state(stream: Any) -> bool:
-    """Whether a stream can store its position by itself. Those of litdata and MosaicML need their loader's counts."""
+    """Whether a stream can store its position by itself. litdata's and MosaicML's need their loader's counts."""
     if not (hasattr(stream, "state_dict") and hasattr(stream, "load_state_dict")):
         return False
     try:
@@ -436,7 +436,7 @@ def _checksum(value: Any) -> int:
 
 
 class _Checksum(SampleWalker):
-    """The sum of one value, as bookmarks store it; 0 for a value that cannot be read."""
+    """The checksum of one value, as bookmarks store it; 0 for a value that cannot be read."""
 
     crc = 0
 

@@ -4,7 +4,7 @@
                                              └─ count ───► targets of the last stage: one weight per sample
 
 The first stage reads and collates a micro-batch once, and sends the weights to the last (`sent_targets.py`). Where the
-loss is a mean over samples, they are all 1, and nothing is sent.
+loss is a mean over samples, the weights are all 1, and nothing is sent.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class UserData:
 
     Attributes:
         batches: the format to cut the model on; its `sample` gives real batches if the data set is known.
-        count: batch -> what its loss is a mean of; None for its samples.
+        count: batch -> the number of items that its loss is a mean over; None if these are its samples.
         countable: a flat batch whose count is not 0, once one has been seen; () if no batch may be replaced.
         draws: the training data's `digest_of_draws`, if `fit` has taken it.
         own_batch_size, own_accumulate, needs_single_samples, keeps_batches_whole: as in a `Task`.
@@ -137,12 +137,12 @@ def prepare_data(
     """Return the example batch and the readers of a user's data; the arguments are those of `heturun.fit`.
 
     Args:
-        held_out: the data sets to evaluate, by what errors call them; None stands for no data set.
+        held_out: the data sets to evaluate, by their names in error messages; None stands for no data set.
         is_final: as for `Collator`.
         microbatch_size: the most samples in a micro-batch. Single samples need not have one shape.
-        example: a batch in place of that of the first samples, or the `BatchFormat` of a model that is cut already.
-        conditions: of the trial forward that shows which labels the model counts.
-        options: of the loader processes of `data`. A held-out set has as many, unless it is a DataLoader with its own.
+        example: a batch to use in place of the first samples, or the `BatchFormat` of a model that is cut already.
+        conditions: how to run the trial forward that shows which labels the model counts.
+        options: the loader options of `data`. A held-out set has as many processes, unless its DataLoader has its own.
 
     Raises:
         UserError: the data are empty, cannot be collated, or have nothing to count; or `loss` takes other arguments.
@@ -159,7 +159,7 @@ def prepare_data(
     for name, source in {"data": train, **others}.items():
         if not len(source):
             raise UserError(f"{name} has no samples; give a data set that has some")
-    draws = train.digest_of_draws() if is_final else None  # a `Pipeline` takes it of each new data set
+    draws = train.digest_of_draws() if is_final else None  # a `Pipeline` takes the digest of each new data set
     samples = EXAMPLE_SAMPLES
     if collate is None:
         try:
@@ -208,7 +208,7 @@ def _check_labels_remain(model: nn.Module, batch: Any, text_columns: Sequence[st
         raise UserError(
             f"the model returns no `loss` for a batch of {', '.join(batch)}, and {text_labels_remedy(text_columns)}"
         ) from error
-    except Exception as error:  # cutting or training reports it, after the line that names the text columns
+    except Exception as error:  # cutting or training reports the error, after the line that names the text columns
         logger.debug("the model fails on a batch without labels: %r", error)
 
 
@@ -221,7 +221,7 @@ def prepare_own_batches(
     example: Any = None,
     conditions: Conditions = ON_CPU,
 ) -> UserData:
-    """Like `prepare_data`, where only the first micro-batches are known; they need have nothing to count."""
+    """Like `prepare_data`, where only the first micro-batches are known; their counts may all be 0."""
     collator = Collator(lambda batches: batches[0], model if loss is None else None)
     candidates = parts if example is None else [collator.finish(example)]
     count = choose_count(model, candidates[0], loss=loss, count=count, conditions=conditions)
@@ -254,7 +254,7 @@ def _first_batch(source: BatchSource, samples: int, count: Count | None) -> tupl
 
 
 def _real_batch(source: BatchSource, count: Count | None, kept: list[tuple[tuple[int, int], Any]], size: int) -> Any:
-    """Return a batch of `size` samples whose count is not 0, or None. Of a stream, the `kept` samples are repeated."""
+    """Return a batch of `size` samples whose count is not 0, or None. For a stream, the `kept` samples are repeated."""
     try:
         if not source.stream:
             return _first_batch(source, size, count)[0]
@@ -263,7 +263,7 @@ def _real_batch(source: BatchSource, count: Count | None, kept: list[tuple[tuple
             batch = source.collate([copy.deepcopy(sample) for sample in samples], keys)
             if count is None or checked_count(count, batch) > 0:
                 return batch
-    except Exception as error:  # training may never ask for this size, such as 1 of a `collate` that mixes pairs
+    except Exception as error:  # training may never ask for this size, such as 1 if `collate` mixes pairs
         logger.debug("there is no batch of %d samples to measure with, so the example is used: %r", size, error)
     return None
 
@@ -278,7 +278,7 @@ class _MicrobatchReader:
 
     @override
     def __getstate__(self) -> dict[str, Any]:
-        """Return what a loader process needs that is no fork. torch would pickle neither other data nor `count`."""
+        """Return what a spawned loader process needs. torch would pickle neither the other data nor `count`."""
         batches = self._data.batches.without_samples()
         data = replace(self._data, train=self.source, held_out={}, batches=batches, count=None)
         return {**vars(self), "_data": data, "count": cloudpickle.dumps(self._data.count)}
@@ -320,7 +320,7 @@ class _MicrobatchReader:
 
     @cached_property
     def _compared_paths(self) -> set[str]:
-        """Where the tensors are that are the same whenever they are read; images only if there is nothing else."""
+        """The paths of the tensors that are the same in every read; images count only if there is nothing else."""
         reads = [(self._tensors(key), self._tensors(key)) for key in self.source.probed_keys()]
         paths = {path for path, _ in reads[0][0]}
         for read in reads:

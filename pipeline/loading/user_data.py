@@ -39,7 +39,7 @@ from pipeline.loading.user_sampler import UNSHARDED
 
 logger = get_logger(__name__, rank_zero_only=True)
 
-CHECKED_PARTS = 16  # of a ConcatDataset; looking at more would take longer than seeding a sample
+CHECKED_PARTS = 16  # most parts of a ConcatDataset that are checked; more take longer than seeding a sample
 
 
 @dataclass(frozen=True)
@@ -63,7 +63,7 @@ def unwrap_loader(data: Any, sampler: Any = None, name: str = "data") -> Loaded:
     """Take a DataLoader apart; any other data set is returned with `sampler`.
 
     Raises:
-        UserError: the sampler is none, shards by rank, or conflicts with the data.
+        UserError: `sampler` is not a sampler, shards by rank, or conflicts with the data.
     """
     if not isinstance(data, DataLoader):
         if sampler is not None:
@@ -99,14 +99,14 @@ def ignored_options(
     """Return a clause for each group of a DataLoader's options that have no effect; none for other data.
 
     Args:
-        options: those of the job, before they follow this loader.
-        has_collate: whether the user has given `collate=`, which stands in for a missing `collate_fn`.
+        options: the job's loader options, before they follow this loader.
+        has_collate: whether the user has given `collate=`, which replaces a missing `collate_fn`.
         collates: False for the data of hand-written blocks, which are only stacked.
     """
     if not isinstance(loader, DataLoader):
         return []
     of_processes = []
-    if loader.num_workers:  # else torch ignores them, too
+    if loader.num_workers:  # without workers, torch ignores these options too
         names = ("worker_init_fn", "multiprocessing_context", "persistent_workers")
         of_processes = [name for name in names if getattr(loader, name)]
 
@@ -154,7 +154,7 @@ def open_samples(data: Any, *, name: str, seed: int, split: int) -> Loaded:
     """Return data of any form as samples that are read by index, with the `collate` of their DataLoader.
 
     Args:
-        name: what errors call the data.
+        name: the name of the data in error messages.
 
     Raises:
         UserError: `data` is not a data set.
@@ -245,7 +245,7 @@ def has_batched_transform(data: Any) -> bool:
 
 
 def _arrow_class() -> Any:
-    """Return Hugging Face's map-style `Dataset`; no class if it has not been imported."""
+    """Return Hugging Face's map-style `Dataset` class, or () if it has not been imported."""
     return getattr(sys.modules.get("datasets.arrow_dataset"), "Dataset", ())
 
 
@@ -261,7 +261,7 @@ def _check_sampler(sampler: Any) -> None:
 
 
 class _FlatBatches:
-    """The indices of a batch sampler's batches, which must have one size, apart from a shorter one."""
+    """The indices of a batch sampler's batches, which must have the same size, apart from one shorter batch."""
 
     def __init__(self, batches: Any) -> None:
         self._batches = batches
@@ -282,4 +282,4 @@ class _FlatBatches:
         return self._size
 
     def __iter__(self) -> Iterator[int]:
-        return chain.from_iterable(sorted(self._batches, key=len, reverse=True))  # stable: only a short one moves
+        return chain.from_iterable(sorted(self._batches, key=len, reverse=True))  # stable: only a short batch moves

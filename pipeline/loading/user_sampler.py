@@ -1,6 +1,6 @@
 """A user's sampler as the order of each epoch, the same on all ranks.
 
-One rank draws the orders and sends them to the others, and a checkpoint keeps that of the epoch in progress. Beyond
+One rank draws the orders and sends them to the others, and a checkpoint keeps the current epoch's order. Beyond
 `SHARED_INDICES`, every rank draws for itself under the same seeds, so the sampler must then be repeatable.
 """
 
@@ -20,10 +20,10 @@ from pipeline.core.stateless_rng import draw
 from pipeline.errors import UserError
 from pipeline.loading.seeding import generator_lock, seeded_for_loading
 
-SHARED_INDICES = 1 << 21  # of all epochs together; the coordinator keeps them for pipelines that join later
+SHARED_INDICES = 1 << 21  # most indices sent, over all epochs; the coordinator keeps them for pipelines that join later
 _MESSAGE_CHARACTERS = 1 << 19  # half of what the coordinator accepts
-_CHANCE = 0.01  # below which two ranks' disjoint draws are taken for shards
-_SEED_STREAM = 2  # beside those of the two splits
+_CHANCE = 0.01  # two ranks' disjoint draws count as shards if their probability is below this
+_SEED_STREAM = 2  # seed streams 0 and 1 belong to the two splits
 UNSHARDED = "the pipelines divide the samples among themselves, so give a sampler over the whole data set"
 
 
@@ -34,7 +34,7 @@ class SamplerOrder:
 
     Args:
         multiple: an epoch is cut to a multiple of this, as by `drop_last`.
-        first_epoch: the epoch of the sampler's first iteration. Skipped epochs are drawn too, for one that has state.
+        first_epoch: the epoch of the sampler's first iteration. Skipped epochs are drawn too, in case it has state.
 
     Attributes:
         untrimmed_size: the number of indices that the sampler yields.
@@ -49,8 +49,8 @@ class SamplerOrder:
         self._seed = seed
         self._next = first_epoch
         self._name = type(sampler).__name__
-        self._fixed: dict[int, Tensor] = {}  # shared between the ranks, or restored
-        self._drawn: dict[int, Tensor] = {}  # the latest few
+        self._fixed: dict[int, Tensor] = {}  # orders that are shared between the ranks, or restored
+        self._drawn: dict[int, Tensor] = {}  # the latest few orders drawn here, by epoch
         self._length = len(sampler) if hasattr(sampler, "__len__") else None
         self._length = len(self._draw(first_epoch)) if self._length is None else self._length
         self._multiple = multiple or 1
@@ -111,10 +111,10 @@ class SamplerOrder:
             self._fixed[epoch] = order
 
     def share(self, epochs: range, *, draws: bool, from_drawer: Callable[[Any], Any]) -> bool:
-        """Give all ranks the orders of the one that `draws`; return False if that was lost meanwhile.
+        """Give all ranks the orders of the rank that `draws`; return False if that rank was lost meanwhile.
 
         Args:
-            from_drawer: a collective that returns that rank's string, and raises its `UserError`.
+            from_drawer: a collective that returns the drawing rank's string, or raises its `UserError`.
         """
         shared = epochs[: SHARED_INDICES // max(1, self.size)]
         parts: list[Any] = [None]

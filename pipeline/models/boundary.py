@@ -1,7 +1,7 @@
 """Values between blocks: how they are passed as arguments, and how they are flattened to cross a stage boundary.
 
-A tensor, or a flat tuple of tensors, crosses unchanged. The tensors of any other value are followed by one more, which
-holds its description (`models/nested.py`) as host data (`core/host_data.py`):
+A tensor, or a flat tuple of tensors, crosses unchanged. The tensors of any other value are followed by one more tensor,
+which holds the value's description (`models/nested.py`) as host data (`core/host_data.py`):
 
     [out, 7]   ->   out, b'heturun:["list", null, ["tensor"], 7]'
 """
@@ -36,8 +36,8 @@ def caller(module: nn.Module, *, sequential: bool = False, function: Callable[..
     `nn.Sequential`.
 
     Args:
-        sequential: the block is a child of an `nn.Sequential`, where a tuple of one is a tuple too. Elsewhere, and for
-            a forward that asks for a Tensor, it stands for its only item.
+        sequential: the block is a child of an `nn.Sequential`, where a one-item tuple stays a tuple. Elsewhere, and for
+            a forward that asks for a Tensor, such a tuple stands for its only item.
         function: what to call in place of `module`, such as its compiled form.
     """
     call = module if function is None else function
@@ -130,7 +130,7 @@ class _BoundaryEncoder(ObjectEncoder):
     @override
     def unknown(self, value: Any) -> Node:
         kind = type(value)
-        if isinstance(value, tuple):  # its class may be a local one, which the next stage could not find
+        if isinstance(value, tuple):  # its class may be local, so that the next stage could not find it
             items = self.sequence("tuple", value)
             return ["namedtuple", [kind.__name__, value._fields], items] if hasattr(value, "_fields") else items
         if isinstance(value, int | float | str):

@@ -1,6 +1,6 @@
 """Checksums of tensors: an exact one, whose values files store, and a fast one for all the weights of a model.
 
-The fast one is summed on the tensor's device, and serves code that must read all weights often.
+The fast checksum is summed on the tensor's device, and serves code that must read all weights often.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ def checksum(entries: Mapping[str, Tensor]) -> int:
 def fast_checksum(tensor: Tensor) -> int:
     """Return a checksum of a tensor's dtype, shape and bits, which is the same on any device.
 
-    The bits are summed where they lie, as the rows and the columns of a table of integers. Only the sums reach the CRC.
+    The bits are summed on their device, as the rows and columns of a table of integers. Only the sums reach the CRC.
     """
     data = flat_bytes(tensor.detach().to_dense())
     table_bytes = len(data) - len(data) % (_ROW_WORDS * _WORD_BYTES)
@@ -46,7 +46,7 @@ def fast_checksum(tensor: Tensor) -> int:
 
 
 def checksum_of_inputs(tensors: Sequence[Tensor], *, limit: int | None = None) -> int:
-    """Return the `checksum` of a call's tensors; with a `limit`, of floating and larger ones only the shapes count."""
+    """Return the `checksum` of a call's tensors; with a `limit`, floating or larger tensors count only by shape."""
     compared = {
         str(position): tensor
         for position, tensor in enumerate(tensors)

@@ -1,4 +1,4 @@
-"""The cross-entropy of a linear head, computed for a few tokens at a time, so that the logits are never whole.
+"""The cross-entropy of a linear head, computed for a few tokens at a time, so that the full logits never exist.
 
 The backward computes each chunk's logits again. So a micro-batch in flight holds only the head's input, and the loss
 scale of float16 is known when the gradients are computed.
@@ -17,8 +17,8 @@ import torch.nn.functional as F
 from torch import Tensor
 from typing_extensions import override
 
-MIN_CHUNKS = 8  # per loss
-MAX_LOGITS = 1 << 25  # per chunk
+MIN_CHUNKS = 8  # fewest chunks per loss
+MAX_LOGITS = 1 << 25  # most logits per chunk
 
 TokenLosses = Callable[[Tensor, Tensor], Tensor]  # (logits, labels) -> one loss per token
 
@@ -37,7 +37,7 @@ def token_losses(
     """
     size = chunk_tokens(len(hidden), len(weight))
     with torch.autocast(hidden.device.type, enabled=False):
-        # On 16-bit floats torch's function returns 16-bit losses, and with label smoothing it makes the logits whole.
+        # On 16-bit floats torch's function returns 16-bit losses, and with label smoothing it builds all logits.
         if _torch_has_it() and hidden.element_size() >= 4 and not label_smoothing:
             options = torch.nn.LinearCrossEntropyOptions(batch_chunk_size=size, chunking_method=None)
             return F.linear_cross_entropy(

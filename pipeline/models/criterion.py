@@ -25,14 +25,14 @@ EVAL = "{epoch} EVAL  loss {loss:.4f} acc {acc:.4f}"  # SDPipe's line after a va
 
 
 class LogFormat(NamedTuple):
-    """Format strings for a task's log lines, filled with its metrics; an empty one suppresses the line.
+    """Format strings for a task's log lines, filled with its metrics; an empty string suppresses the line.
 
     `train` is printed after an epoch, `validation` after a validation, and `window` is part of each progress line.
     """
 
-    train: str  # also {epoch}, {lr}, {seconds}
-    validation: str  # also {epoch}
-    window: str  # follows the throughput
+    train: str  # may also use {epoch}, {lr}, {seconds}
+    validation: str  # may also use {epoch}
+    window: str  # printed after the throughput
 
 
 CLASSIFICATION_FORMAT = LogFormat(  # as in SDPipe, and MXNet's Speedometer
@@ -45,7 +45,7 @@ LANGUAGE_MODEL_FORMAT = LogFormat(
     "perplexity={ppl:f}",
 )
 
-NO_LOG_LINES = LogFormat("", "", "")  # for scripts that print their own
+NO_LOG_LINES = LogFormat("", "", "")  # for scripts that print their own lines
 
 
 INPUT_TOKENS = "input_tokens"  # the key of a further sum, if a batch's inputs are tokens
@@ -85,7 +85,7 @@ class Classification:
     are probabilities, the most probable class is the correct one.
 
     Args:
-        ignore_index: the label that is left out. None promises that there is none, which spares replicas one small
+        ignore_index: the label that is left out. None promises that no label is, which spares replicas one small
             exchange per update to count their labels.
     """
 
@@ -154,7 +154,7 @@ class BertPretraining:
 
     loss = sum of token cross entropies / masked tokens of the batch + sentence cross entropies / batch.
     outputs: (prediction scores (batch, seq, vocab), sentence scores (batch, 2)); fewer than seq prediction scores are
-    those of the masked positions, in the order of `first_positions`.
+    the scores of the masked positions, in the order of `first_positions`.
     targets: (token ids (batch, seq), `ignore` where nothing was masked; next sentence (batch,), 0 = follows).
     sums: lm (over tokens), masked, ns (over sequences), samples, correct (masked tokens) and ns_correct.
     """
@@ -170,7 +170,7 @@ class BertPretraining:
         )
 
     def count(self, targets: Tensors) -> Tensors:
-        """(masked tokens, sequences)."""
+        """Return (number of masked tokens, number of sequences)."""
         return self._masked(targets[0]), _number_of(targets[1])
 
     def _masked(self, labels: Tensor) -> Tensor:

@@ -1,4 +1,4 @@
-"""The names under which files and messages give torch's dtypes."""
+"""The names of torch's dtypes in files and messages."""
 
 from __future__ import annotations
 

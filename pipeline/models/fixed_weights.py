@@ -1,7 +1,7 @@
 """Weights that follow from their names alone, with which two hosts compare what their models compute.
 
-A script's own weights would not do: they may be unseeded or on the meta device, and a new adapter adds zero whatever
-its scale. Each tensor here is an overlapping view of a short vector, so those of a whole model take little memory.
+A script's own weights are unsuitable: they may be unseeded or on the meta device, and a new adapter adds zero whatever
+its scale. Each tensor here is an overlapping view of a short vector, so a whole model's weights take little memory.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from pipeline.core import patches
 from pipeline.models.quantised import is_packed
 from pipeline.models.replay.units import named_state
 
-_SHIFT = 17  # between two rows of a matrix, in the vector that they view
-_ADAPTER_GAIN = 0.5  # an adapter's own scale is often 2 to 16, and must not drown its base layer
+_SHIFT = 17  # offset between two rows of a matrix, in the vector that they view
+_ADAPTER_GAIN = 0.5  # an adapter's own scale is often 2 to 16, and must not dominate its base layer
 
 
 def fixed_random(name: str, count: int) -> Tensor:

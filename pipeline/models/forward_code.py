@@ -14,7 +14,7 @@ from typing import Any
 
 from torch import nn
 
-# Their forwards neither unfreeze nor change parameters, nor recompute without an attribute that says so.
+# These libraries' forwards neither unfreeze nor change parameters, nor recompute without an attribute that says so.
 LIBRARIES = frozenset({"torch", "transformers", "peft", "timm", "bitsandbytes", "pipeline"})
 UNFREEZING = frozenset({"requires_grad=", "requires_grad_"})
 

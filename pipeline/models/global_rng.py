@@ -22,7 +22,7 @@ def forked_generators() -> Iterator[None]:
     numpy_generator = np.random.mtrand.get_bit_generator()
     spare = getattr(_thread, "spare", None) or np.random.MT19937(0)
     np.random.mtrand.set_bit_generator(spare)
-    _thread.spare = None  # a nested call needs another
+    _thread.spare = None  # a nested call needs another generator
     try:
         yield
     finally:

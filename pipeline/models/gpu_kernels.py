@@ -15,12 +15,12 @@ from typing_extensions import override
 def _attention(
     query: Tensor, key: Tensor, value: Tensor, attn_mask: Any = None, dropout_p: float = 0.0, *args: Any, **kwargs: Any
 ) -> Tensor:
-    """A GPU's fused attention never saves the scores. The CPU's is used only without dropout."""
+    """Attend without dropout, which the CPU's fused attention requires. A GPU's never saves the scores."""
     return F.scaled_dot_product_attention(query, key, value, attn_mask, 0.0, *args, **kwargs)
 
 
 def _dropout(values: Tensor, p: float = 0.5, training: bool = True, inplace: bool = False) -> Tensor:
-    """A GPU's dropout saves a byte per value, and the CPU's a mask of the values' dtype."""
+    """Apply dropout as a GPU does, which saves a byte per value; the CPU's saves a mask of the values' dtype."""
     if inplace or not training or not 0 < p < 1:
         return F.dropout(values, p, training, inplace)
     output, _ = torch.native_dropout(values, p, True)
@@ -31,7 +31,7 @@ _AS_ON_GPU: dict[object, Callable[..., Tensor]] = {F.scaled_dot_product_attentio
 
 
 class SavingAsOnGpu(TorchFunctionMode):
-    """A context for tensors without values: it keeps the shapes of results, but changes what they hold."""
+    """Imitates a GPU's kernels on tensors without values: results keep their shapes, but not their content."""
 
     @override
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:

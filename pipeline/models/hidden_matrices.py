@@ -35,7 +35,7 @@ def _multiplies(block: nn.Module, path: str) -> bool:
 
 
 def _output_head(model: LayeredModel) -> set[str]:
-    """Return the weights, frozen or not, of the last block that has any of two or more dimensions.
+    """Return the weights, frozen or not, of the last block that has weights of two or more dimensions.
 
     A block of a cut model may hold several units, of which only the last with such weights counts.
     """

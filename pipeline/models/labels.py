@@ -3,7 +3,7 @@
 scores (n, classes, ...)    labels (n, ...) or (n, 1, ...), whole numbers of any dtype   -> class indices, int64
                             labels of the scores' shape, floating                        -> probabilities, float32
 
-Labels on a GPU are checked there, and while a program runs the host reads the result later (`LateChecks`).
+Labels on a GPU are checked on that GPU. While a program runs, the host reads the result later (`LateChecks`).
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from pipeline.models.dtypes import dtype_name
 from pipeline.torch_internals import is_fake
 
 IGNORE_INDEX = -100  # the default of F.cross_entropy
-PREDICTED = 2  # a bit of BERT's input mask, beside 1 for attention: the position has a label
+PREDICTED = 2  # the bit of BERT's input mask that marks a position with a label; 1 marks attention
 ROUNDING = 1e-2  # a probability may be outside [0, 1] by this much: bfloat16 has three digits
 NO_REGRESSION = "the loss is cross entropy, which cannot fit a regression"
 
-_thread = threading.local()  # `late_checks`: those that are collecting
+_thread = threading.local()  # `late_checks`: the `LateChecks` that is collecting this thread's checks
 
 
 class _PendingCheck(NamedTuple):
@@ -54,7 +54,7 @@ class LateChecks:
         """Take over the checks of this thread during the body, and finish them at its end.
 
         Raises:
-            UserError: a label is invalid; from a later check in the body, or at its end.
+            UserError: a label is invalid; raised by a later check in the body, or at the body's end.
         """
         _thread.late_checks = self
         try:
@@ -83,7 +83,7 @@ class LateChecks:
 
 
 def first_positions(is_chosen: Tensor, count: int) -> Tensor:
-    """Return each row's chosen positions in ascending order, filled up to `count` with others.
+    """Return each row's chosen positions in ascending order, padded to `count` with other positions.
 
     The shapes are (batch, seq) -> (batch, count), whatever the values, so the host need not wait for a GPU.
     """

@@ -35,7 +35,7 @@ Tensors = tuple[Tensor, ...]
 class Block:
     """One indivisible piece of a model: `build()` gives a module that maps tensors to a Tensor or a tuple.
 
-    sequential: it is a child of an `nn.Sequential`, and is called like one (`boundary.caller`).
+    sequential: the block is a child of an `nn.Sequential`, and is called as such (`boundary.caller`).
     """
 
     name: str
@@ -57,7 +57,7 @@ class LayeredModel:
         sample: batch size -> inputs of the first block, on the CPU, the same at every call.
         reference_cut: body blocks per stage in SDPipe's partition of this model into four stages, or None.
         ties: full name of a tied parameter's copy -> full name of its owner. The copy's block is built with its own
-            parameter of the same shape. A worker that holds both replaces it (`tie`); otherwise the two are kept equal.
+            parameter of the same shape. A worker that holds both replaces the copy (`tie`); else they are kept equal.
             Blocks that hold the same Parameter object need no entry.
         config: the entries of a transformers config.json for the same model.
         instance: for a model whose blocks are created together: seed -> a context in which all blocks come from one new
@@ -109,7 +109,7 @@ class LayeredModel:
         return closing(_scratch_blocks(self, device, prebuilt=self.is_prebuilt))
 
     def repeated_block(self, index: int) -> int | None:
-        """Return an earlier block that is known to cost the same as this one, if there is one."""
+        """Return an earlier block that is known to cost the same as block `index`, or None."""
         return None
 
     def why_not_more_blocks(self) -> str:
@@ -124,10 +124,10 @@ class LayeredModel:
         with torch.random.fork_rng(devices=()):
             for block in self.blocks:
                 module = _build_cheaply(block)
-                module.train()  # which may freeze parameters
+                module.train()  # `train` may freeze parameters
                 prebuilt |= not all(tensor.is_meta for tensor in tensors_of(module))
                 skeletons.append(without_data(module, twins))
-                del module  # before the next one is built
+                del module  # free it before the next block is built
         return _Outline(tuple(skeletons), prebuilt)
 
 
@@ -135,9 +135,9 @@ def _build_cheaply(block: Block) -> nn.Module:
     """Build a block on the meta device if that works, else on the CPU."""
     try:
         with torch.device("meta"), warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # about loading weights into meta tensors
+            warnings.simplefilter("ignore")  # warnings about loading weights into meta tensors
             return block.build()
-    except Exception:  # most likely it reads tensor values; a real error is raised again below
+    except Exception:  # `build` probably reads tensor values; a real error is raised again below
         pass
     with torch.device("cpu"):
         return block.build()
@@ -204,12 +204,12 @@ def _scratch_blocks(model: LayeredModel, device: torch.device, *, prebuilt: bool
                 yield module
         else:
             yield module if device.type == "cpu" else module.to(device)
-        del module  # before the next one is built
+        del module  # free it before the next block is built
         count_progress(index + 1, len(model.blocks))
 
 
 def build_whole(model: LayeredModel, seed: int) -> Chain:
-    """Build the unsplit model with its parameters tied; every pipeline must give the same results as it."""
+    """Build the unsplit model with its parameters tied; every pipeline must give the same results as this model."""
     modules = build_blocks(model, 0, len(model.blocks), seed)
     tie(model, modules)
     return Chain(modules, sequential=model.blocks[0].sequential)

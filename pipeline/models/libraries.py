@@ -1,4 +1,4 @@
-"""Tell which library a model is from, without importing any."""
+"""Find out which library a model is from, without importing any library."""
 
 from __future__ import annotations
 

@@ -17,7 +17,7 @@ class BlockMemory(NamedTuple):
 
     Attributes:
         weights: all its parameters, as they are stored.
-        trained: those with gradients, optimiser state, older versions and synchroniser buffers.
+        trained: the parameters that have gradients, optimiser state, older versions and synchroniser buffers.
         largest: the largest trained parameter.
         kept: what one micro-batch holds from its forward to its backward.
         workspace: what the block's backward needs in addition, without the weights' gradients.
@@ -41,9 +41,9 @@ NO_SCRATCH = StepScratch()
 
 
 def block_memory(costs: Sequence[BlockCost], *, recompute: bool) -> list[BlockMemory]:
-    """Return the terms of a model's blocks; one without `activation_bytes` is counted without activations.
+    """Return the terms of a model's blocks; a block without `activation_bytes` is counted without activations.
 
-    With `recompute` a block keeps only its output, and makes the rest again in its backward. The last block holds the
+    With `recompute` a block keeps only its output, and recomputes the rest in its backward. The last block holds the
     loss, whose backward follows at once.
     """
     memories = []

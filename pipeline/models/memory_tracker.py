@@ -1,6 +1,6 @@
 """Measure the memory that a piece of code uses.
 
-`LiveBytes` counts the tensors that it creates, on any device including "meta":
+`LiveBytes` counts the tensors that the code creates, on any device including "meta":
 
     with LiveBytes(x, *module.parameters()) as live:      existing tensors do not count
         y = module(x)                                     live.now: y, and what autograd saves for the backward
@@ -26,7 +26,8 @@ from typing_extensions import override
 from pipeline.models.tensor_subclasses import flattened
 from pipeline.torch_internals import TorchDispatchMode, tree_leaves
 
-STORED_BYTES = "_stored_bytes"  # an attribute of a meta tensor: the `stored_bytes` of the one that it stands for
+# an attribute of a meta tensor: the `stored_bytes` of the real tensor that it stands for
+STORED_BYTES = "_stored_bytes"
 
 
 def stored_bytes(tensor: Tensor) -> int:

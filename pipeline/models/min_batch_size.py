@@ -1,6 +1,6 @@
 """Find the smallest batch that a model can train on: 1, or 2 if a BatchNorm would see one value per channel.
 
-(1, 64, 7, 7)   49 values per channel: one image will do        (1, 512, 1, 1)   1 value: no variance
+(1, 64, 7, 7)   49 values per channel: one image suffices       (1, 512, 1, 1)   1 value: no variance
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ def has_batch_norm(model: LayeredModel, *, without_statistics: bool = False) -> 
 
 
 def least_samples(model: LayeredModel) -> int:
-    """Try a forward of one sample; return 2 if the model has a BatchNorm and that fails, else 1."""
+    """Try a forward of one sample; return 2 if the model has a BatchNorm and the forward fails, else 1."""
     if not has_batch_norm(model):
         return 1
     if isinstance(model, CutModel):

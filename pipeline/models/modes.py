@@ -1,4 +1,4 @@
-"""Put a user's model in training mode, and keep the choices of its owner."""
+"""Put a user's model in training mode, but keep the parts that the user has set to `eval()` in that mode."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from contextlib import contextmanager
 
 from torch import nn
 
-_PLAIN_TRAIN = ("torch.nn.modules.module", "transformers.modeling_utils")  # whose `train` has nothing to do twice
+_PLAIN_TRAIN = ("torch.nn.modules.module", "transformers.modeling_utils")  # calling their `train` again changes nothing
 
 
 def all_modules(model: nn.Module) -> list[nn.Module]:
-    """Return `model.modules()` in another order, several times as fast; for what runs at every step."""
+    """Return `model.modules()` in another order, several times as fast; for code that runs at every step."""
     modules = [model]
     seen = {id(model), id(None)}
     for module in modules:
@@ -34,7 +34,7 @@ def are_in_training_mode(modules: Sequence[nn.Module]) -> bool:
 def enter_training_mode(model: nn.Module) -> None:
     """Call `model.train()`. If the model is in that mode already, parts that were set to `eval()` stay so.
 
-    The parts of a pretrained model do not: `from_pretrained` returns them in evaluation mode.
+    The parts of a pretrained model are switched all the same, since `from_pretrained` returns them in evaluation mode.
     """
     in_eval_mode = list(_set_to_eval(model)) if model.training else []
     model.train()
@@ -57,7 +57,7 @@ def _is_pretrained(module: nn.Module) -> bool:
 
 
 def saved_modes(model: nn.Module) -> Callable[[], None]:
-    """Return a function that gives every module its present mode again."""
+    """Return a function that restores every module to its present mode."""
     return _saved_modes(all_modules(model))
 
 

@@ -1,4 +1,4 @@
-"""Copies of modules: a skeleton without data, to inspect, and a private one, to run without side effects."""
+"""Copies of modules: a skeleton without data, to inspect, and a private copy, to run without side effects."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def private_copy(module: nn.Module) -> nn.Module | None:
         memo: dict[int, Any] = {id(tensor): _cloned(tensor) for tensor in tensors_of(module)}
         try:
             return copy.deepcopy(module, memo)
-        except (TypeError, RuntimeError, copy.Error):  # it holds a lock, a file or the like
+        except (TypeError, RuntimeError, copy.Error):  # the module holds a lock, a file or the like
             return None
 
 
@@ -88,7 +88,7 @@ def _cloned(tensor: Tensor) -> Tensor:
 
 def _closes_over_state(value: Any, depth: int = 3) -> bool:
     """Whether `value` is, or directly holds, a function whose closure or defaults may lead to a module."""
-    if isinstance(value, MethodType):  # deepcopy binds it to the copy
+    if isinstance(value, MethodType):  # deepcopy binds a method to the copy
         return False
     if isinstance(value, FunctionType):
         captured = [*(cell.cell_contents for cell in value.__closure__ or ()), *(value.__defaults__ or ())]

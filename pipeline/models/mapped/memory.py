@@ -1,4 +1,4 @@
-"""Map a file as a tensor, and tell how much of a tensor is the process's private memory."""
+"""Map a file as a tensor, and measure how much of a tensor is the process's private memory."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _mappings: list[tuple[int, int]] = []  # (address, length), sorted
 
 
 def map_file(descriptor: int, *, when_unmapped: Callable[[], None] | None = None) -> memoryview:
-    """Return a copy-on-write mapping of a whole file, which lasts as long as it or a tensor in it does.
+    """Return a copy-on-write mapping of a whole file, which lasts while the view or a tensor in it is alive.
 
     The file may be larger than the host's memory, unlike with `torch.from_file`. No descriptor stays open, unlike with
     `mmap.mmap`: a model may have more weights than a process may have open files.
@@ -74,13 +74,13 @@ def _last_error() -> OSError:
 
 
 def is_plain_on_host(tensor: Tensor) -> bool:
-    """Whether a tensor is an ordinary array in host memory. Give a parameter's `data`."""
+    """Whether a tensor is an ordinary array in host memory. For a parameter, pass its `data`."""
     is_special = tensor.is_quantized or tensor.is_nested or tensor.is_conj() or tensor.is_neg()
     return type(tensor) is Tensor and tensor.is_cpu and tensor.layout is torch.strided and not is_special
 
 
 def is_mapped(tensor: Tensor) -> bool:
-    """Whether a tensor lies in a mapping that `map_file` has made."""
+    """Whether a tensor is stored in a mapping that `map_file` has made."""
     if not _mappings or not is_plain_on_host(tensor):
         return False
     address = tensor.data_ptr()
@@ -101,7 +101,7 @@ def equals_its_file(tensor: Tensor) -> bool:
 
 
 def discard_writes(tensor: Tensor) -> None:
-    """Give the pages of a contiguous mapped tensor the content of their file again."""
+    """Restore the pages of a contiguous mapped tensor to the content of their file."""
     pages = _pages_of(tensor.data_ptr(), tensor.nbytes)
     if _libc().madvise(pages.start * mmap.PAGESIZE, len(pages) * mmap.PAGESIZE, mmap.MADV_DONTNEED):
         raise _last_error()
@@ -121,7 +121,7 @@ def _count_private(pages: range) -> int:
 
 @cache
 def _has_pagemap() -> bool:
-    """Whether the kernel tells which pages are private; other systems and some sandboxes do not."""
+    """Whether the kernel reports which pages are private; systems other than Linux and some sandboxes do not."""
     private_byte = ctypes.c_char(1)
     try:
         return _count_private(_pages_of(ctypes.addressof(private_byte), 1)) == 1

@@ -54,7 +54,7 @@ class StoredTensor:
         raw = torch.frombuffer(self.content, dtype=torch.uint8)
         if raw.data_ptr() % self.dtype.itemsize:  # early versions of the format did not align tensors
             raw = raw.clone()
-        return raw.view(self.dtype).view(self.shape)[index].data  # no view, whose base would count as an alias
+        return raw.view(self.dtype).view(self.shape)[index].data  # not a view, whose base would count as an alias
 
 
 class MappedSafetensors:
@@ -96,7 +96,7 @@ class MappedSafetensors:
 
 
 def safe_open(filename: str | os.PathLike[str], framework: str, device: Any = "cpu", **options: Any) -> Any:
-    """Open a file as `safetensors.safe_open` does, which is left to read whatever cannot be mapped as it is."""
+    """Open a file as `safetensors.safe_open` does. That function still reads files that cannot be mapped unchanged."""
     open_with_library: Any = safetensors.safe_open
     if framework == "pt" and str(device) == "cpu" and options.get("backend", "mmap") == "mmap":
         # The library checks the file. For numpy it maps it read-only, which works at any size.

@@ -1,11 +1,11 @@
-"""A host's directory of mapped files. They are named by their content, so the ranks share one file per weight.
+"""A host's directory of mapped files. Files are named by their content, so the ranks share one file per weight.
 
 A file's writer has an exclusive lock on it. Every mapping holds a shared lock, which the kernel drops with the mapping,
 also when the process is killed. So a file that can be locked is unused, and anybody may delete it. Deleting a file
-that is in use harms nobody either: its mappings last, and a rank that comes later writes it again.
+that is in use does no harm either: its mappings last, and a rank that comes later writes it again.
 
 On overlayfs, as in a container, a mapping does not keep its lock. There a process that is loading weights locks the
-directory too, and nobody sweeps it meanwhile.
+directory too, and no process deletes unused files meanwhile (`Store.sweep`).
 """
 
 from __future__ import annotations
@@ -39,10 +39,10 @@ logger = get_logger(__name__)
 DIRECTORY_VARIABLE = "HETURUN_MAPPED_DIR"
 SUFFIX = ".heturun-weight"
 SMALLEST_BYTES = 64 << 10  # less private memory is not worth a file
-SPARE_BYTES = 1 << 30  # of the disk, left for checkpoints and logs
-WRITER_TIMEOUT_S = 120.0  # for another process to make one file
+SPARE_BYTES = 1 << 30  # disk space that is left free for checkpoints and logs
+WRITER_TIMEOUT_S = 120.0  # time allowed for another process to write one file
 _POLL_S = 0.005
-_HEADER_BYTES = 64  # the content's length, which shows whether a file is complete; 64 keep tensors aligned
+_HEADER_BYTES = 64  # the header holds the content's length, which shows if a file is complete; 64 keeps tensors aligned
 _LOSES_LOCKS = "overlay"
 _IN_MEMORY = ("tmpfs", "ramfs")
 _ON_NETWORK = ("nfs", "cifs", "smb", "lustre", "gpfs", "beegfs", "ceph", "fuse.sshfs", "fuse.glusterfs")
@@ -60,7 +60,7 @@ class Store:
         self._paths: set[Path] = set()
         self._warned_of: set[str] = set()
         self._is_short_of_space = False
-        self._directory_lock: int | None = None  # a descriptor, while this process has `_paths`
+        self._directory_lock: int | None = None  # descriptor of the locked directory, while this process has `_paths`
 
     def map(self, tensor: Tensor) -> Tensor:
         """Return a tensor with the same values and strides in a mapped file. Writing to it changes only that tensor.
@@ -103,14 +103,14 @@ class Store:
         except BaseException:
             _delete_if_unused(path)
             raise
-        trim_heap()  # of the weight that was mapped before this one
+        trim_heap()  # frees the memory of the previously mapped weight
         report_progress()
         return mapping[_HEADER_BYTES:]
 
     def _keep_from_sweeps(self) -> None:
         if self._file_system == _LOSES_LOCKS and self._directory_lock is None:
             self._directory_lock = os.open(self.directory, os.O_RDONLY)
-            fcntl.flock(self._directory_lock, fcntl.LOCK_SH)  # `_is_loading` has it only for a moment
+            fcntl.flock(self._directory_lock, fcntl.LOCK_SH)  # `_is_loading` holds the lock only for a moment
 
     def _complete_and_lock(self, file: BinaryIO, make: Callable[[], bytes | memoryview]) -> None:
         deadline = time.monotonic() + WRITER_TIMEOUT_S
@@ -142,7 +142,7 @@ class Store:
 
     @contextmanager
     def if_space_for(self, needed_bytes: int) -> Iterator[None]:
-        """Context in which files of about this size are written, or else none, so that the disk is not filled."""
+        """Context that writes files of about this total size, or none at all if they would fill the disk."""
         try:
             if needed_bytes >= SMALLEST_BYTES:
                 self.check_space(max(0, needed_bytes - self._bytes_of_others()))  # another rank may be ahead
@@ -169,7 +169,7 @@ class Store:
             self._warn_once("place", f"the mapped weights in {self.directory} cross the network ({self._file_system})")
 
     def warn_of(self, error: OSError) -> None:
-        """Say, once, that weights stay in memory because of this error."""
+        """Warn, once, that weights stay in memory because of this error."""
         reason = error.strerror or error
         self._warn_once("error", f"weights stay in memory, since they cannot be written to {self.directory}: {reason}")
 
@@ -181,7 +181,7 @@ class Store:
     def unlink_files(self) -> None:
         """Remove the names of this process's files once the host's ranks have mapped them, so a kill leaves nothing."""
         while self._paths:
-            with suppress(OSError):  # another rank was first
+            with suppress(OSError):  # another rank has removed the file
                 self._paths.pop().unlink()
         if self._directory_lock is not None:
             os.close(self._directory_lock)
@@ -222,7 +222,7 @@ def content_hash(tensor: Tensor) -> str:
 
 
 def _memory_of(tensor: Tensor) -> memoryview:
-    """Return a view that is valid while the tensor lives. `Tensor.numpy` would forbid resizing it from then on."""
+    """Return a tensor's bytes, valid while it lives. `Tensor.numpy` would forbid resizing it from then on."""
     return memoryview((ctypes.c_char * tensor.nbytes).from_address(tensor.data_ptr())).cast("B")
 
 
@@ -249,7 +249,7 @@ def _is_loading(directory: Path) -> bool:
 
 
 def _delete_if_unused(path: Path) -> None:
-    with suppress(OSError), open(path, "r+b") as file:  # it may be gone already, or another user's
+    with suppress(OSError), open(path, "r+b") as file:  # the file may be deleted already, or be another user's
         if _try_lock(file, fcntl.LOCK_EX):
             path.unlink()
 

@@ -16,7 +16,7 @@ from pipeline.torch_internals import DisableTorchFunction, count_storage_users
 
 
 def map_weights(module: nn.Module) -> None:
-    """Map the parameters of a module and of its submodules, and the scales of quantised ones; see `map_in_place`."""
+    """Map the parameters of a module and its submodules, and the scales of quantised weights; see `map_in_place`."""
     aliases = defaultdict[int, list[Tensor]](list)
     for attached in attached_tensors(module):
         if attached.is_alias:
@@ -28,7 +28,7 @@ def map_weights(module: nn.Module) -> None:
 
 
 def map_in_place(tensor: Tensor, *aliases: Tensor) -> None:
-    """Replace the private memory of a tensor, and of these tensors that equal it, with a mapped file.
+    """Replace the private memory of a tensor, and of its `aliases`, with a mapped file.
 
     A tensor that shares its memory with any other stays as it is, as after `parameter.data = x`. The two would no
     longer see each other's writes, and no memory would be freed.
