@@ -100,9 +100,9 @@ class Settings(  # fields, and so the groups of --help, come in the reverse orde
     def waits_for_transfers(self) -> bool:
         """Whether torch gives BatchNorm a cooperative kernel of cuDNN, which starts only once no NCCL transfer runs.
 
-        In bfloat16 it does not, and a prediction takes --amp auto for that.
+        In bfloat16 torch does not use that kernel, and a prediction treats --amp auto as bfloat16.
         """
-        if self.emulate is not None and self.amp == "off":  # what auto becomes on the CPUs that emulate
+        if self.emulate is not None and self.amp == "off":  # --amp auto becomes off on the CPUs that emulate
             return False
         return self.channels_last and self.amp in ("off", "fp16")
 
@@ -111,7 +111,8 @@ class Settings(  # fields, and so the groups of --help, come in the reverse orde
         return to_values(self)
 
 
-_NEEDS_OF_OTHER_PACKAGES: Mapping[str, tuple[Need, ...]] = {  # which the option's own config may not import
+# Constraints that an option's own config cannot declare, since it may not import the other package.
+_NEEDS_OF_OTHER_PACKAGES: Mapping[str, tuple[Need, ...]] = {
     "predict_weights": (
         Need(
             "synchroniser",
@@ -154,7 +155,7 @@ FIT_DEFAULTS: Mapping[str, Any] = {
 
 
 def fit_settings(given: Mapping[str, Any]) -> Settings:
-    """Return the settings of `heturun.fit` with these options; AdamW has torch's defaults, and nothing else decays."""
+    """Return the settings of `heturun.fit` with these options; AdamW has torch's defaults, others no weight decay."""
     values = {**FIT_DEFAULTS, "steps_set_length": "max_steps" in given and "epochs" not in given, **given}
     is_adamw = values["optimizer"] in ("adamw", "adamw8bit", "muon")
     of_optimizer: dict[str, Any] = {"weight_decay": 0.01, "adam_eps": 1e-8} if is_adamw else {"weight_decay": 0.0}

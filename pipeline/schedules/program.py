@@ -41,7 +41,8 @@ from pipeline.schedules.pipedream import pipedream
 from pipeline.schedules.pipeline_spec import Partner, PipelineSpec
 
 MAX_KEPT_BY_LAYER = 8  # micro-batches in flight; with more, the inputs of all their layers outweigh one whole forward
-_PERIODIC_ORDERS = (gpipe, one_forward_one_backward, pipedream, zero_bubble, zero_bubble_h2)  # a plug-in may not be
+# a plug-in's order may not be periodic
+_PERIODIC_ORDERS = (gpipe, one_forward_one_backward, pipedream, zero_bubble, zero_bubble_h2)
 
 
 def updates_of(schedule: Schedule, spec: PipelineSpec, worker: int, feed: Iterable[int]) -> Program:
@@ -96,7 +97,7 @@ def _is_one_step(spec: PipelineSpec, feed: range) -> bool:
 
 
 def _one_step(schedule: Schedule, spec: PipelineSpec, worker: int, first: int) -> Program:
-    """Yield the ordered program of one step from micro-batch `first`; a caller's loop needs one for each step."""
+    """Yield the ordered program of one step from micro-batch `first`; a caller's loop needs a program per step."""
     spec = replace(spec, mixed=spec.mixed % max(1, spec.mixing))
     for action in _first_step(schedule, spec, worker):
         op, microbatch, stage = action
@@ -141,7 +142,7 @@ def _unordered(schedule: Schedule, spec: PipelineSpec, worker: int, feed: Iterab
 
 
 def forward_only(spec: PipelineSpec, worker: int, feed: Sequence[int]) -> Program:
-    """Return the evaluation program: 1F1B with acknowledgements for backwards, so that no worker runs far ahead."""
+    """Return the evaluation program: 1F1B with acknowledgements in place of backwards, so no worker runs far ahead."""
     whole = replace(spec, microbatches=len(feed), accumulate=1, extra_in_flight=0, in_flight=0)
     return _in_launch_order(
         lambda other: with_transfers(one_forward_one_backward(other, whole, feed), other, spec), whole, worker
@@ -151,8 +152,8 @@ def forward_only(spec: PipelineSpec, worker: int, feed: Sequence[int]) -> Progra
 def edges(schedule: Schedule, spec: PipelineSpec) -> frozenset[tuple[int, int, str]]:
     """Return (source, destination, channel) of every device-to-device message, in training and validation.
 
-    They are read from the programs of one update and one validation micro-batch, which longer runs repeat. Gradient
-    norms and batch indices are not included, since they go from host to host.
+    The edges are read from the programs of one update and one validation micro-batch, which longer runs repeat.
+    Gradient norms and batch indices are not included, since they go from host to host.
     """
     feed = range(spec.microbatches * spec.accumulate)
     routes = set()
@@ -188,13 +189,13 @@ def recomputed_stages(schedule: Schedule, spec: PipelineSpec, worker: int) -> se
 
 
 def peak_versions(order: Iterable[Action], *, predicts: bool = False) -> int:
-    """Return the peak number of weight versions on a worker: those in flight, a kept one, and the newest.
+    """Return the peak number of weight versions on a worker: the versions in flight, a kept version, and the newest.
 
-    If it `predicts`, the last step or the copies of a trial step count as one more.
+    If the worker `predicts` weights, the last step or the copies of a trial step count as one more version.
     """
     current = 0
     peak = 1
-    kept_versions: list[float] = []  # at most one
+    kept_versions: list[float] = []  # holds at most one version
     version_of: dict[tuple[int, int | None], float] = {}
     for op, microbatch, stage in order:
         if op.traits.begins_graph:

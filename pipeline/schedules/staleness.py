@@ -8,8 +8,8 @@ from pipeline.core.config.optimizer import OptimizerConfig
 from pipeline.schedules.config import STALE_SCHEDULES, ScheduleConfig
 from pipeline.schedules.orders import pipedream_window
 
-MAX_AGE = 1  # older gradients teach clearly less per sample
-# SGD tolerates older ones up to either of these.
+MAX_AGE = 1  # with staler gradients, training clearly needs more samples
+# SGD tolerates staler gradients if its momentum or its learning rate is at most this large.
 SAFE_MOMENTUM = 0.5
 SAFE_LEARNING_RATE = 0.01
 
@@ -28,7 +28,7 @@ def gradient_age(schedule: ScheduleConfig, *, stages: int) -> int:
 
 
 def tolerates_old_gradients(optimizer: OptimizerConfig) -> bool:
-    """Return whether the optimiser is SGD with little momentum or a small rate."""
+    """Return whether the optimiser is SGD with little momentum or a small learning rate."""
     is_gentle = optimizer.momentum <= SAFE_MOMENTUM or optimizer.learning_rate <= SAFE_LEARNING_RATE
     return optimizer.optimizer == "sgd" and is_gentle
 

@@ -1,13 +1,13 @@
 """Run programs against each other on a virtual clock, to detect deadlocks (all costs 0) or to predict a timeline.
 
 These are the programs that the executor runs. Sends never block; a receive waits for its message; a reduction waits for
-the same reduction on every replica; a gradient norm waits for all workers of its pipeline, and a lagged
-one until all have sent it.
+the same reduction on every replica; a gradient norm waits for all workers of its pipeline, and a lagged norm until all
+workers have sent their parts.
 
 Programs for NCCL run under the strictest model, `blocking`: a message moves only in an exchange, which blocks both
 workers until both reach it, and a backward that starts an all-reduce blocks until all replicas have started it.
 
-Where pipelines are unequal, a worker meets the replicas of each of its sections in turn, the last one first.
+Where pipelines are unequal, a worker meets the replicas of each of its sections in turn, the last section first.
 """
 
 from __future__ import annotations
@@ -57,8 +57,8 @@ class _Runner:
     clock: float = 0.0
     at: Action | None = None
     holds_several: bool = False  # whether its actions name their stage
-    opened: int = 0  # reductions
-    reductions: int = 0  # completed
+    opened: int = 0  # reductions opened so far
+    reductions: int = 0  # reductions completed so far
 
     def advance(self) -> None:
         self.at = next(self.actions, None)
@@ -85,10 +85,10 @@ class _Run:
     messages: dict[MessageKey, deque[tuple[_Runner, Action, float]]] = field(default_factory=dict)
     collectives: dict[tuple[Op, int, int], dict[WorkerId, float]] = field(default_factory=dict)
     spans: list[Span] = field(default_factory=list)
-    moving: bool = True  # whether anything has happened that may let a waiting worker go on
+    moving: bool = True  # whether anything has happened that may let a waiting worker continue
 
     def ready_at(self, worker: _Runner, action: Action) -> float | None:
-        """Return the earliest start of `action` that other workers allow; None while it must still wait for one."""
+        """Return the earliest start of `action` that other workers allow; None while it must still wait for them."""
         if action.op.traits.receives:
             return self._take_message(worker, action)
         if self.sections is not None and action.op is Op.REDUCE:
@@ -100,7 +100,7 @@ class _Run:
     def _join_collective(self, worker: _Runner, action: Action) -> float | None:
         arrived = self.collectives.setdefault(collective_key(worker.place, action), {})
         early = action.op is Op.RECV_NORM or (self.early and action.op is Op.REDUCE)
-        if not early:  # otherwise it arrived when it sent its norm, or opened the reduction
+        if not early:  # otherwise the worker arrived when it sent its norm, or opened the reduction
             arrived[worker.place] = worker.clock
         if not all(place in arrived for place in participants(worker.place, action, self.workers)):
             return None

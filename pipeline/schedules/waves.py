@@ -7,7 +7,7 @@ from math import ceil
 
 
 def default_wave_length(stages: int, accumulate: int) -> int:
-    """Return the updates of a wave: as in the paper, the most that a pipeline's stages work on at one time.
+    """Return the updates per wave: as in the paper, the most updates that a pipeline's stages work on at one time.
 
     >>> [default_wave_length(4, accumulate) for accumulate in (1, 2, 8)]
     [4, 3, 2]
@@ -27,10 +27,10 @@ class Waves:
     (1, 4)
 
     Attributes:
-        length: N.
-        staleness: D, possibly infinite.
-        accumulate: A.
-        extra_in_flight: by how much F exceeds the number of stages.
+        length: N, the updates per wave.
+        staleness: D, the waves by which a pipeline may be ahead of the slowest; possibly infinite.
+        accumulate: A, the batches per update.
+        extra_in_flight: by how much `in_flight` exceeds the number of stages.
     """
 
     stages: int

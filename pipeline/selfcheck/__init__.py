@@ -8,5 +8,5 @@ asynchronous.py   PipeDream: alone, with the trial step, and with partial reduce
 with_ddp.py       stock DDP with the hook and the sampler of `heturun.ddp`
 with_fit.py       `heturun.fit` against a plain loop
 with_trainer.py   Trainer and TRL against the stock classes
-tiny_model.py     the language model and the data of the last two
+tiny_model.py     the language model and the data of with_fit.py and with_trainer.py
 """

@@ -28,15 +28,15 @@ from pipeline.selfcheck.experiment import (
 from pipeline.selfcheck.replay import History, Replay, fault_in
 
 WIDTH = 32
-ROUNDED_WIDTH = 128  # smaller matrices would travel exactly
+ROUNDED_WIDTH = 128  # int8 does not round smaller matrices
 LAYERS_PER_STAGE = 2
 STEPS = 12  # enough to fill a deep pipeline
 PREDICTED_UPDATES = 5
 ADAMW_RATE = 0.01
-ADAMW_EPS = 0.01  # near the size of a gradient, so that a step depends on its scale and not on its rounding
+ADAMW_EPS = 0.01  # near a gradient's magnitude, so that a step depends on the gradient's scale, not its rounding
 ELASTIC = "--pipeline pipedream --heartbeat-timeout 30"
 PARTIAL_REDUCE = f"{ELASTIC} --preduce --connect-within 3"
-PAUSES = "--hetero random:probability=1,seconds=0.02"  # no update waits for a background round, so these make time
+PAUSES = "--hetero random:probability=1,seconds=0.02"  # no update waits for a background round, so pauses give it time
 
 
 class ResidualNetwork(nn.Module):
@@ -226,7 +226,7 @@ class AdPsgd(Averaging):
 
 
 class RoundedAveraging(Averaging):
-    """Every replica counts as a host. Rounding does not move their mean, so they must end near an exact replay."""
+    """Every replica counts as a host. Rounding preserves the replicas' mean, so they must end near an exact replay."""
 
     width = ROUNDED_WIDTH
 
@@ -246,6 +246,6 @@ class Int8PartialReduce(RoundedAveraging):
 
 
 class Int8AdPsgd(RoundedAveraging):
-    """A pair's rounded swap has a path of its own."""
+    """A pair rounds the weights that it swaps, which is a separate code path."""
 
     flags = f"{AdPsgd.flags} --compressor int8"

@@ -1,4 +1,4 @@
-"""`Experiment`: one training, written with heturun and without it; and how far their outcomes are apart."""
+"""`Experiment`: one training run, written with heturun and without it; and the distance between the two outcomes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from pipeline.api.fit import fit
 from pipeline.frontend.result import Result
 from pipeline.selfcheck.scenarios import MICROBATCHES
 
-BATCH_SIZE = 4  # of a pipeline
+BATCH_SIZE = 4  # samples per batch on one pipeline
 STEPS = 4
 LEARNING_RATE = 0.1
 
@@ -33,7 +33,7 @@ class Experiment(ABC):
     """One rank's part of a scenario. The working directory is the rank's own.
 
     Attributes:
-        host_directory: one that all ranks share if they are on one host.
+        host_directory: a directory that all ranks share if they are on one host.
         flags: heturun's options, for HETURUN_ARGS.
         replays: whether the outcome depends on timing, so that `replay` takes the place of `reference`.
     """
@@ -59,7 +59,7 @@ class Experiment(ABC):
         """Train with heturun. All ranks call it, and the outcome of rank 0 counts."""
 
     def record(self) -> str:
-        """Return what timing has decided on this rank during `run`."""
+        """Return the timing-dependent decisions that this rank has made during `run`."""
         return ""
 
     def replay(self, records: Sequence[str]) -> Outcome:
@@ -67,7 +67,7 @@ class Experiment(ABC):
         return self.reference()
 
     def measure(self) -> str:
-        """Return a line on speed for the report, or "". All ranks call it after `run`, and that of rank 0 counts."""
+        """Return a line on speed for the report, or "". All ranks call it after `run`, and rank 0's line counts."""
         return ""
 
     def batch_s(self) -> float | None:
@@ -103,7 +103,7 @@ def trained_weights(model: nn.Module) -> dict[str, Tensor]:
 
 
 def updates_between(initial: Mapping[str, Tensor], final: Mapping[str, Tensor] | None) -> dict[str, Tensor]:
-    """Return the change of each initial weight; none on a rank that does not have the final ones."""
+    """Return the change of each initial weight; {} on a rank that does not have the final weights."""
     if final is None:
         return {}
     return {name: final[name].to("cpu", torch.float32) - weight for name, weight in initial.items()}
@@ -113,7 +113,7 @@ def largest_difference(actual: Outcome, expected: Outcome) -> tuple[float, str]:
     """Return the largest difference and the name of its tensor. A missing tensor or a NaN is infinitely far off.
 
     Weights hardly move in a few steps, so their error is relative to their update. An update below the model's typical
-    one may be mostly rounding, and is measured against the typical one. Values count by their absolute error.
+    update may be mostly rounding, and is measured against the typical update. Values count by their absolute error.
     """
     typical_update = _root_mean_square(torch.cat([update.flatten() for update in expected.updates.values()]))
     actual_tensors = {**actual.updates, **actual.values}

@@ -69,7 +69,7 @@ def _head(channels: int) -> nn.Module:
 
 
 class ResNet(Experiment):
-    """Compares the weights. BatchNorm normalises each micro-batch, so the plain loop makes the same ones."""
+    """Compares the weights. BatchNorm normalises each micro-batch, so the plain loop uses the same micro-batches."""
 
     flags = f"{Experiment.flags} --pipeline 1f1b --workers 2"
 
@@ -105,13 +105,13 @@ class ResNet(Experiment):
 
 
 def _squared_error(model: nn.Module, batch: Any) -> Any:
-    """Return a loss that, unlike one with class labels to check, never makes the host wait for its GPU."""
+    """Return a loss that never makes the host wait for its GPU, as the check of class labels would."""
     images, targets = batch
     return (model(images).float() - targets).square().mean()
 
 
 class ChannelsLastResNet(Experiment):
-    """Runs cuDNN's BatchNorm, which needs the whole GPU, beside the transfers of the presets' schedule.
+    """Runs cuDNN's BatchNorm, which needs the whole GPU, together with the transfers of the presets' schedule.
 
     All batches make one update, so no weights are stale.
     """

@@ -1,4 +1,4 @@
-"""Measure how much of the transfers between stages their computation hides; `heturun simulate` assumes all of it.
+"""Measure how much of the transfer time between stages is hidden by computation; `heturun simulate` assumes all of it.
 
 transfers      ==    ==    ==                  three short runs with enough batches in flight for a full overlap;
 computation    ####  ####  ####                that needs a computation twice as long as the transfers
@@ -24,10 +24,10 @@ from pipeline.selfcheck.timing import TIMED_STEPS, note_forward, now, seconds_be
 
 GPU_MESSAGE_BYTES = 128 << 20  # 10 ms over PCIe, several times what the host needs for a step
 CPU_MESSAGE_BYTES = 2 << 20
-GPU_SIDE = 1024  # of the matrices whose products are the computation
+GPU_SIDE = 1024  # side length of the matrices whose products are the computation
 CPU_SIDE = 128
 TIMED_PRODUCTS = 20
-MIN_OVER_HOST = 1.5  # a step with transfers over an empty one; below it, the host's launches set the pace
+MIN_OVER_HOST = 1.5  # least ratio of a step with transfers to an empty step; below it, kernel launches set the pace
 CLASSES = 2
 
 
@@ -51,7 +51,7 @@ class BusyLayer(nn.Module):
 
 
 def _loss(model: nn.Module, batch: Any) -> Any:
-    """Return a loss that, unlike one with class labels to check, never makes the host wait for its GPU."""
+    """Return a loss that never makes the host wait for its GPU, as the check of class labels would."""
     inputs, targets = batch
     return (model(inputs) - targets).mean()
 
@@ -69,10 +69,10 @@ class Overlap(PipeDream):
         side = GPU_SIDE if on_gpu else CPU_SIDE
         host_s = self._step_s(width=CLASSES, products=0, side=side) if on_gpu else 0.0
         transfers_s = self._step_s(width=width, products=0, side=side)
-        products = ceil(2 * transfers_s / self._product_s(side))  # an activation travels there, and its gradient back
+        products = ceil(2 * transfers_s / self._product_s(side))  # an activation travels forward, and its gradient back
         computation_s = self._step_s(width=CLASSES, products=products, side=side)
         both_s = self._step_s(width=width, products=products, side=side)
-        if transfers_s < MIN_OVER_HOST * host_s:  # only now, since all ranks must make the same runs
+        if transfers_s < MIN_OVER_HOST * host_s:  # checked only now, since all ranks must make the same runs
             return f"transfers are too fast to measure their overlap (at most {1e3 * transfers_s:.1f} ms)"
         return describe_overlap(transfers_s, computation_s, both_s)
 
@@ -88,10 +88,10 @@ class Overlap(PipeDream):
         """Return this stage's seconds from one forward to the next, once the pipeline is full."""
         widths = [width] * (self.num_stages - 1) + [CLASSES]
         model = nn.Sequential(*(BusyLayer(width=outputs, products=products, side=side) for outputs in widths))
-        in_flight = min(3 * self.num_stages - 2, MAX_IN_FLIGHT)  # both directions then travel beside a forward
+        in_flight = min(3 * self.num_stages - 2, MAX_IN_FLIGHT)  # both directions then overlap with a forward
         steps = in_flight + 4 + TIMED_STEPS
         rows = [(torch.zeros(1), torch.zeros(1))] * (steps * self.global_batch_size)
-        argv = ["--in-flight", str(in_flight)]  # unlike a keyword, it replaces that of `flags`
+        argv = ["--in-flight", str(in_flight)]  # unlike a keyword, this overrides --extra-in-flight in `flags`
         fit_with_sgd(model, rows, argv=argv, loss=_loss, partition=[1] * self.num_stages, check=False)
         return seconds_per_forward()
 

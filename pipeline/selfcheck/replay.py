@@ -3,8 +3,8 @@
 Timing decides which pipeline takes a batch, which replicas form a group, and when its result is applied. The logs give
 these decisions and no values. For one stage of one pipeline:
 
-    weights after update n       the initial ones + updates 1 to n + the corrections applied by then
-    offer to a round at step n   the initial ones + updates 1 to n + the corrections of all its earlier rounds
+    weights after update n       the initial weights + updates 1 to n + the corrections applied by then
+    offer to a round at step n   the initial weights + updates 1 to n + the corrections of all its earlier rounds
     correction                   the mean of the members' offers - its own offer, in the elements that were averaged
 
 That covers partial reduce with and without overlap, AD-PSGD and local SGD, for one segment without faults.
@@ -25,8 +25,8 @@ class Round(NamedTuple):
     """An average of the weights after update `step`, whose result was applied after update `applied`.
 
     Attributes:
-        number, weights: if it averaged one part of the weights, its group's number and that part's elements, as
-            (parameter, start, stop).
+        number, weights: if the round averaged one part of the weights, its group's number and that part's elements,
+            as (parameter, start, stop).
     """
 
     step: int
@@ -60,7 +60,7 @@ class Replay:
     Args:
         model: has the initial weights, and returns {"loss": ...}; its parameters divide equally among the stages.
         batches: the model's keyword arguments, by batch index.
-        histories: by pipeline and stage.
+        histories: each worker's history, by pipeline and stage.
     """
 
     def __init__(

@@ -30,9 +30,9 @@ class Scenario(RegistryEntry):
     """One comparison; `entry_point` names its `Experiment`.
 
     Attributes:
-        spreads_over: what it needs several of.
+        spreads_over: whether the scenario needs several stages, several replicas, or both.
         tolerance: the largest result of `experiment.largest_difference` that passes.
-        libraries: those of `OLDEST_VERSIONS` that it needs.
+        libraries: the libraries in `OLDEST_VERSIONS` that the scenario needs.
     """
 
     spreads_over: Literal["stages", "replicas", "both"] = "stages"
@@ -146,7 +146,7 @@ SCENARIOS = {
         tolerance=0.05,
         libraries=_TRAINER,
     ),
-    # This one is last, since --trainer leaves the process without a stock Trainer.
+    # This scenario is last, since --trainer leaves the process without a stock Trainer.
     "sft": Scenario(
         entry_point="pipeline.selfcheck.with_trainer:QuantisedSft",
         help="--trainer: SFTTrainer, 4 bits, paged AdamW",

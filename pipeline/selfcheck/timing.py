@@ -9,7 +9,8 @@ from typing import Any
 import torch
 
 TIMED_STEPS = 10
-_forward_times = deque[Any](maxlen=TIMED_STEPS + 1)  # of this rank's stage; the model must have no state of its own
+# when this rank's latest forwards began; global, since the model must keep no state
+_forward_times = deque[Any](maxlen=TIMED_STEPS + 1)
 
 
 def now(device: torch.device) -> Any:

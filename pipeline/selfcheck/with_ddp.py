@@ -31,7 +31,7 @@ from pipeline.selfcheck.experiment import (
 
 WIDTH = 192  # so that int8 rounds the square matrices, and spares the head
 CLASSES = 4
-LARGEST_SHARE = 0.3  # of the bytes that an exact all-reduce sends between hosts
+LARGEST_SHARE = 0.3  # most bytes sent between hosts, as a fraction of an exact all-reduce's
 SAVING = "the bytes that compression saves"
 
 
@@ -54,7 +54,7 @@ class DdpHook(Experiment):
             ddp = nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True)
             ddp.register_comm_hook(state, comm_hook)
             updates = self._train(model, ddp, DataLoader(data, sampler.batch_size, sampler=sampler), sampler)
-        # Pretending divides at most one real host in two.
+        # PRETEND_HOSTS splits at most one real host in two.
         exact_bytes = STEPS * 2 * hosts * sum(parameter.nbytes for parameter in model.parameters())
         is_compressed = 0 < state.bytes_between_hosts <= LARGEST_SHARE * exact_bytes
         return Outcome(updates, {SAVING: torch.tensor(float(is_compressed))})
@@ -65,7 +65,7 @@ class DdpHook(Experiment):
 
     @contextmanager
     def _process_group(self) -> Iterator[int]:
-        """Meet as the other scenarios do, and make the group that a DDP program would. Yield the number of hosts."""
+        """Rendezvous like the other scenarios, and make a DDP program's process group. Yield the number of hosts."""
         world = join_job(resolve_options({}, []))
         world.connect()
         dist.barrier()
@@ -100,7 +100,7 @@ class DdpHook(Experiment):
         batches: Iterable[Sequence[Tensor]],
         sampler: ShareSampler | None = None,
     ) -> dict[str, Tensor]:
-        """Return the updates."""
+        """Train the model, and return the change of each weight."""
         initial = trained_weights(model)
         optimizer = torch.optim.SGD(model.parameters(), LEARNING_RATE)
         for inputs, labels in batches:

@@ -57,7 +57,7 @@ class Fit(Experiment):
         return model(**batch).loss
 
     def _train_in_a_loop(self, model: Any) -> dict[str, Tensor]:
-        """Return the updates."""
+        """Train the model in a plain loop, and return the change of each weight."""
         initial = trained_weights(model)
         optimizer = torch.optim.SGD([model.get_parameter(name) for name in initial], lr=LEARNING_RATE)
         rows = self._rows()
@@ -73,7 +73,7 @@ class CompressedAllReduce(Fit):
     """The replicas count as at least two hosts. They must stay near the exact loop, and send fewer bytes."""
 
     codec: ClassVar[str]
-    largest_share: ClassVar[float]  # of the bytes that an exact all-reduce sends between hosts
+    largest_share: ClassVar[float]  # most bytes sent between hosts, as a fraction of an exact all-reduce's
     saving = "the bytes that compression saves"
 
     @override

@@ -46,7 +46,7 @@ class Float32(Experiment):
             "per_device_eval_batch_size": BATCH_SIZE,
             "max_steps": STEPS,
             "learning_rate": 0.01,
-            "adam_epsilon": 0.01,  # a small one would turn the rounding error of a tiny gradient into a whole step
+            "adam_epsilon": 0.01,  # a small epsilon would turn a tiny gradient's rounding error into a whole step
             "logging_steps": 1,
             "save_strategy": "no",
             "report_to": [],
@@ -63,14 +63,14 @@ class MixedFp16(Float32):
 
 
 class MixedBf16(Float32):
-    """As a job on Ampere runs by default: with TF32, which must not mislead the trials at start-up."""
+    """Mixed precision with TF32, the default on Ampere; TF32 must not mislead the trials at start-up."""
 
     flags = f"{Experiment.flags} --tf32 on"
     arguments: ClassVar[Mapping[str, Any]] = {"bf16": True}
 
 
 class Resume(Float32):
-    """A new Trainer continues from a checkpoint in the middle, and must end as one that never stopped."""
+    """A new Trainer continues from a checkpoint in the middle, and must end like a Trainer that never stopped."""
 
     @override
     def run(self) -> Outcome:

@@ -1,7 +1,7 @@
 """One worker of `heturun doctor --train`: it takes its part in each scenario, and rank 0 prints the verdicts.
 
 heturun starts a job for one layout and one synchroniser, but the scenarios need several. So the workers meet as under
-torchrun, where each run has its own. They keep the launcher's channel to wait for each other and to report errors.
+torchrun, where each run chooses both. They keep the launcher's channel to wait for each other and to report errors.
 """
 
 from __future__ import annotations
@@ -60,13 +60,13 @@ class CheckWorker:
             torch.cuda.set_device(self._device)
 
     def run(self, names: list[str]) -> None:
-        """Take part in these scenarios, up to the first that does not need this rank."""
+        """Take part in these scenarios, up to the first scenario that does not need this rank."""
         self._meet_as_under_torchrun()
         for name in names:
             layout = SCENARIOS[name].layout(self._devices)
             if self._rank >= layout.size:
                 return
-            # A wait inside CUDA has no deadline. This one prints the stacks and ends the process.
+            # A wait inside CUDA has no deadline. This timer prints the stacks and ends the process.
             faulthandler.dump_traceback_later(SCENARIO_LIMIT_S, exit=True)
             self._run_scenario(name, layout)
 

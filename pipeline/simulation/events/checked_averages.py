@@ -19,7 +19,7 @@ from pipeline.simulation.events.p2p import VirtualCommunicator, VirtualNetwork
 
 @dataclass
 class ObservedAverage:
-    """The vectors of the members that have begun an average, and the mean of the first that has ended it."""
+    """The vectors of the members that have begun an average, and the mean that the first member to finish has got."""
 
     inputs: dict[int, Tensor] = field(default_factory=dict)
     mean: Tensor | None = None
@@ -33,7 +33,7 @@ class ObservedAverage:
         assert _same_bits(mean, self.mean), f"the members of round {round} got different means"
 
 
-Averages = dict[Hashable, ObservedAverage]  # of one section, shared by its replicas
+Averages = dict[Hashable, ObservedAverage]  # one section's averages, shared by its replicas
 
 
 class CheckedCommunicator(VirtualCommunicator):
@@ -41,7 +41,7 @@ class CheckedCommunicator(VirtualCommunicator):
 
     Attributes:
         owed: for each weight, the sum of (mean - sent) over the parts that have returned in the background.
-        times_averaged: the number of these parts.
+        times_averaged: for each weight, the number of these parts.
         has_sent_nan: whether a part was not finite.
     """
 
@@ -60,7 +60,7 @@ class CheckedCommunicator(VirtualCommunicator):
         self.has_sent_nan = False
 
     def watch(self, weights: FakeWeights) -> None:
-        """Name the weights whose parts it averages."""
+        """Set the weights whose parts this communicator averages."""
         self.weights = weights
         self.owed = torch.zeros_like(weights.x)
         self.times_averaged = torch.zeros_like(weights.x)

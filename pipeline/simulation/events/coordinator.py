@@ -38,7 +38,7 @@ from pipeline.coordination.state.reply_cache import Outgoing
 from pipeline.simulation.events.engine import Engine, Machine
 
 SILENT_S = 1.0  # a coordinator that is frozen for this long is replaced
-DUMP_EVERY = 100  # records; so few that short jobs recover from dumps too
+DUMP_EVERY = 100  # journal records between dumps; so few that short jobs recover from dumps too
 
 
 class PassThroughSerializer:
@@ -134,8 +134,8 @@ class ReplaceableCoordinator(VirtualCoordinator):
         self._start(recover=False)
         self.number = 0
         self._running = True
-        self._unread: list[Callable[[], None]] = []  # what has arrived since it stopped running
-        self._notices: list[tuple[int, str, int]] = []  # the launcher repeats them to every replacement
+        self._unread: list[Callable[[], None]] = []  # events that have arrived since the coordinator stopped running
+        self._notices: list[tuple[int, str, int]] = []  # notices of lost pipelines, repeated to every replacement
 
     def _start(self, *, recover: bool) -> None:
         self.state_machine = JournalledStateMachine(
@@ -208,8 +208,8 @@ class VirtualConnection:
         self.client = client
         self.name = client.identity
         self._connection = 0
-        self._free_at = {True: 0.0, False: 0.0}  # towards the coordinator, and back
-        self._queued: list[Payload] = []  # queued during an outage
+        self._free_at = {True: 0.0, False: 0.0}  # True: towards the coordinator; False: back to the worker
+        self._queued: list[Payload] = []  # messages sent during an outage
         self.up = True
 
     def send(self, payload: Payload) -> None:
@@ -257,7 +257,7 @@ class VirtualClient(ClientApi):
 
     Attributes:
         waited: request type -> the longest wait for a reply, in seconds.
-        last_round: the number of the last group that it has been given for an update.
+        last_round: the number of the last group that this client has been given for an update.
     """
 
     def __init__(
@@ -276,7 +276,8 @@ class VirtualClient(ClientApi):
         self._on_lost = on_lost
         self._on_joined = on_joined
         self._on_server = on_server
-        self._futures: dict[int, tuple[Future[Any], type[Message], float]] = {}  # with the type and time of the request
+        # Request number -> its future, its type, and the time at which it was sent.
+        self._futures: dict[int, tuple[Future[Any], type[Message], float]] = {}
         self.waited: defaultdict[type, float] = defaultdict(float)
         self.line = coordinator.join(self)
         self._wake_at = -1.0

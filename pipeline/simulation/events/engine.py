@@ -34,7 +34,7 @@ class Machine:
         self.frozen_at = 0.0  # when the last freeze began
         self.frozen_s = 0.0  # the total of the freezes that have ended
         self.tasks: list[VirtualTask] = []
-        self.deferred: list[Callable[[], object]] = []  # events deferred while it is frozen
+        self.deferred: list[Callable[[], object]] = []  # events deferred while the machine is frozen
 
 
 ScheduledEvent = tuple[Machine | None, Callable[[], object]]
@@ -77,7 +77,7 @@ class Engine:
     # --- events
 
     def at(self, time: float, act: Callable[[], object], machine: Machine | None = None) -> None:
-        """Schedule `act` at `time`. It is dropped if its machine is dead, and deferred while that is frozen."""
+        """Schedule `act` at `time`. It is dropped if its machine is dead, and deferred while the machine is frozen."""
         self._schedule(time, (machine, act))
 
     def _schedule(self, time: float, event: ScheduledEvent) -> None:

@@ -19,13 +19,13 @@ from pipeline.transport.protocol import Tensors
 class FakeWeights:
     """A worker's weights: a small vector that each update moves by a pseudo-random step.
 
-    It stands in for a `Stage` and its `StageVector`, and the step for the gradient.
+    It stands in for a `Stage` and its `StageVector`; the step stands in for the gradient.
 
     Attributes:
         vectors: how many weight-sized vectors are concatenated in `x`.
         initial: the first value of `x`.
         moved: the sum of all steps.
-        squares: the sum of their squares, which stands in for the optimiser's state.
+        squares: the sum of the steps' squares, which stands in for the optimiser's state.
         corrected: the sum of all corrections of parts.
         trained: stands in for the stage's `Weights`.
     """
@@ -88,7 +88,7 @@ class FakeWeights:
         return torch.cat([self.x[:0], *(part_view(self.x, part) for part in parts)])
 
     def add_parts(self, parts: Sequence[Part], delta: Tensor) -> None:
-        if parts:  # which are adjacent
+        if parts:  # the parts are adjacent
             self.writable_weights()[parts[0].start : parts[0].start + len(delta)] += delta
 
     @property
@@ -108,7 +108,7 @@ class FakeWeights:
         return self.x[: self.weights]
 
     def writable_weights(self) -> Tensor:
-        self.x = self.x.clone()  # micro-batches in flight may hold the old one
+        self.x = self.x.clone()  # micro-batches in flight may hold the old tensor
         return self.x
 
     def saturate(self) -> None:

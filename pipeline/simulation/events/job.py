@@ -47,8 +47,8 @@ OVERTAKEN = "the average of a stage before waits"  # such a group is exempt from
 class CheckedScheduler(GroupScheduler):
     """A `GroupScheduler` that tracks, independently, the open requests and which replicas are connected.
 
-    Groups must be disjoint, consist of replicas that requested one, and respect `max_group`; all replicas must become
-    connected within the bound.
+    Groups must be disjoint, consist of replicas that requested a group, and respect `max_group`; all replicas must
+    become connected within the bound.
 
     Raises:
         AssertionError: from `handle`, when an invariant is violated.
@@ -62,7 +62,8 @@ class CheckedScheduler(GroupScheduler):
         self.open: list[dict[int, str]] = [{} for _ in range(stages)]  # pipeline -> the type of its request
         self._drained: list[set[int]] = [set() for _ in range(stages)]
         self._parts = [[{pipeline} for pipeline in self.live] for _ in range(stages)]  # the connected components
-        self._rounds = [0] * stages  # since all were connected, without the rounds in which another stage held
+        # Rounds since all replicas were connected, without the rounds in which another stage was holding.
+        self._rounds = [0] * stages
         self._all_rounds = [0] * stages
         self._round = 0
 
@@ -141,12 +142,12 @@ class JobRun:
 
     Attributes:
         done: how often each global batch was trained; a timed run counts that only if pipelines leave.
-        discarded: how often that was by a pipeline that had been declared lost, and was only draining.
+        discarded: how often each was trained by a pipeline that had been declared lost, and was only draining.
         means: (segment, section) -> each replica's weights after the final average.
-        sync_points: segment -> the batches after which the workers have ended it.
+        sync_points: segment -> the batches after which the workers have ended that segment.
         written: the batches after which a pipeline has written a checkpoint.
         after_rounds: (stage, round) -> the different states in which that exchange of gradients has left its members.
-        after_segments: (section, segment) -> the same at a sync point. Both begin with the first loss.
+        after_segments: (section, segment) -> the members' states at its sync point. Both start once a pipeline is lost.
         ending: the fault that has ended the job from outside, if any.
         timeouts: the workers that have failed after a timeout, with the pipelines that were live then.
         scheduler: the group scheduler, made by `schedulers` when the job starts.
@@ -218,7 +219,7 @@ class JobRun:
         self.after_rounds: defaultdict[tuple[int, int], set[str]] = defaultdict(set)
         self.after_segments: defaultdict[tuple[int, int], set[str]] = defaultdict(set)
         self.ending: Fault | None = None
-        self._congestion_s = 0.0  # that every message between replicas takes longer
+        self._congestion_s = 0.0  # extra delay of every message between replicas
         self.means: defaultdict[tuple[int, int], list[Tensor]] = defaultdict(list)
         for pipeline in range(job.pipelines):
             self._start(pipeline, 0)
@@ -264,7 +265,7 @@ class JobRun:
             self.engine.stop()
 
     def timed_out(self, worker: VirtualWorker, error: PeerOverdue) -> None:
-        """End the pipeline of a worker that has waited or hung for too long; without a stuck one, that is an error."""
+        """End the pipeline of a worker that has waited or hung for too long; raise if no "stuck" fault explains it."""
         if not self.job.has_fault("stuck"):
             raise error
         self.timeouts.append((worker, self.coordinator.state_machine.live))
@@ -324,14 +325,14 @@ class JobRun:
                 worker.terminate(fault.seconds)
             return
         self.coordinator.has_power = False
-        for worker in self._of(fault.pipeline):  # whose connections fall silent, and do not break
+        for worker in self._of(fault.pipeline):  # their connections fall silent, and do not break
             self.engine.kill(worker.machine)
 
     def _all_copies_count(self) -> bool:
         """Whether one server can fail without taking the last usable copy of any weights with it.
 
-        A server that was restarted is empty until it has been filled, even if nobody has noticed its loss yet. One that
-        a worker has reported is about to be declared lost.
+        A server that was restarted is empty until it has been filled, even if nobody has noticed its loss yet. A server
+        that a worker has reported is about to be declared lost.
         """
         if not self.servers.all_running or self.coordinator.state_machine.lost_servers:
             return False

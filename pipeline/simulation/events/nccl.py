@@ -1,6 +1,6 @@
 """Two-rank communicators on the virtual clock, for the real `NcclCarrier`.
 
-As with NCCL, a transfer hangs while its peer is absent, dead or has aborted, and an aborted one leaves garbage.
+As with NCCL, a transfer hangs while its peer is absent, dead or has aborted, and an aborted transfer leaves garbage.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ class VirtualNccl:
     engine: Engine
     delay_s: Callable[[], float]
     roots: list[VirtualPair]
-    transfers: int = 0  # completed so far
+    transfers: int = 0  # transfers completed so far
 
 
 @dataclass

@@ -1,6 +1,6 @@
 """NCCL's rules for the transfers of a pipeline, on the virtual clock.
 
-A send only queues. An exchange blocks until the peer is at its own, and its messages are then in flight for a while.
+A send only queues. An exchange blocks until the peer reaches its own exchange; the messages then travel for a while.
 Where replicas mix over NCCL too, no transfer may be in flight when a worker asks for its group, and none may be
 launched until that round has ended.
 """

@@ -83,7 +83,7 @@ class VirtualCommunicator(Communicator):
         self.on_broken = on_broken
         self._peers: Mapping[int, str] = {}
         self._first: dict[str, tuple[int, int]] = {}  # address -> (its generation, ours) when it was first announced
-        self._met: dict[str, tuple[int, int]] = {}  # the same at the last frame from that address
+        self._met: dict[str, tuple[int, int]] = {}  # address -> the same two generations at its last frame
         self._pending: dict[Future[Frame], str] = {}  # pending requests -> their address
         links.listeners[address] = self
 
@@ -113,7 +113,7 @@ class VirtualCommunicator(Communicator):
                 broken.__cause__ = cause
                 future.set_exception(broken)
 
-    # --- out
+    # --- sending
 
     @override
     def send(self, peer: Peer, header: Header, *payload: frames.View | bytes) -> None:
@@ -175,7 +175,7 @@ class VirtualCommunicator(Communicator):
         if self._pending.pop(future, None) is not None:
             future.set_result(frame)
 
-    # --- in, on this machine
+    # --- receiving, on this machine
 
     def receive_frame(self, source: str, header: Header, data: bytes) -> None:
         """Receive a frame of a round."""

@@ -28,7 +28,7 @@ class VirtualServers:
     def __init__(self, links: VirtualNetwork, count: int, *, timeout_s: float) -> None:
         self._links = links
         self._timeout_s = timeout_s
-        self.alive: dict[str, ShardStore] = {}  # by address
+        self.alive: dict[str, ShardStore] = {}  # the live servers' stores, by address
         self.stores = [ShardStore() for _ in range(count)]
         self._machines = [Machine("") for _ in range(count)]
         self.addresses: dict[Peer, str] = {}

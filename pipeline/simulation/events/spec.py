@@ -18,7 +18,7 @@ from pipeline.simulation.events.fake_weights import FakeWeights
 from pipeline.sync.compression.rounded_weights import WeightRounding
 from pipeline.sync.protocol import BaseSynchroniser
 
-COORDINATOR = -1  # in place of a fault's pipeline
+COORDINATOR = -1  # the value of `Fault.pipeline` for a fault of the coordinator
 
 
 class Fault(NamedTuple):
@@ -26,7 +26,7 @@ class Fault(NamedTuple):
 
     "killed": its processes exit, and restart after `seconds` if that is finite. "frozen": they are suspended. "cut":
     one stage's connection to the coordinator breaks, losing everything in flight. "stuck": one stage's next update
-    blocks, while its heartbeats go on. "diverged": that update makes its weights NaN.
+    blocks, while its heartbeats continue. "diverged": that update makes its weights NaN.
 
     Two kinds end a segment early, in an `interruptible` job. "checkpoint": one stage finds a timed checkpoint due.
     "signalled": the same, but its team then leaves the job, and restarts after `seconds`.
@@ -51,10 +51,10 @@ class VirtualJob:
 
     Attributes:
         stages: the workers per pipeline; each holds `stages_per_worker` stages of the model.
-        partitions: the blocks per worker of each pipeline, if the pipelines are unequal; `stages` is then the most.
+        partitions: the blocks per worker of each pipeline, if pipelines are unequal; `stages` is then the most workers.
         host_pattern: the hosts of the pipelines, a letter each; it repeats if there are more pipelines.
         team: the number of pipelines that split every batch between them.
-        interruptible: whether it follows the protocol of jobs with --checkpoint, whose segments may end early.
+        interruptible: whether the job follows the protocol of jobs with --checkpoint, whose segments may end early.
         prefetch: the micro-batches that a first stage reads ahead, as with loader processes.
         ordered: whether transfers between stages follow NCCL's rules.
         replica_transport: "tcp" or "nccl".
@@ -104,7 +104,7 @@ class VirtualJob:
 
     @cached_property
     def sections(self) -> Sections:
-        """The sections of unequal pipelines; empty if each stage is one."""
+        """The sections of unequal pipelines; empty if each stage is one section."""
         return Sections.of(self.partitions)
 
     @cached_property
@@ -113,7 +113,7 @@ class VirtualJob:
         return tuple(islice(cycle(self.host_pattern), self.pipelines))
 
     def rounding(self, weights: int) -> WeightRounding | None:
-        """Return what a codec rounds of this many stand-in weights."""
+        """Return how a codec rounds a vector of this many stand-in weights; None if it is not rounded."""
         return None
 
     def server_shares(self, section: int) -> tuple[float, ...]:

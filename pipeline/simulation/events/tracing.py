@@ -27,7 +27,7 @@ def record_job(job: VirtualJob, folder: str | Path, *, until: float = 1000.0) ->
 def recording(
     folder: str | Path, make: Callable[..., AnyRun], *, until: float, settings: Mapping[str, Any] | None = None
 ) -> AnyRun:
-    """Make and run a job, and write its trace in virtual seconds; for a restarted worker, of its last incarnation."""
+    """Make and run a job, and write its trace in virtual seconds; a restarted worker records its last incarnation."""
     recorders: dict[Place, Recorder] = {}
 
     def watched(place: Place, handlers: Handlers) -> Handlers:
