@@ -21,8 +21,8 @@ from pipeline.sync.protocol import BaseSynchroniser
 class Carrier(Protocol):
     """Moves the tensors of one replica's rounds. All members of a round make the same call, with ascending rounds.
 
-    `generations` are those of the members when their group was formed. Every method raises `GroupBroken` if a member
-    was lost since, and `PeerLost` if one does not answer before the deadline. No method writes its input.
+    `generations` are the members' generations when their group was formed. Every method raises `GroupBroken` if a
+    member was lost since, and `PeerLost` if a member does not answer before the deadline. No method writes its input.
     """
 
     def average(
@@ -79,7 +79,7 @@ class Carrier(Protocol):
 
 
 def mixes_on_device(transport: str, sync: BaseSynchroniser) -> bool:
-    """Whether `--replica-transport` gives the rounds of `sync` to NCCL, which serves only those that block the program.
+    """Whether `--replica-transport` gives the rounds of `sync` to NCCL, which serves only blocking rounds.
 
     Such a round must not overlap a pipeline transfer. So its group is asked for right before the update
     (`PipelineSpec.first_come`), once the launched transfers are complete.

@@ -44,7 +44,7 @@ class Done(NamedTuple):
 
 
 class _MainRank(NamedTuple):
-    candidate: Annotated[tuple[bool, int] | None, Fold.MIN]  # whether it is away from the chief's host, and its rank
+    candidate: Annotated[tuple[bool, int] | None, Fold.MIN]  # (is off the chief's host, rank); the lowest wins
 
 
 class _Outcome(NamedTuple):
@@ -91,10 +91,10 @@ class Collectives(Protocol):
         """
 
     def sum_over_pipelines(self, sums: dict[str, float]) -> dict[str, float]:
-        """Agree on `Sums` among the last stages; a rank that is cut off gets its own."""
+        """Agree on `Sums` among the last stages; a rank that is cut off gets its own sums."""
 
     def sum_over_all(self, sums: dict[str, float]) -> dict[str, float]:
-        """Agree on `Sums` among all ranks; a rank that is cut off gets its own."""
+        """Agree on `Sums` among all ranks; a rank that is cut off gets its own sums."""
 
     def from_last_stage(self, value: Any) -> Any:
         """Return the last stage's `value`; called by all stages of one pipeline."""
@@ -106,10 +106,10 @@ class Collectives(Protocol):
         """Return all ranks' values in rank order on the lowest live rank, and None on the others."""
 
     def reference_value(self, value: Any) -> Any:
-        """Return one rank's value, the same on all ranks, including those that join later; for use at start-up."""
+        """Return one rank's value, the same on all ranks, including ranks that join later; for use at start-up."""
 
     def first_problem(self, value: str | None) -> str | None:
-        """Agree on a `Problem` at start-up. A rank that joins late, or is fenced, gets its own."""
+        """Agree on a `Problem` at start-up. A rank that joins late, or is fenced, gets its own value."""
 
     def barrier(self) -> None:
         """Wait for all ranks."""
@@ -134,7 +134,7 @@ class Collectives(Protocol):
         """Return whether this pipeline does the job's one-time set-up, such as locking the checkpoint directory."""
 
     def is_in_contact(self) -> bool:
-        """Return whether this rank knows that its job goes on; safe to call from any thread."""
+        """Return whether this rank knows that its job is still running; safe to call from any thread."""
 
     def is_writer_candidate(self) -> bool:
         """Return whether this pipeline writes the checkpoints, or stands by to take that over."""
@@ -152,8 +152,8 @@ class StaticCollectives:
         self.world = world
         self.job = secrets.token_hex(8)
         self.is_leader = world.rank == 0
-        self._end_rows: dict[int, Any] = {}  # of the two workers that may hold the last stage, by this pipeline's
-        self._replica_groups: dict[tuple[int, ...], Any] = {}  # by the worker of each pipeline
+        self._end_rows: dict[int, Any] = {}  # local index of a first or last worker -> its group across pipelines
+        self._replica_groups: dict[tuple[int, ...], Any] = {}  # each pipeline's worker -> their process group
         self._connected = False
 
     def connect(self) -> None:
@@ -173,7 +173,7 @@ class StaticCollectives:
             self._end_rows[end % world.num_stages] = world.group([world.rank_of(p, end) for p in pipelines])
 
     def replica_group(self, workers: Sequence[int]) -> Any:
-        """Return the group of one worker of each pipeline. All ranks must ask for it at first, in the same order."""
+        """Return the group of one worker per pipeline. All ranks must first request the groups in the same order."""
         world = self.world
         key = tuple(workers)
         if key not in self._replica_groups:
@@ -300,7 +300,7 @@ def text_of_one_rank(collectives: Collectives, outcome: str | UserError | None) 
     The others wait for as long as that rank reports start-up progress. A rank that is fenced gets its own outcome.
     """
     agreed = _Outcome(error=str(outcome)) if isinstance(outcome, UserError) else _Outcome(text=outcome)
-    with suppress(Fenced):  # it finds out again in the training loop
+    with suppress(Fenced):  # the training loop raises `Fenced` again
         agreed = collectives.agree(agreed, patient=True)
     if agreed.error is not None:
         raise UserError(agreed.error)

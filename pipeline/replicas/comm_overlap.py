@@ -83,7 +83,7 @@ class EarlyGradients:
         last = max(self._missing, default=-1)
         start = self._parts[last + 1].start if last + 1 < len(self._parts) else self._flat.numel()
         if self._sent - start >= LEAST:
-            self._sent = start  # more may be final when the job runs, and is sent along
+            self._sent = start  # more of the gradient may be final when the send runs, and is sent too
             self._pending.append(self._background.start(lambda: self._send(self._flat, self._sent)))
 
     @torch.no_grad()

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from pipeline.coordination.rpc.messages import PROBE
 
-COORDINATES = 1024  # sampled per pipeline
+COORDINATES = 1024  # coordinates sampled per pipeline
 MAX_PENDING = 32  # the most probes that may be pending
 
 Rows = Mapping[int, Sequence[float]]
@@ -58,7 +58,7 @@ class ConsensusProbe:
         reads: for each of the worker's sections by number, a function that returns its flat weights, (n,).
         stages: the number of sections in the job.
         report: called with (update, distance) on the logging rank.
-        first_logs: whether that is a pipeline's first worker, as in the V placement, and not its last.
+        first_logs: whether the logging rank is a pipeline's first worker, as in the V placement, and not its last.
     """
 
     def __init__(

@@ -39,7 +39,7 @@ class _Round:
 
 
 class DelayedMixer(NullMixer):
-    """Mixes the weights of one section; the arguments are those of `Mixer`."""
+    """Mixes the weights of one section; it takes the same arguments as `Mixer`."""
 
     def __init__(
         self,

@@ -3,10 +3,10 @@
     training thread     ... asks for batch 7, 8, 9 ──── waits ──── 10, 11: yes; 12: the segment has ended
     this thread         "nobody wants to stop" ... "one does" ── freeze: 9 here, 11 at most elsewhere ── stop at 12
 
-Ranks read their programs ahead by different amounts, so they stop after the last batch that any has been promised.
+Ranks read their programs ahead by different amounts, so they stop after the last batch promised to any rank.
 The threads use a process group of their own, and so agree even while a training thread waits for another rank.
 
-If the grace period runs short, they agree on the last update that any has begun to apply, and hand back the rest.
+If the grace period runs short, the ranks agree on the last update that any of them has begun, and hand back the rest.
 """
 
 from __future__ import annotations
@@ -22,21 +22,21 @@ import torch.distributed as dist
 from pipeline.cluster.signals import SignalWatch
 from pipeline.errors import PeerLost, Preempted, one_line
 
-ROUND_S = 0.2  # between two rounds
+ROUND_S = 0.2  # pause between two rounds of agreement
 POLL_S = 0.005
 WARM_UP_S = 1.0  # the longest wait of the training thread for the first round
 
 
 class BatchGate:
-    """A `BatchIndexSource` whose end another thread can move forward. As in any static job, batch k has index k."""
+    """A `BatchIndexSource` that another thread can end early. As in any static job, batch k has index k."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()  # held while the ranks agree on the end
-        self._promised = 0  # the batches below this one will be trained
+        self._promised = 0  # batches below this index will be trained
         self._broken = ""
-        self._cut_at = 0  # it may lie in the next segment, which other ranks have begun already
+        self._cut_at = 0  # the agreed early end; it may be in the next segment, which other ranks have begun
         self._scheduled_stop = self.stop = 0
-        self._kept = 0  # the updates of the batches below this one will be applied
+        self._kept = 0  # the updates of the batches below this index will be applied
         self._keeps_no_more = False
 
     @property
@@ -97,7 +97,7 @@ class BatchGate:
         with self._lock:
             try:
                 yield
-            except RuntimeError as error:  # other ranks may know the end, so this one must not train on
+            except RuntimeError as error:  # other ranks may know the end, so this rank must stop training
                 self._broken = f"agreeing on a checkpoint: another rank went away ({one_line(error)})"
                 raise
 
@@ -106,7 +106,7 @@ class EarlyStop:
     """The thread that cuts the current segment short when any rank is signalled or a timed checkpoint is due.
 
     Args:
-        group: all ranks of the job, for this thread alone; None if there is only one.
+        group: process group of all ranks, used by this thread alone; None if the job has one rank.
         due: whether this rank wants a checkpoint now.
         end_of_update: a number of batches -> the least number, not below it, that ends an update.
 

@@ -6,8 +6,8 @@
              └────── the synchroniser runs after updates ────────┘
 
 A pipeline's segment ends when the coordinator has no batch left for it, at the same batch on all its stages. All live
-replicas of each section then average their weights and norm statistics, and copy the first one's other buffers.
-If a lost pipeline has left batches untrained, they reopen the segment for those, and average again.
+replicas of each section then average their weights and norm statistics, and copy the first replica's other buffers.
+If a lost pipeline has left batches untrained, the replicas reopen the segment for those batches, and average again.
 Replicas that all apply the same update also drain after every fault, and heal (`healing.py`).
 """
 
@@ -72,7 +72,7 @@ class EmergencyOffer(NamedTuple):
     """What a stage could save without the other pipelines.
 
     Attributes:
-        batches: of the step schedule, up to the last update before which it knows all batches to be trained.
+        batches: position in the step schedule of the last update before which all batches are known to be trained.
         version: the same on all stages of a pipeline if their states belong together.
     """
 
@@ -114,9 +114,9 @@ class ElasticReplicas:
         on_rejoin: called whenever this pipeline has joined a running job.
         timeout_s: how long to keep trying to copy a replica's state.
         per_replica_momentum: whether the state of the optimiser, or of lagged clipping, differs between replicas.
-        follows_team_leader: whether it rejoins as a copy of its team's first pipeline, which waits for it.
+        follows_team_leader: whether this pipeline rejoins as a copy of its team's first pipeline, which waits for it.
         interruptible: whether segments may end early, for unscheduled checkpoints.
-        compares_state: whether replicas that start with the same state find that out, and copy nothing.
+        compares_state: whether replicas compare their initial states, and copy nothing if these are equal.
         compares_frozen: whether replicas that start with the same frozen weights copy only the rest.
         take_groups: returns, once, each section's group whose buffers are to be equal after the last update, if any.
         now, pause: the clock and its sleep; the simulators replace them.
@@ -152,17 +152,17 @@ class ElasticReplicas:
     ) -> None:
         self.segment = 0
         self.k = 0
-        self._hand_back: ElasticHandBack | None = None  # of the current segment
-        self._handed_back: frozenset[int] = frozenset()  # after `final_sync`: the batches that a stop has left
+        self._hand_back: ElasticHandBack | None = None  # the current segment's hand-back
+        self._handed_back: frozenset[int] = frozenset()  # after `final_sync`: batches that a stop left untrained
         self.owes_batches = False
         self._log: TrainingLog | None = None
-        self._reopenings = 0  # of the current segment
+        self._reopenings = 0  # times that the current segment was reopened
         self.writer_pipeline = 0
         self.reducer = reducer
         self.mixer = mixer
         self.sync = sections[0].sync
         self.lost = elastic_group.lost
-        self.distance = 0.0  # between this replica and the mean, at the last sync point
+        self.distance = 0.0  # L2 distance from this replica to the mean, at the last sync point
         self._group = elastic_group
         self._joined_late = late
         self._segments = segments
@@ -182,22 +182,22 @@ class ElasticReplicas:
         self._take_groups = take_groups
         self._compares_state = compares_state
         self._compares_frozen = compares_frozen
-        self._common_frozen: dict[str, Tensor] = {}  # during the first copy: what no replica needs to be sent
+        self._common_frozen: dict[str, Tensor] = {}  # frozen weights that the first copy leaves out
         self._begins_after_copy = self.sync.timing == "delayed"  # so that no initial outer state crosses the link
         self._state: ReplicaState
-        self._states: list[ReplicaState]  # of each section
+        self._states: list[ReplicaState]  # one state per section
         self._healer: Healer | None = None
         if is_in_lockstep(self.sync) and isinstance(segments, Segments):
             self._healer = Healer(elastic_group, own_keys=self.sync.per_replica_keys, now=now, pause=pause)
-        self._progress: SegmentProgress | None = None  # at the last drain, once a fault has paused this job
-        self._is_current = False  # whether its state is that of a live replica, and no copy that is old or under way
+        self._progress: SegmentProgress | None = None  # progress at the last drain, once a fault has paused the job
+        self._is_current = False  # whether this replica's state is up to date, not a stale or partial copy
         self._done_before = 0  # the global batch at the last sync point
         self._averaging_since: float | None = None
         self._average_s = 0.0  # the duration of the last final average
         self._is_at_sync_point = False
         self._first_unlogged = 0  # this pipeline's first batch that the event log does not have yet
         self._live: Sequence[int] = ()
-        self._local_weights: list[Tensor] | None = None  # by section, while the mean is swapped in
+        self._local_weights: list[Tensor] | None = None  # each section's own weights, while the mean is swapped in
         self._writes_alone = False  # whether the coordinator is gone
 
     def attach_weight_average(self, average: WeightAverage) -> None:
@@ -247,14 +247,14 @@ class ElasticReplicas:
             self._reset_sync()
         for section, section_state in zip(self._sections, self._states, strict=True):
             section.health.begin(section_state.read())
-        # It counts from the start of the whole run, so that after a resume periodic schedules continue and random
-        # draws do not repeat.
+        # The step counts from the start of the whole run, so that after a resume periodic schedules continue and
+        # random draws do not repeat.
         self.mixer.step = self._segments.updates_before(0)
         state.weights_replaced(0)
         self._is_current = True
 
     def _reset_residuals(self) -> None:
-        """Only the mean of all replicas' residuals is owed to the weights, so some of them are a false gradient."""
+        """Zero the residuals: the weights are owed the mean over all replicas, so a subset gives a false gradient."""
         keys = self.sync.residual_keys
         if not keys:
             return
@@ -290,7 +290,7 @@ class ElasticReplicas:
             return is_alike
         if self._are_alike(frozen_digests):
             self._common_frozen = all_frozen
-        self._group.gather("compared", None, scope="all", fold="nothing")  # nobody pulls before its source knows
+        self._group.gather("compared", None, scope="all", fold="nothing")  # no pull before the source knows the result
         return False
 
     def _are_alike(self, digests: Sequence[str]) -> bool:
@@ -300,7 +300,7 @@ class ElasticReplicas:
         return None not in common.by_section.values()
 
     def _copy_first_replica(self) -> str | None:
-        """Copy the state of the first live pipeline, unless that is this one; return why that failed, or None."""
+        """Copy the first live pipeline's state, unless this pipeline is the first; return why that failed, or None."""
         first = min(self._group.live_pipelines())
         address = self._group.client.peers.get(first)
         if first == self._group.pipeline:
@@ -348,11 +348,11 @@ class ElasticReplicas:
             section.health.rejoined()
         self._dispatcher.generation = welcome.generation
         if copied < welcome.segment and self._segments.has(welcome.segment):
-            # The other stages may have begun the segment, and wait for this one. So it runs the segment even if it is
+            # The other stages may have begun the segment, and wait for this stage. So it runs the segment even if it is
             # fenced or the job ends while it copies: all stages drain, and meet the same error at the final average.
             with suppress(JobOver, *DEFERRED_ERRORS):
                 self._copy_live_replica(of_segment=welcome.segment)
-        if self._begins_after_copy:  # which keeps the outer state that was copied
+        if self._begins_after_copy:  # the reset keeps the outer state that was copied
             self._reset_sync()
         self.segment = welcome.segment
         self.k = welcome.k
@@ -361,7 +361,7 @@ class ElasticReplicas:
             self._is_current = not self._group.client.has_ended
         else:
             self._healer.copies = 0
-        # in step with the other replicas
+        # Keep the step equal to the other replicas' step.
         self.mixer.step = max(self._segments.updates_before(self.segment), welcome.step)
         self._state.weights_replaced(self.k * self._microbatches)
         self._on_rejoin()
@@ -421,7 +421,7 @@ class ElasticReplicas:
                 return f"pipeline {source} is still starting"
             tensors = self._common_frozen | tensors
         is_rejoining = self.segment < 0
-        if is_rejoining and self._healer is not None:  # its own are of batches that others have trained since
+        if is_rejoining and self._healer is not None:  # the source's per-replica state is not taken over
             tensors = without_sync_keys(tensors, self.sync.per_replica_keys)
         local = self._state.load_state_dict(tensors, pulled.values)
         for section, values, asked in zip(self._sections, pulled.descriptions, pulled.asked_at, strict=True):
@@ -437,7 +437,7 @@ class ElasticReplicas:
 
     @property
     def _planned(self) -> Segments:
-        """The segments of a run that was planned in advance, which alone may be cut, probed or rejoined."""
+        """The segments of a run that was planned in advance; only such a run may be cut, probed or rejoined."""
         assert isinstance(self._segments, Segments)
         return self._segments
 
@@ -543,7 +543,7 @@ class ElasticReplicas:
         return None
 
     def _stop_taking_batches(self) -> None:
-        """Take no more batches, and leave those that are not done to a resumed run; called on the first stage."""
+        """Take no more batches, and leave the unfinished batches to a resumed run; called on the first stage."""
         self.request_sync_point()
         self._dispatcher.is_stopped = True
 
@@ -585,7 +585,7 @@ class ElasticReplicas:
         self.distance = hypot(*(state.distance(mean) for state, mean in zip(states, means, strict=True)))
         self._write(means)
         self._state.weights_replaced(self.k * self._microbatches)
-        # although some replicas have made more updates than others
+        # All replicas continue from the same step, although some have made more updates than others.
         self.mixer.step = self._segments.updates_before(self.segment + 1)
         if self.sync.at_sync_point == "keep":
             self._local_weights = local
@@ -602,7 +602,7 @@ class ElasticReplicas:
         self.writer_pipeline = min(self._live, default=self.writer_pipeline)
 
     def _heal(self, healer: Healer) -> None:
-        """Wait until all have drained, learn whether batches are owed, and heal if there has been a fault."""
+        """Wait until all replicas have drained, learn whether batches are owed, and heal if there has been a fault."""
         client = self._group.client
         self._threads.map(
             lambda endpoint: client.final(self.segment, 0, endpoint.section).result(), self._group.endpoints
@@ -617,7 +617,7 @@ class ElasticReplicas:
                 key, self._state, self._states, step=self.mixer.step, is_new=is_new, backoff=self._backoff()
             )
             self._is_current = True
-            self._reset_sync()  # as loading has done on those that have copied
+            self._reset_sync()  # loading has already reset the replicas that copied a state
             self._state.weights_replaced(self.k * self._microbatches)
         self.owes_batches = progress.owes_batches
         if progress.has_ever_paused:
@@ -632,8 +632,8 @@ class ElasticReplicas:
             stop = self._learn_end() if self._interruptible else None
             means = [result.mean for result in tried if result.mean is not None]
             lost = client.lost_servers
-            # Replicated servers may differ in their last bits, so all workers must have read the same ones. The gather
-            # spans all stages: none begins the next segment while another still averages.
+            # Replicated servers may differ in their last bits, so all workers must have read the same servers. The
+            # gather spans all stages: no stage begins the next segment while another still averages.
             complete = len(means) == len(tried) and all(result.lost_servers == lost for result in tried)
             conditions = (stop, sorted(lost)) if complete else None
             outcome = _FinalAverage(conditions, hands_back=self._dispatcher.is_stopped, owes_batches=self._finds_owed())
@@ -663,7 +663,7 @@ class ElasticReplicas:
         return bool(client.owed_batches().result().batch_indices)
 
     def _try_average(self, local: Sequence[Tensor], attempt: int, position: int) -> _AverageResult:
-        """Average a section. A plain mean takes the memory of its vector, unless this replica continues with that."""
+        """Average a section. A plain mean overwrites the local vector, unless this replica continues with it."""
         client = self._group.client
         x = local[position]
         (endpoint, sync, _, copy_buffers, _) = self._sections[position]
@@ -748,7 +748,7 @@ class ElasticReplicas:
         return len(self._live), list(self._live).index(self._group.pipeline)
 
     def leave(self) -> None:
-        """Leave at a sync point a job that continues, so that the others need not wait for a missed heartbeat."""
+        """Leave a running job at a sync point, so that the other pipelines need not wait for a missed heartbeat."""
         with suppress(*DEFERRED_ERRORS):
             self._group.client.leave().result()
 

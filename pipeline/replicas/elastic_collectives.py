@@ -4,7 +4,7 @@
     pipeline 0      0         1         2      within a row: MPI, or torch.distributed over this row alone
     pipeline 1      3         4         5      within a column: peer-to-peer TCP; job-wide: the coordinator
 
-Metrics and reports go through the coordinator, which knows the live pipelines, so no rank waits for a lost one.
+Metrics and reports go through the coordinator, which knows the live pipelines, so no rank waits for a lost pipeline.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ RECEIVED_BYTES = 32 << 20  # limit of all workers' values, which the coordinator
 NEWEST = ("spans",)  # lists that keep their end when too long; others are downsampled evenly
 
 
-FOR_EVER_S = 1e9  # a job may never need a successor; the client's own deadlines bound every wait for one
+FOR_EVER_S = 1e9  # a job may never need a successor coordinator; the client's own deadlines bound each wait
 THREADS_HEARTBEAT_S = 60.0  # threads are never lost one by one, but all fall silent while one holds the GIL
 
 
@@ -85,7 +85,7 @@ def share_bytes(workers: int) -> int:
     return min(MESSAGE_BYTES, RECEIVED_BYTES // workers)
 
 
-MAX_WRITERS = 3  # pipelines that may write checkpoints: the lowest does, the others stand by
+MAX_WRITERS = 3  # pipelines that may write checkpoints: the lowest writes, the others stand by
 
 
 def _has_fixed_shares(settings: Settings) -> bool:
@@ -163,7 +163,7 @@ class ElasticCollectives:
         self._leader = 0  # the lowest rank at the start of the job; known after connect()
         self._joined = False
         self._closing = threading.Event()
-        self._nccl: dict[int | None, NcclCarrier] = {}  # by section
+        self._nccl: dict[int | None, NcclCarrier] = {}  # section number -> its NCCL carrier
         self._server_hosts: list[str] = []
         self._progress = ProgressDeadline(world.timeout_s)
 
@@ -277,7 +277,7 @@ class ElasticCollectives:
         if not servers:
             return
         local = [server(number) for number, host in enumerate(servers) if host == world.host]
-        if world.replica_link is not None:  # the servers are at its other end
+        if world.replica_link is not None:  # the servers are at the other end of the emulated link
             local = []
         workers = [place.host for place in world.places]
         for endpoint in group.endpoints:
@@ -348,7 +348,7 @@ class ElasticCollectives:
             ) from None
 
     def nccl_carrier(self, endpoint: Endpoint) -> NcclCarrier:
-        """The carrier of `--replica-transport nccl`; a worker that cannot use NCCL needs it to tell its peers so."""
+        """Return the carrier of `--replica-transport nccl`; a worker without NCCL needs it to tell its peers so."""
         world = self.world
         if endpoint.section not in self._nccl:
             self._nccl[endpoint.section] = NcclCarrier(
@@ -361,7 +361,7 @@ class ElasticCollectives:
         return self._nccl[endpoint.section]
 
     def report_tcp_fallback(self, reason: str) -> None:
-        """Log one warning for the whole job: that of the first worker that falls back."""
+        """Log one warning for the whole job, with the reason of the first worker that falls back."""
         if self._is_first_to_report("tcp fallback"):
             logger.warning(f"--replica-transport nccl: falling back to TCP, because {reason}", extra=STDOUT)
 
@@ -398,7 +398,7 @@ class ElasticCollectives:
         return self._client.is_in_contact
 
     def stop_waiting(self, *, is_late: bool) -> None:
-        """After a signal, give up a silent coordinator: if it `is_late`, or at once if no launcher can replace it."""
+        """After a signal, abandon a silent coordinator: if time is short (`is_late`), or no launcher can replace it."""
         is_silent = not self.is_in_contact() and not self._client.has_ended
         if is_silent and (is_late or not self._client.expects_successor):
             self._client.give_up_coordinator("--grace leaves no time to wait for another")
@@ -410,7 +410,7 @@ class ElasticCollectives:
 
     def agree_on_run_name(self, proposal: str) -> str:
         """Return the name that was proposed first, so that a later logging rank writes to the same directory."""
-        with suppress(Fenced):  # a fenced pipeline finds out again in the training loop
+        with suppress(Fenced):  # the training loop raises `Fenced` again
             return self.elastic_group.first_proposal("run name", proposal)
         return proposal
 
@@ -471,7 +471,7 @@ class ElasticCollectives:
 
     @naming_stalled_phases()
     def broadcast_from_zero(self, value: Any) -> Any:
-        """Return the leader's value, or raise its `UserError`; a rank that joins late gets the value of the start."""
+        """Return the leader's value, or raise its `UserError`; a late joiner gets the value broadcast at start-up."""
         zero: Any = None
         if not self.joined_late:
             zero = self.elastic_group.gather(
@@ -490,8 +490,8 @@ class ElasticCollectives:
         return None if rows is None else [rows[rank] for rank in sorted(rows)]
 
     def reference_value(self, value: Any) -> Any:
-        """The value that reached the coordinator first, so that no particular rank has to be alive."""
-        with suppress(Fenced):  # a pipeline that was declared lost finds out again in the training loop
+        """Return the value that reached the coordinator first, so that no particular rank has to be alive."""
+        with suppress(Fenced):  # the training loop raises `Fenced` again
             return self.elastic_group.first_proposal("reference", value)
         return value
 
@@ -504,7 +504,7 @@ class ElasticCollectives:
     @naming_stalled_phases()
     def barrier(self) -> None:
         if not self.joined_late or self.elastic_group.has_begun:
-            with suppress(Fenced):  # a fenced pipeline finds out again in the training loop
+            with suppress(Fenced):  # the training loop raises `Fenced` again
                 self.elastic_group.gather("barrier", None, scope="all", fold="nothing")
 
     def close(self) -> None:
@@ -560,7 +560,7 @@ def fit(values: Any, limit_bytes: int, *, newest: Collection[str] = ()) -> Any:
         newest: keys of the lists that keep their last entries instead of evenly spaced ones.
 
     Raises:
-        ValueError: they do not fit even with short lists.
+        ValueError: the values do not fit even with short lists.
     """
     length = min(_longest(values), limit_bytes)
     while (size := len(_encode(values))) > limit_bytes:

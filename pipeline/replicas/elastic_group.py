@@ -1,6 +1,6 @@
 """One worker's view of the live workers of an elastic job: membership, peer addresses and small collectives.
 
-    agree(record)                    one folded record for all that are live when the first one calls
+    agree(record)                    one folded record for all workers that are live when the first of them calls
     first_proposal("live", value)    the value that reaches the coordinator first wins
 
 Each section that the worker holds has its own peer-to-peer endpoint, whose peers hold that section in other pipelines.
@@ -35,11 +35,11 @@ T = TypeVar("T")
 
 @dataclass
 class Endpoint:
-    """Where a worker meets the replicas of one of its sections.
+    """A worker's connections to the replicas of one of its sections.
 
     Attributes:
-        section: its number; None if each stage of the job is one section.
-        carriers: those through shared memory.
+        section: the section's number; None if each stage of the job is one section.
+        carriers: the section's shared-memory carriers.
         local_servers: reaches the parameter servers of this host through shared memory; None if it is not used.
         shares: the fraction of the section that each server holds.
     """
@@ -74,7 +74,7 @@ class ElasticGroup:
     Attributes:
         lost: the pipelines that were lost, in order.
         endpoints: one for each section of this worker, in order.
-        sections: those of the job, if its pipelines are unequal (`hold`).
+        sections: all sections of the job, if its pipelines are unequal (`hold`).
         servers: the addresses of the parameter servers.
         copies: the number of servers that hold each slice.
         sought: server number -> the address at which a lost server may have restarted.
@@ -104,7 +104,7 @@ class ElasticGroup:
     # --- sections
 
     def hold(self, sections: Sections, make_p2p: Callable[[], TcpCommunicator]) -> None:
-        """Give each of this worker's sections an endpoint; the last keeps the one that the worker started with."""
+        """Give each of this worker's sections an endpoint; the last section keeps the worker's initial endpoint."""
         local_sections = sections.held_by(self.pipeline, self.stage)
         with self._peers_lock:
             p2ps = [*(make_p2p() for _ in local_sections[1:]), self.p2p]
@@ -114,7 +114,7 @@ class ElasticGroup:
                 p2p.on_broken = self.client.suspect
 
     def declare_sections(self) -> None:
-        """Tell the coordinator this worker's endpoints, and learn those that other workers have declared so far."""
+        """Tell the coordinator this worker's endpoints, and learn the endpoints that others have declared so far."""
         if self.sections:
             workers = tuple(section.workers for section in self.sections)
             self.client.hold_sections(workers, tuple(endpoint.p2p.address for endpoint in self.endpoints)).result()
@@ -122,7 +122,7 @@ class ElasticGroup:
 
     @property
     def p2p(self) -> TcpCommunicator:
-        """The endpoint of the last section: where the pipelines are unequal, that of a last stage meets the others'."""
+        """The last section's communicator; it connects the last stages even where the pipelines are unequal."""
         return self.endpoints[-1].p2p
 
     @property
@@ -150,7 +150,7 @@ class ElasticGroup:
     def current_round(self) -> tuple[tuple[int, ...], float, int | None]:
         """Return the members, the age and the section of this worker's oldest open round; safe from any thread."""
         rounds = ((*endpoint.p2p.current_round(), endpoint.section) for endpoint in self.endpoints)
-        return max(rounds, key=lambda current: (bool(current[0]), current[1]))  # an open one, and then the oldest
+        return max(rounds, key=lambda current: (bool(current[0]), current[1]))  # prefer an open round, then the oldest
 
     @property
     def sent(self) -> SentBytes:
@@ -258,7 +258,7 @@ class ElasticGroup:
         """Return the fold of the records of the live members of `scope`, as `Collectives.agree` does.
 
         Args:
-            key: identifies the agreement; by default, the record's class and the number of the call do.
+            key: identifies the agreement; by default, the record's class and the number of the call.
         """
         key = key or self._key(f"{type(record).__name__}/{scope}")
         values = self.client.gather(key, encode_record(record), scope, "record").result()

@@ -24,7 +24,7 @@ from pipeline.stage.weights import spans_of
 from pipeline.sync.compression.ops.chunking import PIECE, max_abs
 from pipeline.sync.protocol import Part
 
-MASK = 1e36  # weights beyond it stand for minus infinity, and a sum of a few overflows float32
+MASK = 1e36  # weights beyond this magnitude stand for minus infinity; a sum of a few overflows float32
 
 
 def _statistics_of(stage: Stage, section: StageSection | None) -> Sequence[Home]:
@@ -32,7 +32,7 @@ def _statistics_of(stage: Stage, section: StageSection | None) -> Sequence[Home]
 
 
 def _overlaps(sizes: Sequence[int], span: slice) -> Iterator[tuple[int, slice, slice]]:
-    """Yield the number of each tensor in a row that a span overlaps, and where: in that tensor, and in the span.
+    """For consecutive tensors, yield the index of each that a span overlaps, and the overlap in tensor and in span.
 
     >>> list(_overlaps([4, 4, 4], slice(3, 6)))
     [(0, slice(3, 4, None), slice(0, 1, None)), (1, slice(0, 2, None), slice(1, 3, None))]
@@ -49,13 +49,13 @@ def _overlaps(sizes: Sequence[int], span: slice) -> Iterator[tuple[int, slice, s
 class StageVector:
     """Reads and writes a stage's newest weights as a vector, (n,), in the widest dtype of the weights.
 
-    For 16-bit weights it is float32, and is rounded stochastically when it is written. Otherwise means, outer steps and
+    For 16-bit weights the vector is float32, and writes round stochastically. Otherwise means, outer steps and
     servers would drop the small differences that replicas have learnt.
 
     Frozen parameters are left out, since they stay equal on all replicas.
 
     Args:
-        section: only this part of the stage, laid out as if it were a stage by itself, and so alike in any partition.
+        section: only this part of the stage, laid out like a stage by itself, and so identically in any partition.
         gradients: append the gradients that are stashed for parameter servers, laid out like the weights.
         state: append the floating-point optimiser state that is shaped like its parameter.
         buffers: append the running means and variances of norm layers.
@@ -163,7 +163,7 @@ class StageVector:
         """Replace the vector with `x`; micro-batches in flight keep the weights that they ran with.
 
         Args:
-            alike: round by `x` alone, so that replicas become equal however many updates each has made.
+            alike: seed the rounding from `x` alone, so that replicas become equal however many updates each has made.
         """
         self._make_writable()
         for live, part, name in self._named_pairs(x):
@@ -218,7 +218,7 @@ class StageVector:
         self.saturate(span)
 
     def _add_rounded(self, flat: Tensor, span: slice, delta: Tensor) -> None:
-        """Add to a span of a buffer of 16-bit weights, by parameter, so as to round alike in any partition."""
+        """Add to a span of 16-bit weights, parameter by parameter, so that rounding is the same in any partition."""
         for slot in self._slots:
             start = max(span.start, slot.offset)
             stop = min(span.stop, slot.offset + slot.size)
@@ -229,7 +229,7 @@ class StageVector:
 
     @torch.no_grad()
     def views(self, span: slice) -> list[Tensor]:
-        """Return the flat pieces of a span, for immediate reading; statistics are those of `copy_statistics`."""
+        """Return the flat pieces of a span, for immediate reading; statistics come from `copy_statistics`."""
         tensors = [*self._flats().values(), *self._stashed(), *self._state(), *self._copied_statistics]
         overlaps = _overlaps([tensor.numel() for tensor in tensors], span)
         return [tensors[number].flatten()[inside] for number, inside, _ in overlaps]
@@ -238,7 +238,7 @@ class StageVector:
         """Copy the running statistics for another thread, since every forward changes them."""
         buffers = floating_buffers(self._statistics)
         if buffers:
-            self._stage.weights.wait_for_copy()  # which may read the earlier ones
+            self._stage.weights.wait_for_copy()  # a running copy may still read the previous statistics
             self._copied_statistics = [buffer.clone() for buffer in buffers]
 
     def write_after(self, stream: torch.cuda.Stream, event: torch.cuda.Event) -> None:
@@ -268,7 +268,7 @@ class StageVector:
 
     @torch.no_grad()
     def add_parts(self, parts: Sequence[Part], delta: Tensor) -> None:
-        """Add `delta`, which is laid out as by `read_parts`; one part at a time visits the weights' device."""
+        """Add `delta`, which is laid out as by `read_parts`; one part at a time is moved to the weights' device."""
         if not parts:
             return
         self._stage.make_writable()
@@ -298,7 +298,7 @@ class StageVector:
         return list(self._sizes) == [self._dtype] and not self._extras()
 
     def writable_weights(self) -> Tensor:
-        """Return the live vector, which `is_one_buffer`, for changing it in place; then call `saturate`."""
+        """Return the live vector for changing it in place; needs `is_one_buffer`. Call `saturate` afterwards."""
         self._make_writable()
         return self._flats()[self._dtype]
 
@@ -327,8 +327,9 @@ class StageVector:
         return [part for part in self.parts if part.name in names]
 
     def joined(self, parts: Mapping[str, Tensor]) -> Tensor:
-        """Flatten tensors by parameter name into one vector, (weights,), the inverse of `parameters`; absent ones are
-        zero.
+        """Flatten tensors by parameter name into one vector, (weights,); the inverse of `parameters`.
+
+        Missing parameters are zero.
         """
         x = self.empty()
         places = self.parameters(x)
@@ -364,7 +365,7 @@ class StageVector:
         return [*self._stashed(), *self._state(), *floating_buffers(self._statistics)]
 
     def _named_pairs(self, x: Tensor) -> Iterator[tuple[Tensor, Tensor, str | None]]:
-        """Yield `_pairs`; those of 16-bit weights by parameter, with its name, to round alike in any partition."""
+        """Yield `_pairs`, with 16-bit weights split by parameter and named, to round identically in any partition."""
         for number, (live, part) in enumerate(self._pairs(x)):
             if number >= len(self._sizes) or live.dtype not in DROPPED_BITS:
                 yield live, part, None

@@ -22,7 +22,7 @@ from pipeline.replicas.shm.carrier import SharedMemoryCarrier
 from pipeline.replicas.sync_driver import DEFERRED_ERRORS
 
 SHORT_BACKWARD_S = 0.005  # about the time that forming a group takes on a busy host
-HISTORY_SIZE = 64  # backward passes
+HISTORY_SIZE = 64  # backward passes whose durations are kept
 
 
 class BackwardTimes:
@@ -39,13 +39,13 @@ class BackwardTimes:
 
     @property
     def short(self) -> bool:
-        """Whether they are short on average, pauses included, and the latest was no outlier."""
+        """Whether the recent passes are short on average, pauses included, and the latest was no outlier."""
         recent = self._recent
         return bool(recent) and sum(recent) <= SHORT_BACKWARD_S * len(recent) and recent[-1] <= 2 * SHORT_BACKWARD_S
 
 
 class GroupMeanMixer(DirectMixer):
-    """A `Mixer` for weights on a CPU and a blocking synchroniser whose `mix_is_mean`; it gives the same results.
+    """A `Mixer` for weights on a CPU and a blocking synchroniser with `mix_is_mean`; its results equal `Mixer`'s.
 
     Args:
         asks_early: whether a group may be requested before a short backward pass.

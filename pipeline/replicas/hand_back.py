@@ -1,4 +1,4 @@
-"""After a signal, give up the updates that cannot finish within --grace, so that the job can still save.
+"""After a signal, abandon the updates that cannot finish within --grace, so that the job can still save.
 
     stage 0    F4 B2 F5 B3 U3 F6 │ B4 F7 B5 B6 B7 U7          four batches per update
                      out of time ┘ nothing of update 7 is computed or applied from here on
@@ -23,11 +23,11 @@ class HandBackTerms:
     """What the replicas must know of the run to hand work back.
 
     Attributes:
-        microbatches: per batch.
+        microbatches: micro-batches per batch.
         accumulate: batches per update.
         depth: the number of micro-batches that the pipeline may still compute after it has decided to stop.
-        has_fixed_order: whether a resumed run can read the data only in their order, as with a stream.
-        is_out_of_time: seconds of further work -> whether they would leave too little time to save.
+        has_fixed_order: whether a resumed run can read the samples only in sequence, as with a stream.
+        is_out_of_time: whether the given seconds of further work would leave too little time to save.
     """
 
     microbatches: int
@@ -42,7 +42,7 @@ class Untrained:
     """The batches of a segment that a stop has left to a resumed run.
 
     Attributes:
-        end: the batches of the step schedule after which the segment has ended.
+        end: the position in the step schedule, in batches, at which the segment has ended.
         gaps: the global indices of the untrained batches before that end.
     """
 
@@ -61,7 +61,7 @@ class StaticHandBack:
         return self._gate.is_handed_back(microbatch // self._microbatches)
 
     def inputs_are_missing(self, microbatch: int, stage: int | None) -> None:
-        """Do nothing: every rank knows."""
+        """Do nothing: every rank learns from its gate which inputs are skipped."""
 
     def skips_pass(self, microbatch: int, stage: int | None) -> bool:
         return self.skips_inputs(microbatch)
@@ -73,14 +73,14 @@ class StaticHandBack:
 class ElasticHandBack:
     """The `HandBack` of one elastic pipeline in one segment.
 
-    The first stage decides before a forward, when no stage can have applied that update. Each later stage learns of it
-    from the empty message, so it sends an empty gradient only to a stage that knows already.
+    The first stage decides before a forward, when no stage can have applied that update. Each later stage learns the
+    decision from the empty message, so it sends an empty gradient only to a stage that knows already.
 
     Args:
         first: the segment's first micro-batch.
-        per_update: micro-batches.
+        per_update: micro-batches per update.
         depth: the number of micro-batches that the pipeline may still compute after the decision.
-        is_out_of_time: seconds of further work -> whether they would leave too little time to save.
+        is_out_of_time: whether the given seconds of further work would leave too little time to save.
         on_decision: called once, on the first stage.
     """
 

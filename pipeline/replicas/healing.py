@@ -2,9 +2,9 @@
 
     a loss, a join or a broken exchange ── the coordinator pauses the segment ── all drain ── heal ── it is reopened
 
-They exchange only gradients, so nothing else would mend an update that one has missed, or has made alone. To heal, the
-pipelines compare checksums, and those that differ copy a healthy one with the most updates. The synchroniser's
-per-replica state and the statistics of norm layers are neither compared nor copied.
+The replicas exchange only gradients, so nothing else would fix an update that a replica has missed, or has made alone.
+To heal, the pipelines compare checksums, and each pipeline that differs copies a healthy pipeline with the most
+updates. The synchroniser's per-replica state and the statistics of norm layers are neither compared nor copied.
 
 After a fault, the batches of an update no longer follow from its number. So all replicas take their learning rate from
 one position in the data, which the coordinator gives them (`DataPace`).
@@ -48,11 +48,11 @@ class Standings(NamedTuple):
 
     @property
     def reference(self) -> int:
-        """The pipeline whose state all are to have. A new one's stages have copied theirs at different updates."""
+        """The pipeline that all copy; a new pipeline comes last, as its stages copied at different updates."""
         return min(self.steps, key=lambda pipeline: (self.are_new[pipeline], -self.steps[pipeline], pipeline))
 
     def sources(self) -> dict[int, int]:
-        """Return which pipeline copies which next, so that the state travels to each host only once.
+        """Return {pipeline: the pipeline that it copies next}, so that the state travels to each host only once.
 
         >>> Standings(*(dict(enumerate(row)) for row in ([5, 6, 7, 8], [3, 4, 4, 4], [False] * 4, "aabb"))).sources()
         {0: 1, 2: 1}
@@ -79,8 +79,8 @@ class Healer:
         own_keys: the synchroniser's `per_replica_keys`.
 
     Attributes:
-        copies: how often it has copied a state since it joined.
-        offers: while it heals, the state of each section, of which all who ask get the same copy.
+        copies: how often this worker has copied a state since it joined.
+        offers: during healing, the state of each section; all replicas that pull it get the same copy.
     """
 
     def __init__(
@@ -95,7 +95,7 @@ class Healer:
         self._own_keys = own_keys
         self._now = now
         self._pause = pause
-        self._broken = 0  # the exchanges that had broken at the last drain
+        self._broken = 0  # count of broken exchanges at the last drain
         self.copies = 0
         self.offers: list[StateDict] = []
 
@@ -105,7 +105,7 @@ class Healer:
         return self._group.stats.now().broken > self._broken
 
     def examine(self, key: str, step: int) -> tuple[SegmentProgress, bool]:
-        """Once all have drained, agree on the segment's progress, and on whether a fault may have left them apart."""
+        """After the drain, agree on the segment's progress, and on whether a fault may have made replicas differ."""
         group = self._group
         progress = group.client.progress().result() if group.stage == 0 else None
         common = group.agree(_Drained(progress, self.has_broken, step), key=f"drained/{key}")
@@ -125,7 +125,7 @@ class Healer:
         is_new: bool,
         backoff: Backoff,
     ) -> int:
-        """Give all live pipelines one state, and return its step; if its source is lost, they choose another."""
+        """Give all live pipelines one state, and return its step; if the source is lost, they choose another source."""
         group = self._group
         pipeline = group.pipeline
         host = group.p2p.hosts[pipeline] if group.p2p.hosts else ""
@@ -150,7 +150,7 @@ class Healer:
                 self._offer(sections)
                 step = standings.steps[reference]
                 is_new = standings.are_new[reference]
-                # Not computed again, since a user's callback need not save exactly what it has loaded.
+                # The checksum is not recomputed, since a user's callback need not save exactly what it has loaded.
                 checksum = standings.checksums[reference] if group.stage == 0 else 0
                 group.event_log.note("healed", giver=sources[pipeline], step=step)
             raise AssertionError("count() has no end")

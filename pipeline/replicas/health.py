@@ -4,7 +4,7 @@
                          └── yes: warn if the weights have jumped away from the result of the last round
 
 The other members of the round see a lost pipeline, and keep their own weights. A round in the background checks each
-part before it travels, and looks for a jump at its end.
+part before the part is sent, and looks for a jump when the round ends.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ from pipeline.replicas.sync_driver import DEFERRED_ERRORS
 
 logger = get_logger(__name__)
 
-COORDINATES = 1024  # about as many weights are sampled for distances
-HISTORY_SIZE = 32  # rounds that a distance is compared with
+COORDINATES = 1024  # approximate number of weights sampled for distances
+HISTORY_SIZE = 32  # past rounds that a distance is compared with
 MIN_HISTORY = 2
-JUMP = 100.0  # times the largest of their distances
-NEGLIGIBLE = 0.1  # of the norm of the weights
+JUMP = 100.0  # a distance counts as a jump above this multiple of the largest recent distance
+NEGLIGIBLE = 0.1  # a distance below this fraction of the weights' norm is never a jump
 
 
 def all_finite(x: Tensor) -> bool:
@@ -38,7 +38,7 @@ def all_finite(x: Tensor) -> bool:
 
 
 class Measures(NamedTuple):
-    """A sample of the weights, and (3,) `values`: their sum, the distance from the last sample, and its norm."""
+    """A sample of the weights, and `values`, (3,): their sum, distance from the last sample, that sample's norm."""
 
     sample: Tensor
     values: Tensor
@@ -53,7 +53,7 @@ class ReplicaHealth:
         name: names the stage in warnings.
 
     Attributes:
-        on_jump: is told if the weights have jumped, perhaps on a background thread.
+        on_jump: called with a message if the weights have jumped, perhaps on a background thread.
     """
 
     def __init__(self, client: ClientApi | None = None, *, weights: int = 0, name: str = "") -> None:
@@ -63,11 +63,11 @@ class ReplicaHealth:
         self.on_jump: Callable[[str], None] = lambda problem: logger.warning(f"warning: {problem}")
         self._stride = max(1, weights // COORDINATES) | 1  # odd, so that it does not stay in one column of a matrix
         self._last: Tensor | None = None  # sampled weights after the last round
-        self._step = 0  # of that round
+        self._step = 0  # step of the last round
         self._speeds: deque[float] = deque(maxlen=HISTORY_SIZE)  # distance per update
 
     def begin(self, x: Tensor) -> None:
-        """Turn the checks off if the initial weights are not finite, as those of a learnt mask may be."""
+        """Turn the checks off if the initial weights are not finite, as with some learnt masks."""
         if not self.may_share(x):
             self._client = None
 
@@ -117,12 +117,12 @@ class ReplicaHealth:
         """Return `screen(x)` for the weights after update `step`, and warn if they have jumped.
 
         Args:
-            measures: those of `x`, if they have been taken.
+            measures: the result of `measure(x)`, if it is already known.
         """
         measures = measures or self.measure(x)
         if self._client is None or measures is None:
             return x
-        total, distance, norm = measures.values.tolist()  # one wait, if they are on a GPU
+        total, distance, norm = measures.values.tolist()  # one wait for all three values, if they are on a GPU
         if not isfinite(total) and not self.may_share(x):
             return self.screen(x)
         self._note_distance(distance, norm, step)
@@ -130,13 +130,13 @@ class ReplicaHealth:
         return x
 
     def after_parts(self, sent: Tensor, mean: Tensor, step: int, copier: HostCopier) -> None:
-        """Warn if the weights of a round in the background had jumped, given the `sample` of them and of their mean."""
+        """Warn if the weights of a background round had jumped, given samples of the sent weights and of the mean."""
         (last,) = copier.to_host([sent if self._last is None else self._last])
         self._note_distance(float(torch.dist(sent, last)), float(torch.linalg.vector_norm(last)), step)
         self._last = mean
 
     def _note_distance(self, distance: float, norm: float, step: int) -> None:
-        """Compare the distance from the last round's result, which has this norm, with the usual ones."""
+        """Compare the distance from the last round's result, whose norm is `norm`, with recent distances."""
         updates = max(1, step - self._step)
         self._step = step
         if self._last is not None and self._client is not None and not self._client.fenced:
@@ -154,7 +154,7 @@ class ReplicaHealth:
             self._last = self.sample(x)
 
     def rejoined(self) -> None:
-        """Forget the weights from before the copy."""
+        """Forget the sample of the weights from before this replica rejoined."""
         self._last = None
 
     def sample(self, x: Tensor, start: int = 0) -> Tensor:

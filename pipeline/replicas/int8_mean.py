@@ -1,14 +1,14 @@
 """The mean of static replicas under `--compressor int8`: exact inside each host, and one int8 message per host.
 
     1. inside a host    the owners get the host's sum of a shard each, and encode it
-    2. between hosts    two hosts swap their messages, and both encode the sum. Among more, each adds up one piece of
-                        all messages, encodes that sum, and gathers the others' sums
+    2. between hosts    two hosts swap their messages, and both encode the sum. With more hosts, each adds up one piece
+                        of all messages, encodes that sum, and gathers the others' sums
     3. inside a host    the owners pass the encoded sum on, and every replica decodes the same bytes
 
 A shard is whole blocks, so the result does not depend on who owns it. Nothing is kept from one update to the next.
 
 The phases are blocking collectives. Under NCCL these only occupy a side stream, which all sections of a worker share:
-that gives one order on all ranks, with no thread and no wait on the host. Under Gloo a thread makes them.
+that gives one order on all ranks, with no thread and no wait on the host. Under Gloo a thread runs the collectives.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ MAX_BLOCKS = 1 << 15  # 32 MiB of gradients. A larger bucket goes in parts, whic
 
 
 class HostGroups(NamedTuple):
-    """A replica's place in the two levels.
+    """A replica's process groups at the two levels: inside its host, and between hosts.
 
     Attributes:
         inside: the replicas of its host; None if it is alone, or is given their sum.
-        between: the owners of its shard on all hosts; None if it owns none.
-        hosts, replicas: their numbers.
+        between: the owners of its shard on all hosts; None if it owns no shard.
+        hosts, replicas: the number of hosts, and of replicas on all hosts.
         owners: how many replicas of each host own a shard: all of them, or only the first.
     """
 
@@ -51,12 +51,12 @@ class HostGroups(NamedTuple):
 
 
 def largest_quantised(specs: Sequence[BucketSpec]) -> int:
-    """Return the most elements of a bucket that travels as int8; 0 if none does."""
+    """Return the number of elements in the largest bucket that travels as int8; 0 if none does."""
     return max((spec.numel for spec in specs if spec.codec == INT8), default=0)
 
 
 def largest_part(groups: HostGroups) -> int:
-    """Return the most elements that are exchanged at once."""
+    """Return the largest number of elements that are exchanged at once."""
     return round_up(MAX_BLOCKS, groups.hosts * groups.owners) * BLOCK
 
 
@@ -69,7 +69,7 @@ class Int8Exchange:
     """The blocking collectives that average one bucket after another, and their buffers.
 
     Args:
-        largest: the most elements of a bucket that is quantised. All must be a multiple of `hosts * owners` blocks.
+        largest: elements in the largest quantised bucket. Each such bucket is a multiple of `hosts * owners` blocks.
     """
 
     def __init__(self, groups: HostGroups, largest: int, device: torch.device) -> None:
@@ -89,7 +89,7 @@ class Int8Exchange:
         """Replace a bucket by its mean over the replicas; exactly, unless its codec is int8.
 
         Args:
-            is_divided: whether the caller has divided it by their number already.
+            is_divided: whether the caller has already divided the bucket by the number of replicas.
         """
         divisor = 1 if is_divided else self._replicas
         if codec != INT8:
@@ -137,7 +137,7 @@ class Int8Exchange:
     def _swap(self, shard: Tensor, message: Tensor, group: dist.ProcessGroup | None, divisor: int) -> None:
         """Fill `message` with the sum of both hosts' messages.
 
-        Both get the same bits, since both encode on CPUs or on one vendor's GPUs. Passing both messages on instead
+        Both hosts get the same bits, since both encode on CPUs or on one vendor's GPUs. Passing both messages on
         would spare a rounding, but double the last phase, which is slow over PCIe.
         """
         both = self._rows[-2 * len(shard) :].view(2, -1, ROW_BYTES)
@@ -182,7 +182,7 @@ class NcclInt8Mean:
 
     def start(self, bucket: Tensor, codec: str | None) -> Wait:
         self._stream.wait_stream(torch.cuda.current_stream(bucket.device))
-        # Leaving a stream restores that of the thread's current device, which would get a context if it is another.
+        # Leaving a stream restores the current device's stream, which would create a context if that is another GPU.
         with torch.cuda.device(bucket.device), torch.cuda.stream(self._stream):
             self._exchange.average(bucket, codec)
         return self._wait
@@ -195,14 +195,14 @@ class NcclInt8Mean:
 
 
 class GlooInt8Mean:
-    """A `Mean` that exchanges the buckets on a thread. Those of a GPU pass through host memory, as all do in Gloo."""
+    """A `Mean` that exchanges the buckets on a thread. GPU buckets pass through host memory, as always in Gloo."""
 
     def __init__(self, groups: HostGroups, largest: int, timeout: Timeout) -> None:
         self._exchange = Int8Exchange(groups, largest, torch.device("cpu"))
         self._groups = [weakref.ref(group) for group in (groups.inside, groups.between) if group is not None]
         self._timeout = timeout
         self._thread = ThreadRunner("the exchange of int8 gradients", longest_s=3 * timeout.timeout_s)
-        self._host_copies: dict[int, Tensor] = {}  # by the bucket's address
+        self._host_copies: dict[int, Tensor] = {}  # bucket's address -> its pinned copy
 
     def start(self, bucket: Tensor, codec: str | None) -> Wait:
         if bucket.is_cpu:

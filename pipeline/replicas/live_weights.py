@@ -6,9 +6,9 @@
 What is read includes the corrections that have yet to be added, so that no difference is corrected twice.
 
 On a GPU, a part is copied to the host on a side stream. The copy waits for the last change of the weights, and the next
-change waits for the copy. Corrections lie in pinned host memory. Those that fit into `STAGED_SHARE` of the memory that
-training holds are uploaded as they arrive; the others are uploaded one by one when they are added, which training waits
-for.
+change waits for the copy. Corrections are stored in pinned host memory. As many as fit into `STAGED_SHARE` of the
+memory that training holds are uploaded as they arrive; the others are uploaded one by one when they are added, while
+training waits.
 
 Corrections are added only at updates. Adding them between the batches of a slow pipeline gains nothing.
 """
@@ -41,7 +41,7 @@ class PartAverage(NamedTuple):
 
 @dataclass(eq=False)
 class _Correction:
-    """What some averages of one span add to the weights; `staged` is its copy on the GPU, and the end of the upload."""
+    """What some averages of one span add to the weights; `staged` is (its copy on the GPU, the upload's event)."""
 
     span: slice
     values: Tensor
@@ -59,11 +59,11 @@ class Reading(NamedTuple):
 
 
 class LiveWeights:
-    """Shares a vector between the training thread and that of the rounds.
+    """Shares a vector between the training thread and the thread that runs the rounds.
 
     Args:
         guard: held while the weights change.
-        sections: those of the worker, which divide `STAGED_SHARE` between them.
+        sections: the number of the worker's sections, which divide `STAGED_SHARE` between them.
     """
 
     def __init__(
@@ -78,13 +78,13 @@ class LiveWeights:
         self._memory = BufferPool()
         self._step = 0
         self._corrections: list[_Correction] = []
-        self._changes: deque[tuple[int, Any]] = deque()  # (step, event) of the last ones that the GPU was given
+        self._changes: deque[tuple[int, Any]] = deque()  # (step, event) of the latest weight changes queued on the GPU
         self._staging_bytes = 0.0
 
     # --- on the training thread
 
     def changed(self, step: int) -> None:
-        """Note that the weights are now those after update `step`; the guard must have been held since the change."""
+        """Note that the weights now include update `step`; the guard must have been held since the change."""
         self._step = step
         self._vector.copy_statistics()
         if self.is_on_gpu:
@@ -127,7 +127,7 @@ class LiveWeights:
             return torch.empty(1, dtype=self._vector.dtype, device="cpu").expand(self._vector.size)
 
     def queued_updates(self) -> int:
-        """Return the updates that a GPU has been given and has not completed; a part that is read waits for them."""
+        """Return how many updates are queued on the GPU and not complete; reading a part waits for them."""
         with self._guard:
             self._forget_complete_changes()
             return len({step for step, event in self._changes if not event.query()})
@@ -183,7 +183,7 @@ class LiveWeights:
         return self._memory.take(length * dtype.itemsize).view(dtype)
 
     def keep(self, average: PartAverage, values: Tensor) -> None:
-        """Keep an average's correction, in a `buffer`, until `add_corrections`. One that still waits is merged."""
+        """Keep a correction, held in a `buffer`, until `add_corrections`; merge it with a pending one of its span."""
         correction = _Correction(average.span, values, [average])
         with self._guard:
             for earlier in self._corrections:

@@ -1,10 +1,10 @@
 """Runs a synchroniser's weight mixing for one stage, at the points that its timing policy sets (`sync/timing.py`).
 
-A blocking round replaces the weights x by its result. If training went on during the round, the correction (result - x)
-is added to the current weights instead. The corrections of a group cancel, so the mean over replicas is preserved. A
-round that fails because a group broke or this pipeline was declared lost leaves the weights unchanged.
+A blocking round replaces the weights x by its result. If training continued during the round, the correction
+(result - x) is added to the current weights instead. The corrections of a group cancel, so the mean over replicas is
+preserved. A round that fails because a group broke or this pipeline was declared lost leaves the weights unchanged.
 
-On a GPU, the weights start for the host right behind the update. One wait then tells a round that the update is
+On a GPU, the copy of the weights to the host is queued behind the update. One wait tells a round that the update is
 complete, that the weights are finite, and that their first slices can be sent.
 """
 
@@ -50,7 +50,7 @@ class FlatWeights(Protocol):
 
 
 class _Prefetch:
-    """The copies to the host with which a round on a GPU begins: the health's measures, then the weights."""
+    """The copies to the host with which a round on a GPU begins: the health check's measures, then the weights."""
 
     def __init__(self, x: Tensor, context: CommContext, health: ReplicaHealth) -> None:
         self._measures = health.measure(x)
@@ -69,7 +69,7 @@ class _Prefetch:
 
 
 class Mixer:
-    """Mixes the weights of one stage with those of its replicas.
+    """Mixes the weights of one stage with its replicas' weights.
 
     Args:
         guard: held while the weights change.
@@ -81,7 +81,7 @@ class Mixer:
         overlaps: a blocking round runs in `background` until `wait_for_staleness`, which the executor calls before the
             new weights are needed.
         prefetches: the weights are on a GPU, and rounds average them as they are, through the host.
-        event_log: gets a "round" event when the weights have taken in a round.
+        event_log: gets a "round" event when a round's result has been applied to the weights.
 
     Attributes:
         step: the number of updates so far; a synchroniser's steps count from 1.
@@ -119,7 +119,7 @@ class Mixer:
         self._now = now
         self._policy = until_needed if overlaps else TIMINGS[sync.timing]
         self.step = 0
-        self._rate = 0.0  # of the last update
+        self._rate = 0.0  # learning rate of the last update
         self._early = None if early is None else early(self._send_early)
         self._requested = 0  # the step whose gradients are being pushed early
         self._asked: Future[Group] | None = None
@@ -127,9 +127,9 @@ class Mixer:
         self._result: Tensor | None = None
         self._round: Future[None] | None = None
         self._ready_at = -inf  # when a blocking round last found its update complete
-        self._grouped_at = -inf  # and when it had its group
+        self._grouped_at = -inf  # when a blocking round last had its group
         self._lock = threading.Lock()
-        self._published: Tensor | None = None  # for peers: the last mix action's weights plus later corrections
+        self._published: Tensor | None = None  # weights served to peers: last mix action's plus later corrections
         self._published_step = 0
         self._correction: Tensor | None = None  # not yet applied to the weights
         self._since = 0  # the step of the oldest pending correction
@@ -229,7 +229,7 @@ class Mixer:
         self._settle()
         if self._sync.partners == "partial" and self._x.is_cuda:  # the host runs ahead of the GPU
             if self._prefetches:
-                return  # the round asks, once it has waited for the update
+                return  # the round requests its group after waiting for the update
             stream = torch.cuda.current_stream(self._x.device)
             self._comm_context.communicator.waiter.wait_stream(stream, "a backward pass")
         self._asked = self._comm_context.groups.ready(self.step + 1, scope)
@@ -341,7 +341,7 @@ class Mixer:
     def _log_rounds(self) -> None:
         """Log the finished rounds, each with the step whose weights it read, as applied after the present step."""
         for step, members in self._unlogged:
-            if members:  # a round with servers has none
+            if members:  # a round with servers has no members
                 self._event_log.note("round", step=step, members=sorted(members), applied=self.step)
         self._unlogged.clear()
 
@@ -394,7 +394,7 @@ class Mixer:
 
 
 class ReceivingMixer(Mixer):
-    """Mixer for weights that stream in from servers: the next forward starts once the first have arrived."""
+    """Mixer for weights that stream in from servers: the next forward starts once the first weights have arrived."""
 
     _weights: StageVector
 
@@ -419,8 +419,8 @@ class DirectMixer(Mixer):
     """Mixer for blocking rounds whose synchroniser `borrows_weights`.
 
     Nothing changes the weights during such a round, so it reads them in place instead of from a copy. If the vector
-    is not one buffer, the round gets a temporary copy and averages in that. Either way it needs one copy of the vector,
-    at a time when the gradients have been freed.
+    is not one buffer, the round gets a temporary copy and averages in place. Either way it needs one copy of the
+    vector, at a time when the gradients have been freed.
     """
 
     _weights: StageVector

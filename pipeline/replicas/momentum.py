@@ -1,12 +1,12 @@
 """Policies for the optimiser's momentum when the weights are replaced by an average (--sync-momentum).
 
-    keep           each replica keeps its own
-    reset          it is set to zero
+    keep           each replica keeps its own momentum
+    reset          the momentum is set to zero
     quasi-global   m <- b m + (1 - b) (x_before - x_after) / lr      the direction of the mixed weights
 
-The last is Lin, Karimireddy, Stich, Jaggi, "Quasi-Global Momentum: Accelerating Decentralized Deep Learning on
-Heterogeneous Data", ICML 2021, algorithm 1: x_before are the weights before the update, x_after those after the
-mixing, b is the optimiser's momentum. It costs no message. (`average` mixes momenta like weights, as a part of them.)
+Quasi-global is Lin, Karimireddy, Stich, Jaggi, "Quasi-Global Momentum: Accelerating Decentralized Deep Learning on
+Heterogeneous Data", ICML 2021, algorithm 1: x_before are the weights before the update, x_after the weights after
+mixing, b is the optimiser's momentum. It costs no message. (`average` appends the momenta to the mixed weights.)
 
 `DecayFirstReducer` serves synchronisers that apply the momentum themselves, before they compress.
 """
@@ -25,7 +25,7 @@ from pipeline.replicas.synchroniser_reducer import SynchroniserReducer
 from pipeline.stage.sections import StageSection
 from pipeline.stage.stage import Stage
 
-BUFFER = "momentum_buffer"  # SGD's, which becomes b m + gradient in an update
+BUFFER = "momentum_buffer"  # key of SGD's momentum m, which an update sets to b m + gradient
 
 
 class MomentumPolicy(Protocol):
@@ -91,7 +91,7 @@ class QuasiGlobalMomentum:
 
 
 class DecayFirstReducer:
-    """Adds L2 weight decay to this replica's gradients before `reducer` combines them; otherwise it is `reducer`."""
+    """Wraps `reducer`, and adds L2 weight decay to this replica's gradients before `reducer` combines them."""
 
     def __init__(self, reducer: SynchroniserReducer, stage: Stage, *, weight_decay: float) -> None:
         self._reducer = reducer
@@ -102,7 +102,7 @@ class DecayFirstReducer:
         return getattr(self._reducer, name)
 
     def finish(self) -> None:
-        """A parameter that was not used here gets its decay too, so that the mean has all of it if another used it."""
+        """Add the decay, then reduce. Locally unused parameters get it too: another replica may have used them."""
         weights = self._stage.weights
         everywhere = self._stage.options.decay_norm_and_bias
         decay = self._weight_decay * self._stage.scaler.scale  # the gradients are still scaled

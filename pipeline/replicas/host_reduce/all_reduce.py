@@ -12,7 +12,7 @@ after the last bucket. So a mean is computed once per host, and no two replicas 
 On one host there is no thread, since the cores are busy with the backward anyway: each `start` does the work that has
 become possible, and `finish` does the rest. Across hosts a thread adds the chunks, so that each sum leaves at once.
 
-All replicas get the same bits; with more than two, these may differ from Gloo's by rounding.
+All replicas get the same bits; with more than two replicas, the result may differ from Gloo's by rounding.
 """
 
 from __future__ import annotations
@@ -52,10 +52,10 @@ class HostAllReduce:
     """An `AllReduce` through shared memory inside each host, and over Gloo between hosts.
 
     Args:
-        members: the replicas of this host by rank, this one included. Empty if it is alone on its host.
-        owners: how many replicas of each host own chunks; those with the lowest ranks do.
-        replicas: their number on all hosts.
-        across_hosts: averages over the owners of this replica's chunk; None on one host, or if it owns none.
+        members: the replicas of this host by rank, this replica included. Empty if it is alone on its host.
+        owners: how many replicas of each host own chunks; the lowest ranks are the owners.
+        replicas: the number of replicas on all hosts.
+        across_hosts: averages over the owners of this replica's chunk; None on one host, or if it owns no chunk.
     """
 
     def __init__(
@@ -80,14 +80,14 @@ class HostAllReduce:
         self._peers = [member for member in ranks if member != rank]
         self._other_owners = [member for member in ranks[:owners] if member != rank]
         self._is_owner = rank in ranks[:owners]
-        self._chunks = [  # by bucket: this replica's chunk in the bucket of every member
+        self._chunks = [  # per bucket: this replica's chunk in every member's copy of the bucket
             [buckets[member][index][chunk_of(spec, ranks.index(rank), owners)] for member in ranks]
             for index, spec in enumerate(specs)
         ]
-        self._updates = 0  # finished so far
-        self._summed = 0  # buckets of this update
-        self._travelling: deque[tuple[list[Tensor], Wait]] = deque()  # chunks whose sum is between hosts
-        self._jobs: deque[Future[None]] = deque()  # of the thread, which alone uses the signals until they are done
+        self._updates = 0  # updates finished so far
+        self._summed = 0  # buckets summed so far in this update
+        self._travelling: deque[tuple[list[Tensor], Wait]] = deque()  # chunks whose sum is in flight between hosts
+        self._jobs: deque[Future[None]] = deque()  # the thread's jobs; only it uses the signals until they are done
         self._thread = None
         if across_hosts is not None and members:
             self._thread = ThreadRunner("the sum of this host's gradients", longest_s=3 * timeout.timeout_s)
@@ -129,7 +129,7 @@ class HostAllReduce:
             member.close()
 
     def _next_number(self) -> int:
-        """Return how many buckets a member has filled in all, once it has filled the next one to be summed."""
+        """Return the total number of buckets that a member has filled, once it has filled the next bucket to sum."""
         return self._updates * len(self.buckets) + self._summed + 1
 
     def _next_is_filled(self) -> bool:
@@ -175,7 +175,7 @@ def _spread(tiles: Sequence[Tensor]) -> None:
 
 
 def _buckets_in(member: Member | None, specs: Sequence[BucketSpec]) -> list[Tensor]:
-    """Return the buckets in a member's segment; without one, in private memory."""
+    """Return the buckets in a member's segment; if `member` is None, allocate them in private memory."""
     if member is None:
         return [torch.zeros(spec.numel, dtype=spec.dtype, device="cpu") for spec in specs]
     offsets = bucket_offsets(specs)[:-1]

@@ -1,4 +1,4 @@
-"""Counted signals between the processes of a host, which wait for them asleep.
+"""Counted signals between the processes of a host; a process sleeps while it waits for them.
 
 Every member reads one pipe, into which all others write. A signal passes through the kernel, so whatever its sender
 wrote to shared memory before is visible to its receiver, also on processors that reorder memory accesses.
@@ -70,9 +70,9 @@ class Member(NamedTuple):
 
 
 class Signals:
-    """One member's end of the signals; `members` has all of them by rank, itself included.
+    """One member's end of the signals; `members` has all members by rank, this one included.
 
-    Whatever waits raises `PeerLost` if the awaited member has ended, and `PeerOverdue` after the timeout.
+    Every wait raises `PeerLost` if the awaited member has ended, and `PeerOverdue` after the timeout.
     """
 
     def __init__(self, rank: int, members: Mapping[int, Member], timeout: Timeout) -> None:

@@ -1,4 +1,4 @@
-"""The carrier of `--replica-transport nccl`: tensors go from device to device, and over TCP where they cannot.
+"""The carrier of `--replica-transport nccl`: tensors go from device to device, or over TCP where NCCL is unusable.
 
 There is one communicator per pair of replicas and generation, so any group can be served. The caller must have no
 pipeline transfer pending during a round, and must call from one thread. See `handshake.py` for the protocol.
@@ -84,9 +84,9 @@ class NcclCarrier:
             result.copy_(self.average(x, members, round, part=part_of_slice(part, number), generations=generations))
 
     def _mean(self, nccl: NcclRound, x: Tensor, members: Sequence[int]) -> Tensor:
-        """The mean in a scratch buffer, which holds garbage unless the verdicts are good.
+        """Return the mean in a scratch buffer, which holds garbage unless the verdicts are good.
 
-        Two members swap everything. More do a reduce-scatter and an all-gather, in which each sums one chunk.
+        Two members swap everything. Larger groups do a reduce-scatter and an all-gather; each member sums one chunk.
         """
         me = self._p2p.pipeline
         mean = torch.empty_like(x)
@@ -110,7 +110,7 @@ class NcclCarrier:
         part: int = 0,
         generations: Mapping[int, int] | None = None,
     ) -> Tensor:
-        """Over TCP: it happens once in a run, and the loss of one receiver must not affect the others."""
+        """Broadcast over TCP: it happens once in a run, and the loss of one receiver must not affect the others."""
         return self._p2p.broadcast_from(x, members, round, root, part=part, generations=generations)
 
     def exchange(
@@ -121,7 +121,7 @@ class NcclCarrier:
         *,
         generations: Mapping[int, int] | None = None,
     ) -> Mapping[Peer, Payload | None]:
-        """Each pair chooses for itself. Host tensors in a payload go over TCP, and arrive on the host."""
+        """Exchange payloads; each pair chooses NCCL or TCP. Host tensors go over TCP, and arrive on the host."""
         if number is None or generations is None:
             return self._p2p.exchange(payloads, stream, number, generations=generations)
         here = {peer: [tensor.device == self._device for tensor in payload] for peer, payload in payloads.items()}
@@ -155,7 +155,7 @@ class NcclCarrier:
     def _round(
         self, number: int, peers: Sequence[int], generations: Mapping[int, int], *, part: int = 0, stream: int = 0
     ) -> Iterator[NcclRound]:
-        """A round that aborts the communicators with all its peers if it breaks; the next round rebuilds them."""
+        """Open a round. If it breaks, the communicators with all its peers are aborted; a later round rebuilds them."""
         me = self._p2p.pipeline
         keys = {peer: PairKey(peer, generations.get(peer, 0), generations.get(me, 0)) for peer in peers}
         nccl = None
@@ -186,7 +186,7 @@ def _mean_into(parts: Sequence[Tensor], result: Tensor) -> None:
 
 
 def _allocate(layouts: Sequence[Layout], device: torch.device) -> tuple[Tensor, list[Tensor]]:
-    """One buffer of bytes, and tensors of these layouts that lie in it at aligned offsets."""
+    """Return one buffer of bytes, and views of it with these layouts at aligned offsets."""
     starts = []
     end = 0
     for layout in layouts:
@@ -200,7 +200,7 @@ def _allocate(layouts: Sequence[Layout], device: torch.device) -> tuple[Tensor, 
 
 
 def _packed(tensors: Sequence[Tensor], device: torch.device) -> Tensor:
-    """Dense tensors as one buffer that is laid out like `_allocate`'s."""
+    """Return dense tensors as one buffer that is laid out like `_allocate`'s."""
     if len(tensors) == 1:
         return bytes_of(tensors[0])
     memory, views = _allocate([layout_of(tensor) for tensor in tensors], device)

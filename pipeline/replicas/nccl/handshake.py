@@ -31,24 +31,24 @@ from pipeline.replicas.p2p.round import Round
 
 logger = get_logger(__name__)
 
-# Control messages share the stream of the TCP round that they stand in for, so that giving up ends both.
+# Control messages share the stream of the TCP round that they replace, so that an abort ends both.
 FIRST_PART = 1 << 20
 PARTS = 4
 HELLO = 0
 CONNECT = 1  # alternates with the next part
 VERDICT = 3
-# Shares of the timeout: peers must still be waiting when this one falls back.
+# Shares of the timeout: peers must still be waiting when this replica falls back.
 CONNECT_SHARE = 1 / 4
 TRANSFER_SHARE = 1 / 2
 STALL_SHARE = 1 / 8  # a member that has not polled for this long was frozen, or kept waiting by another
 MIN_POLL_S = 5e-5
 MAX_POLL_S = 5e-3
 
-MakePair = Callable[[int], PairCommunicator]  # from this replica's rank in the pair
+MakePair = Callable[[int], PairCommunicator]  # takes this replica's rank in the pair
 
 
 class PairKey(NamedTuple):
-    """A peer, in the generations in which the two replicas meet."""
+    """A peer, with its generation and this replica's generation."""
 
     peer: int
     generation: int
@@ -56,7 +56,7 @@ class PairKey(NamedTuple):
 
 
 class PairTable:
-    """The communicators of one replica, and the pairs that have to do without.
+    """The communicators of one replica, and the pairs that cannot use NCCL.
 
     Args:
         unusable: why this replica cannot use NCCL at all; "" if it can.
@@ -70,14 +70,14 @@ class PairTable:
         self._retried: set[PairKey] = set()  # the pairs that have failed once since their last success
 
     def problem(self, keys: Iterable[PairKey]) -> str:
-        """Why NCCL cannot serve all of these pairs; "" if it may."""
+        """Return why NCCL cannot serve all of these pairs; "" if there is no known problem."""
         return self._unusable or next((self._failed[key] for key in keys if key in self._failed), "")
 
     def record_success(self, key: PairKey) -> None:
         self._retried.discard(key)
 
     def record_failure(self, key: PairKey, error: str, *, stalled: bool) -> None:
-        """Put an end to NCCL for a pair, or give it one more attempt if a member of the round was `stalled`."""
+        """Disable NCCL for a pair, or give the pair one more attempt if a member of the round was `stalled`."""
         if stalled and key not in self._retried:
             self._retried.add(key)
             logger.warning("warning: %s while a replica was stalled; using TCP once, then NCCL again", error)
@@ -99,7 +99,7 @@ class NcclRound:
 
     Attributes:
         completed: whether everything has succeeded here so far.
-        launched: whether a communicator has been touched, so that a broken round must abort them.
+        launched: whether a communicator has been used, so that a broken round must abort the communicators.
     """
 
     def __init__(
@@ -137,7 +137,7 @@ class NcclRound:
         }
         self._hellos = self._swap_messages(messages, HELLO)
         problems = {peer: own_problems[peer] or hello["problem"] for peer, hello in self._hellos.items()}
-        # In a group of two vendors, every member has a peer of the other one, so all of them find this problem.
+        # In a group with two GPU vendors, every member has a peer of the other vendor, so all find this problem.
         for peer, hello in self._hellos.items():
             if not problems[peer] and hello["vendor"] != vendor:
                 problems[peer] = (
@@ -181,7 +181,7 @@ class NcclRound:
     def transfer(self, buffers: Mapping[int, tuple[Tensor, Tensor]]) -> bool:
         """Swap (outgoing, incoming) bytes with each peer, unless something has failed before. Returns `completed`.
 
-        The host waits here, so it launches no kernel, which might wait for the whole device, beside a pending transfer.
+        The host waits here, so that no kernel, which might wait for the whole device, is launched during a transfer.
         """
         pending: dict[int, PairTransfer] = {}
         for peer, (outgoing, incoming) in sorted(buffers.items()):
@@ -222,7 +222,7 @@ class NcclRound:
         return verdict is not None and not _decode(verdict)["completed"]
 
     def verdict(self, peers: Sequence[int]) -> tuple[set[int], str]:
-        """The peers whose data counts, and an error that has put an end to NCCL between this replica and a peer."""
+        """Return the peers whose data counts, and any error that has disabled NCCL between this replica and a peer."""
         self._check_for_stall()
         if not self.completed:
             self._table.abort(peers)
@@ -232,7 +232,7 @@ class NcclRound:
         good = {peer for peer in peers if self.completed and verdicts[peer]["completed"]}
         self._table.abort(set(peers) - good)
         stalled = self._stalled or any(verdict["stalled"] for verdict in verdicts.values())
-        for peer in peers:  # all are alive, so these errors were not caused by a loss
+        for peer in peers:  # all peers are alive, so these errors were not caused by a loss
             if error := self._errors.get(peer) or verdicts[peer]["error"]:
                 self._table.record_failure(self._keys[peer], error, stalled=stalled)
             elif peer in good:

@@ -36,7 +36,7 @@ MakeBackend = Callable[[Any, int, float], Any]  # (store, rank, timeout in secon
 
 
 class PairTransfer(Protocol):
-    """A launched transfer, as c10d's `Work`. A failed one counts as completed, and `wait` then raises."""
+    """A launched transfer, like c10d's `Work`. A failed transfer counts as completed, and `wait` then raises."""
 
     def is_completed(self) -> bool: ...
     def wait(self) -> object: ...
@@ -61,7 +61,7 @@ class PairCommunicator(Protocol):
         """Start aborting all pending work; the communicator is unusable afterwards."""
 
     def finish_abort(self) -> None:
-        """Wait for that abort, for a bounded time."""
+        """Wait, for a bounded time, for the abort that `begin_abort` has started."""
 
 
 class TorchPair:
@@ -85,7 +85,7 @@ class TorchPair:
         DeviceThread(target=self._connect, args=(make_backend,), name="nccl-connect").start()
 
     def _connect(self, make_backend: MakeBackend) -> None:
-        """The first transfer creates the communicator and its connections, which blocks the thread that launches it."""
+        """Connect by running a first transfer, which creates the communicator and blocks the launching thread."""
         try:
             with torch.cuda.device(self._device) if self._device.type == "cuda" else nullcontext():
                 self._backend = make_backend(self._store, self._rank, self._timeout_s)
@@ -117,7 +117,7 @@ class TorchPair:
             self._store.set(key, bytes.fromhex(value))
 
     def swap(self, outgoing: Tensor, incoming: Tensor) -> PairTransfer:
-        """An all-to-all of two ranks is one batched send and receive, on the backend's own stream."""
+        """Launch a two-rank all-to-all, which is one batched send and receive on the backend's own stream."""
         received = [0, 0]
         sent = [0, 0]
         received[1 - self._rank] = incoming.numel()
@@ -126,7 +126,7 @@ class TorchPair:
         return work
 
     def begin_abort(self) -> None:
-        """In a thread: an abort may wait for the whole device, and so for the aborts of the other communicators."""
+        """Abort in a thread: an abort may wait for the whole device, and so for the aborts of other communicators."""
         self._aborted.set()
         self._aborting.start()
 
@@ -163,7 +163,7 @@ _ENVIRONMENT_LOCK = threading.Lock()
 
 @contextmanager
 def _environment(values: Mapping[str, str]) -> Iterator[None]:
-    """Set variables for a while, so that the pipeline's own groups keep the user's values."""
+    """Set environment variables temporarily, so that the pipeline's own groups keep the user's values."""
     with _ENVIRONMENT_LOCK:
         before = {name: os.environ[name] for name in values if name in os.environ}
         os.environ.update(values)

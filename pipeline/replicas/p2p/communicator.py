@@ -73,7 +73,7 @@ class Communicator(ABC):
         waiter: waits for copies from and to a GPU.
 
     Attributes:
-        hosts: the host of each pipeline's replica, the same on all replicas; empty if each has its own.
+        hosts: the host of each pipeline's replica, the same on all replicas; empty if each has its own host.
         combines: whether the members of an average sum within their hosts first.
     """
 
@@ -91,7 +91,7 @@ class Communicator(ABC):
         self._mailbox = mailbox
         self.timeout_s = timeout_s
         self.now = now
-        self._handlers: dict[int, Handler] = {}  # by stream
+        self._handlers: dict[int, Handler] = {}  # stream id -> handler
         self._provide: StateProvider | None = None
         self.sent = SentBytes()
         self.hosts: Sequence[str] = ()
@@ -138,7 +138,7 @@ class Communicator(ABC):
         """Like `_rpc`, but open a single-use connection to an address that need not be a known peer's."""
 
     def count_sent(self, nbytes: int, *, metadata: int = 0) -> None:
-        """Add bytes of tensors and of `metadata` that another carrier has sent to this replica's traffic."""
+        """Count, as this replica's traffic, the bytes of tensors and of `metadata` that another carrier has sent."""
         self._count(SentBytes(nbytes + metadata, nbytes))
 
     def generation_of(self, peer: Peer) -> int:
@@ -170,13 +170,13 @@ class Communicator(ABC):
         """Return the mean of the members' x as a new tensor, bit-identical on all members.
 
         It is summed in at least float32, first within each host and then over the hosts, both in the order of
-        `members`. Then it is divided by their number, and rounded to x's dtype once.
+        `members`. Then it is divided by the number of members, and rounded to x's dtype once.
 
         Args:
             x: (n,) of a floating dtype, on any device; not modified.
             round: a number that no other group of the stage has.
             part: distinguishes several tensors that are averaged in one round.
-            generations: those of the members when the group was formed; the group is broken if one has changed.
+            generations: the members' generations when the group was formed; any change breaks the group.
 
         Raises:
             GroupBroken: a member was lost.
@@ -202,7 +202,7 @@ class Communicator(ABC):
             self.run_average(vector, self.hosts_of(members), active, active, part)
 
     def run_average(self, vector: SlicedVector, hosts: Hosts, tcp: Round, on_host: HostRound, part: int) -> None:
-        """Run a `GroupAverage` with these arguments. The vector's `rounding` applies unless all share one host."""
+        """Run a `GroupAverage` with these arguments. The vector's `rounding` applies unless all are on one host."""
         is_rounded = vector.rounding is not None and any(map(self.is_remote, tcp.generations))
         average = RoundedAverage if is_rounded else GroupAverage
         average(vector, hosts, tcp, on_host, part).run()
@@ -214,12 +214,12 @@ class Communicator(ABC):
         return self.hosts[pipeline] != self.hosts[self.pipeline]
 
     def set_hosts(self, hosts: Sequence[str], *, team: int) -> None:
-        """Set `hosts`, and `combines` as teams of this size allow it."""
+        """Set `hosts`, and set `combines` if teams of this size allow summing within hosts."""
         self.hosts = hosts
         self.combines = team == 1 or may_combine(hosts, team)
 
     def hosts_of(self, members: Sequence[int]) -> Hosts:
-        """Return the members that combine before they send. On a single host that would save no traffic."""
+        """Group the members that sum within a host before they send. On a single host that would save no traffic."""
         if self.combines and self.hosts and len(hosts := by_host(members, self.hosts)) > 1:
             return hosts
         return tuple((member,) for member in members)
@@ -296,7 +296,7 @@ class Communicator(ABC):
     ) -> Mapping[Peer, Payload | None]:
         """Send every peer its payload and return theirs, in new host memory.
 
-        Without a `number` this is a request: peers that `serve` the stream reply at once or decline (None). With one,
+        Without a `number` this is a request: peers that `serve` the stream reply at once or decline (None). Otherwise
         the peers call `exchange` with the same number; a stream's numbers ascend. `generations` as in `average`.
 
         Raises:
@@ -329,14 +329,14 @@ class Communicator(ABC):
         keep: Callable[[Payload], Payload] = lambda answer: answer,
         tunnels: Mapping[Peer, Tunnel] | None = None,
     ) -> list[Payload | None]:
-        """Send requests to peers that `serve` the stream, and return the replies in order; None where one declines.
+        """Send requests to peers that `serve` the stream, and return the replies in order; None where a peer declines.
 
-        All requests are sent before the first reply is awaited; those to one peer keep their order.
+        All requests are sent before the first reply is awaited; requests to the same peer keep their order.
 
         Args:
             within_s: a timeout for this stream's connections in place of `timeout_s`.
             keep: applied to each reply, in order, as soon as it has arrived; its result is returned.
-            tunnels: used for these peers. Their replies are valid only during `keep`.
+            tunnels: peer -> the tunnel that carries its payloads. Replies through one are valid only during `keep`.
 
         Raises:
             GroupBroken: a peer was lost; it may have received the request.
@@ -367,7 +367,7 @@ class Communicator(ABC):
             _raise_if_refused(peer, bytes(frames.view_of(memory)))
             return None
         reply = unpack(memory)
-        if is_server(peer):  # which reports no traffic of its own
+        if is_server(peer):  # a server reports no traffic of its own
             self._count(SentBytes(memory.nbytes, sum(tensor.nbytes for tensor in reply)))
         return reply
 

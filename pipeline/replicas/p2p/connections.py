@@ -87,7 +87,7 @@ class OutgoingConnection:
         self._hello = hello
         self._using = threading.Lock()
         self._sock: socket.socket | None = None
-        self._wire: Wire | None = None  # once the handshake is over
+        self._wire: Wire | None = None  # set once the handshake is over
         self._ended = False
 
     @contextlib.contextmanager

@@ -31,8 +31,8 @@ from pipeline.replicas.p2p.wire import Hello, Wire, client_wire
 from pipeline.transport.protocol import DTYPES
 
 LOOPBACK_BUFFER_BYTES = 4 << 20  # holds a small model, so that the sender need not wait for the receiver
-MAX_BYTES = 1 << 40  # of one payload
-MAX_DELAY_S = 1e6  # fits a header
+MAX_BYTES = 1 << 40  # largest payload
+MAX_DELAY_S = 1e6  # longest emulated delay; it must fit into a header
 ALIGNED = 64  # bytes; alignment of the tensors in a payload
 DTYPES_BY_NAME = {dtype_name(dtype): dtype for dtype in DTYPES}
 _NUMPY_DTYPES = frozenset({torch.uint8, torch.int32, torch.int64, torch.float32, torch.float64})
@@ -185,7 +185,7 @@ def _dial(address: str, timeout_s: float, keep: Callable[[socket.socket], object
 
 
 def listen(host: str) -> socket.socket:
-    """Listens on a free port of the interface with address `host`, and on no other."""
+    """Listen on a free port of the interface with address `host`, and on no other interface."""
     family, _, _, _, where = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
     sock = socket.socket(family, socket.SOCK_STREAM)
     try:
@@ -237,7 +237,7 @@ def send_bye(wire: Wire) -> None:
 
 def shutdown(sock: socket.socket) -> None:
     """Shut a connection down, which wakes any thread that is blocked on it."""
-    with contextlib.suppress(OSError):  # it was not connected any more
+    with contextlib.suppress(OSError):  # the socket is no longer connected
         sock.shutdown(socket.SHUT_RDWR)
 
 
@@ -281,7 +281,7 @@ def pack_state(tensors: Mapping[str, Tensor], values: Mapping[str, Any]) -> list
 def untouched_memory(nbytes: int) -> View:
     """Return memory to receive a state into.
 
-    A `bytearray` would fill it while holding the GIL. That takes seconds per GB, in which no heartbeat leaves.
+    A `bytearray` would zero the memory while holding the GIL. That takes seconds per GB, with no heartbeat sent.
     """
     return np.empty(nbytes, dtype=np.uint8).data
 

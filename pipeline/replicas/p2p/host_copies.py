@@ -1,6 +1,6 @@
 """Copies between a GPU and the pinned host buffers that TCP sends from and receives into.
 
-They run on side streams, one per direction, so that the compute stream can work beside a background round.
+They run on side streams, one per direction, so that the compute stream can work during a background round.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from pipeline.transport.buffer_pool import BufferPool
 from pipeline.transport.device_wait import DeviceWaiter
 
 MIN_PINNED_BYTES = 4 << 10
-# torch rounds a pinned buffer up to a power of two and keeps it locked, so larger ones are pageable
+# torch rounds a pinned buffer up to a power of two and keeps it locked, so buffers above this size are pageable
 MAX_PINNED_BYTES = 128 << 20
 
 
 class PinnedPool(BufferPool):
-    """Pinned buffers from torch's caching host allocator, which reuses one only after the copies from it are done.
+    """Pinned buffers from torch's caching host allocator, which reuses a buffer only after its copies are done.
 
     Control messages stay in pageable memory: pinning may wait for the whole GPU, and so for an NCCL transfer that
     such a message is about to abort.
@@ -82,7 +82,7 @@ class HostCopier:
         """Start copying tensors of one GPU to the host.
 
         Args:
-            stream: a side stream that has waited for their values; by default they follow the current stream.
+            stream: a side stream that has waited for the tensors' values; by default the copies follow the current one.
         """
         if stream is None:
             stream = self.stream(tensors[0].device, "out")
@@ -113,7 +113,7 @@ class HostCopier:
         return result
 
     def free_pinned_memory(self, device: torch.device) -> None:
-        """Give unused pinned blocks back to the system; torch would keep those of every size. Raises as `to_host`."""
+        """Return unused pinned blocks to the system; torch would keep blocks of every size. Raises as `to_host`."""
         self._waiter.wait_stream(torch.cuda.current_stream(device), "the last update")  # freeing has no deadline
         empty_host_cache()
 

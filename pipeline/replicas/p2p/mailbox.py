@@ -4,7 +4,7 @@
     coordinator --update, lose--> | generations, lost peers | --wakes--^  GroupBroken: a part's sender is lost
 
 A pipeline's generation grows when it is declared lost, and parts from older generations are dropped (fencing). The
-rounds of a stream ascend, so parts of rounds before the oldest open one are dropped too.
+rounds of a stream ascend, so parts of rounds before the oldest open round are dropped too.
 """
 
 from __future__ import annotations
@@ -62,9 +62,9 @@ class Mailbox:
         self._missing: list[set[PartKey]] = []  # one set per thread in `collect`
         self._gave_up: dict[tuple[int, int, int], int] = {}  # (sender, stream, round) -> the pipeline that was lost
         self._active: defaultdict[int, list[int]] = defaultdict(list)  # stream -> rounds
-        self._floors: dict[int, int] = {}  # stream -> the round below which all are over
+        self._floors: dict[int, int] = {}  # stream -> its oldest round that is not over
         self._closed = False
-        self._error: Exception | None = None  # from a reader thread
+        self._error: Exception | None = None  # first unexpected error of a reader thread
         self._changed: Changed = changed or threading.Condition()
 
     # membership
@@ -88,7 +88,7 @@ class Mailbox:
         """Mark a pipeline as lost, on the coordinator's decision, until `update` lists it again.
 
         Args:
-            before: its new generation, if known; then a delayed `update` cannot revive an older one.
+            before: the pipeline's new generation, if known; then a delayed `update` cannot revive an older generation.
         """
         with self._changed:
             if self._known is not None:
@@ -211,7 +211,7 @@ class Mailbox:
             members: the round's pipelines, with their generations at its start.
             deadline: a time of the mailbox's clock.
             probe: whether the connection to a pipeline is broken; polled every `PROBE_S`.
-            renew: returns the deadline anew; polled likewise.
+            renew: returns the current deadline; also polled every `PROBE_S`.
 
         Raises:
             GroupBroken: a missing part's sender is lost, or a member aborted the round.
@@ -233,13 +233,13 @@ class Mailbox:
                 if self._wait(missing, min(PROBE_S, deadline - now)):
                     continue
             for sender in {key.sender for key in missing}:
-                if probe(sender):  # not under the lock: it takes others
+                if probe(sender):  # outside the lock, since `probe` takes other locks
                     self.cut(sender, members[sender], members[self.pipeline])
             if renew is not None:
                 deadline = renew()
 
     def peek(self, key: PartKey) -> Tensor | None:
-        """The part if it has come; it stays for `collect`."""
+        """Return the part if it has arrived, leaving it for `collect`."""
         with self._changed:
             return self._parts.get(key)
 

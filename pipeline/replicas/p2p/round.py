@@ -38,7 +38,7 @@ class Round:
 
     Attributes:
         generations: the members, in order, with their generations when the group was formed.
-        began: when it was opened, or last made progress.
+        began: when the round was opened, or last made progress.
     """
 
     def __init__(
@@ -105,7 +105,7 @@ class Round:
         """View the bytes from a sender with the dtype of `like`.
 
         Raises:
-            ValueError: they are not `numel` elements, by default as many as `like` has.
+            ValueError: the bytes are not `numel` elements, by default as many as `like` has.
         """
         nbytes = like.nbytes if numel is None else numel * like.itemsize
         if memory.nbytes != nbytes:
@@ -120,7 +120,7 @@ class Round:
         return self._mailbox.peek(PartKey(sender, self.number, part, self.stream))
 
     def check(self, senders: Iterable[int]) -> None:
-        """Raise `GroupBroken` if one of these members is lost, or if a member has given the round up."""
+        """Raise `GroupBroken` if one of these members is lost, or if a member has aborted the round."""
         self._mailbox.check([PartKey(sender, self.number, 0, self.stream) for sender in senders], self.generations)
 
     def abort_round(self, lost: int) -> None:
@@ -133,7 +133,7 @@ class Round:
 
 
 def others_in_turn(members: Sequence[int], pipeline: int) -> tuple[int, ...]:
-    """Return the other members, starting after `pipeline`, so that not all send to the same one first.
+    """Return the other members, starting after `pipeline`, so that not all send to the same member first.
 
     >>> others_in_turn((0, 2, 5, 7), 5)
     (7, 0, 2)
