@@ -1,6 +1,6 @@
 """The names and sizes of the codecs between hosts, for jobs, plans and the simulator. Does not import torch.
 
-All-reduce rounds gradients with them. Partial reduce, AD-PSGD and plain local SGD round weights.
+All-reduce rounds gradients with these codecs. Partial reduce, AD-PSGD and plain local SGD round weights.
 """
 
 from __future__ import annotations
@@ -10,14 +10,14 @@ from collections.abc import Iterable, Sequence
 
 BF16 = "bf16"
 INT8 = "int8"
-CODECS = (BF16, INT8)  # the values of --compressor that these take
+CODECS = (BF16, INT8)  # the values of --compressor that these synchronisers accept
 
-BLOCK = 256  # the gradients that share a scale under int8
-ROW_BYTES = BLOCK + 4  # their levels and their scale
-EXACT_SHARE = 0.05  # int8 may send this much more, to keep the smallest matrices exact
-EXACT_BYTES = 64 << 10  # or this much, if that is more
+BLOCK = 256  # number of elements that share a scale under int8
+ROW_BYTES = BLOCK + 4  # one block's int8 levels and its scale
+EXACT_SHARE = 0.05  # int8 may send this fraction more, to keep the smallest matrices exact
+EXACT_BYTES = 64 << 10  # int8 may always send this many extra bytes, whatever EXACT_SHARE allows
 BUCKET_BYTES = 4 << 20
-CODEC_BUCKET_BYTES = 25 << 20  # under NCCL, where each bucket costs a codec's launches; DDP's default
+CODEC_BUCKET_BYTES = 25 << 20  # bucket size under NCCL, where each costs a codec's launches; DDP's default
 
 # With this variable, all-reduce divides the pipelines between N hosts, so that one machine can check the codecs.
 PRETEND_HOSTS = "HETURUN_PRETEND_HOSTS"
@@ -33,7 +33,7 @@ def codec_in_effect(codec: str | None, *, hosts: int, nccl: bool) -> str | None:
 def exact_limit(matrices: Iterable[tuple[int, int]]) -> int:
     """Return the most elements of a matrix that travels exactly under int8; 0 if none does.
 
-    Heads and input layers are small, and their gradients often differ so much in size that many would always round to
+    Heads and input layers are small, and their gradients often differ so much in scale that many would always round to
     zero. The limit is the highest that `EXACT_SHARE` or `EXACT_BYTES` pays for. Equal sizes are treated alike.
 
     Args:
@@ -43,7 +43,7 @@ def exact_limit(matrices: Iterable[tuple[int, int]]) -> int:
     (4096, 0)
     """
     int8_bytes = 0
-    further_bytes = Counter[int]()  # by size
+    further_bytes = Counter[int]()  # extra bytes for sending exactly, by matrix size
     for numel, itemsize in matrices:
         message_bytes = numel * ROW_BYTES // BLOCK
         int8_bytes += message_bytes
@@ -60,7 +60,7 @@ def exact_limit(matrices: Iterable[tuple[int, int]]) -> int:
 
 
 def describe_exact_limit(limit: int, sizes: Sequence[int], *, codec: str = INT8, sent: str = "gradients") -> str:
-    """Return the start-up line on what a codec spares, given the elements of each trained matrix."""
+    """Return the start-up line on which tensors a codec leaves exact, given the elements of each trained matrix."""
     exact = sum(numel <= limit for numel in sizes)
     if exact == len(sizes):
         return f"{codec}: this model is so small that all its {sent} travel exactly"

@@ -50,12 +50,12 @@ class Attempt:
         depths: the workers of each pipeline.
         partitions: the blocks per stage of each pipeline.
         microbatches: the micro-batches per batch of each pipeline.
-        batch_sizes: their shares of the global batch; by default, in proportion to the micro-batches.
+        batch_sizes: each pipeline's share of the global batch; by default, in proportion to the micro-batches.
         schedule: replaces --pipeline.
         resumes: whether an earlier attempt has made the --checkpoint directory this job's own.
         trained_s: the seconds for which earlier attempts have trained.
         relaunches: how many attempts came before this one.
-        only_measures: its one worker reports the model's costs to the planner, and exits without training.
+        only_measures: whether the attempt's one worker only reports the model's costs to the planner, without training.
 
     Raises:
         ValueError: a value has the wrong type or is out of range, or the lists describe different pipelines.

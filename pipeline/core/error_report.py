@@ -11,9 +11,9 @@ from typing import NamedTuple
 
 from pipeline.errors import PeerLost, TooFewReplicas, UserError, one_line
 
-GPU_ERROR = re.compile(r"(?:CUDA|HIP) error: .*|Cuda failure .*")  # in the words of torch, and of NCCL
-OUTAGE_CLASS = re.compile(r"Timeout|Connect")  # requests, httpx and botocore do not derive theirs from Python's
-BAD_SAMPLE = "BadSample"  # among a report's classes: one sample cannot be read, although others can
+GPU_ERROR = re.compile(r"(?:CUDA|HIP) error: .*|Cuda failure .*")  # matches torch's messages and NCCL's
+OUTAGE_CLASS = re.compile(r"Timeout|Connect")  # requests, httpx and botocore do not subclass Python's own errors
+BAD_SAMPLE = "BadSample"  # pseudo-class in a report: one sample cannot be read, although others can
 _BAD_SAMPLE_ATTRIBUTE = "heturun_bad_sample"
 
 
@@ -21,7 +21,7 @@ class ErrorReport(NamedTuple):
     """The cause of a failure.
 
     Attributes:
-        message: the one line that names it.
+        message: one line that names the cause.
         classes: the names of the exception's class and of its base classes; none for a native crash.
     """
 
@@ -34,12 +34,12 @@ class ErrorReport(NamedTuple):
 
     @property
     def is_outage(self) -> bool:
-        """Whether it is a timeout or a connection error."""
+        """Whether the exception is a timeout or a connection error."""
         return any(OUTAGE_CLASS.search(name) for name in self.classes)
 
     @property
     def line(self) -> str:
-        """The error as the user is told it.
+        """The error as it is shown to the user.
 
         >>> ErrorReport("7", ("KeyError", "LookupError")).line
         'KeyError: 7'
@@ -71,12 +71,12 @@ def mark_bad_sample(error: object, text: str) -> None:
 
 
 def bad_sample_of(error: object) -> str:
-    """Return the line of `mark_bad_sample`, or ""."""
+    """Return the line that `mark_bad_sample` has attached to an exception, or ""."""
     return str(vars(error).get(_BAD_SAMPLE_ATTRIBUTE, ""))
 
 
 def error_chain(error: BaseException) -> Iterator[BaseException]:
-    """Yield an exception, and then those that have led to it."""
+    """Yield an exception, and then the exceptions that have led to it."""
     seen = set()
     link: BaseException | None = error
     while link is not None and id(link) not in seen:
@@ -88,7 +88,7 @@ def error_chain(error: BaseException) -> Iterator[BaseException]:
 def find_gpu_error(error: BaseException) -> ErrorReport | None:
     """Return the earliest error of this process's GPU in a chain of exceptions.
 
-    Such an error sticks, so the code that cleans up after it raises further ones, among them the loss of a peer.
+    A GPU error is sticky, so the code that cleans up after it raises further errors, among them the loss of a peer.
     """
     earliest = None
     for link in error_chain(error):

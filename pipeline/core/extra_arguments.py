@@ -12,7 +12,7 @@ from pipeline.errors import UserError
 USER_ARGS = "HETURUN_ARGS"  # the user's flags; the command line overrides them
 ADDED_ARGS = "HETURUN_ADDED_ARGS"  # the launcher's flags, such as --dry-run; they override the command line
 COLUMNS = "HETURUN_COLUMNS"  # the width of the launcher's terminal
-SPLIT_SEED = "HETURUN_SPLIT_SEED"  # drawn by the launcher, for a program under --split that sets none
+SPLIT_SEED = "HETURUN_SPLIT_SEED"  # seed drawn by the launcher, for a program under --split that sets no seed
 STARTED_FOR = "HETURUN_STARTED_FOR"  # JSON: the options from which the launcher derived the processes, and the chief
 NO_ENCRYPTION = "HETURUN_NO_ENCRYPTION"
 NO_PLOTS = "HETURUN_NO_PLOTS"
@@ -20,12 +20,12 @@ NO_STANDBY = "HETURUN_NO_STANDBY"
 REQUIRE_ENCRYPTION = "HETURUN_REQUIRE_ENCRYPTION"
 HOST_DIRECTORY = "HETURUN_HOST_DIRECTORY"  # under --replan: where this host keeps its state of the job
 ATTEMPT = "HETURUN_ATTEMPT"  # under --replan: the number of the attempt
-COMPARES = "HETURUN_COMPARES"  # under --max-restarts: this worker compares its program with that of its first start
+COMPARES = "HETURUN_COMPARES"  # under --max-restarts: the worker checks that its program is as at its first start
 RELAY_GATEWAY = "HETURUN_RELAY_GATEWAY"  # under --relay: the name of this host's gateway
-STANDBY = "HETURUN_STANDBY"  # for the agents: the directory of their host's standby
+STANDBY = "HETURUN_STANDBY"  # tells the agents the directory of their host's standby
 TRIAL = "HETURUN_TRIAL"  # the run is a measurement of `heturun compare`, with a state of its own (`trials.py`)
 TRIAL_TARGET = "HETURUN_TRIAL_TARGET"  # the trial stops at the first validation that meets this --target
-TRIAL_GOES_ON = "HETURUN_TRIAL_GOES_ON"  # it only checks that target, and trains to its end
+TRIAL_GOES_ON = "HETURUN_TRIAL_GOES_ON"  # the trial only checks its target, and trains to the end
 TRIAL_PROFILES = "HETURUN_TRIAL_PROFILES"  # the directory in which trials share their measurements of the blocks
 PROBE = "HETURUN_PROBE"  # a file: compare this command with the job that its host is to join, and do not train
 
@@ -40,10 +40,10 @@ def is_switched_on(environment: Mapping[str, str | None], name: str) -> bool:
 
 
 def arguments_in(environment: Mapping[str, str | None], name: str) -> list[str]:
-    """Return the words of a variable, split as a shell does.
+    """Return the arguments in an environment variable, split as a shell does.
 
     Raises:
-        UserError: its quotes are unbalanced.
+        UserError: the variable's quotes are unbalanced.
     """
     try:
         return shlex.split(environment.get(name) or "")

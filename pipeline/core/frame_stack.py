@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-# A chunk's size is doubled until the frame fits. This frame takes half of 512 KiB, and never touches it.
+# A chunk's size is doubled until the frame fits. This frame takes half of 512 KiB, and never touches that memory.
 STACK_SLOTS = 1 << 15
 
 

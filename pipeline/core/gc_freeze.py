@@ -11,8 +11,8 @@ from functools import cache
 def freeze_objects() -> None:
     """Let collections skip all objects that exist now, until `gc.unfreeze` or the exit.
 
-    Python's last collection must see them. A frozen object may refer to the script's globals, and a file that is left
-    open there would never be flushed.
+    Python's last collection must see these objects. A frozen object may refer to the script's globals, and a file that
+    is left open there would never be flushed.
     """
     gc.freeze()
     atexit.unregister(gc.unfreeze)

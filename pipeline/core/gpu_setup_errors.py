@@ -10,7 +10,7 @@ from pipeline.errors import UserError
 
 # Triton finds no compiler, or the one that it runs fails on its first C module, as it does without Python.h.
 _NO_COMPILER = re.compile(r"Failed to find C(\+\+)? compiler|Python\.h|Command .*(cuda|hip)_utils.* non-zero exit")
-# Not ncclRemoteError, which only says that a peer has gone.
+# ncclRemoteError is left out: it only means that a peer has exited.
 _NCCL_CANNOT_START = re.compile(r"nccl(System|UnhandledCuda|Internal)Error|unhandled (system|cuda) error")
 
 

@@ -1,19 +1,19 @@
-"""Let a user's stream find itself in a single process. Does not import torch.
+"""Make a user's stream believe that it runs in a single process. Does not import torch.
 
 A stream that was written for DDP asks for its rank, and yields only that rank's samples. But every pipeline takes its
-rows of one and the same stream, so the other samples would never be trained. While its code runs, it therefore sees:
+rows of the same stream, so the other samples would never be trained. While the stream's code runs, it therefore sees:
 
     torch.distributed    a default group of one rank (`single_group.py`), however the functions were imported
     os.environ           0 for each launcher's ranks, and 1 for its sizes
 
-So do the processes that it forks, and the threads that start meanwhile, for as long as they live: whose work a thread
-of a pool is doing cannot be told. All other threads, and heturun's own code, see the truth.
+So do the processes that it forks, and the threads that start meanwhile, for as long as they live: there is no way to
+know whose work a pool's thread is doing. All other threads, and heturun's own code, see the real values.
 
-What a stream has learnt earlier cannot be hidden:
+What a stream has read earlier cannot be hidden. The stored value (size is the world size), and the result:
 
     its rank                              the ranks find that their data differ
-    the size, and it asks for its rank    a warning, since it does not ask for the size
-    the size, and that it is rank 0       a warning, by the notes of `rank_reads.py`
+    the size, and it asks for its rank    a warning, since the stream does not ask for the size
+    the size, and that it is rank 0       a warning, from the reads that `rank_reads.py` records
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ _GROUP_QUESTIONS = {"rank": "get_rank", "size": "get_world_size"}
 
 
 class _Reading(NamedTuple):
-    """A thread that runs a stream's code, and the threads that there were before."""
+    """A thread that runs a stream's code, and the threads that existed before that code started."""
 
     thread: threading.Thread
     earlier_threads: list[threading.Thread]
@@ -57,9 +57,9 @@ class _Streams:
     """What is known of this process's streams.
 
     Attributes:
-        exist: whether `hide_rank_from` has been given one.
-        own_the_process: whether this is a loader process for one.
-        asked: for "rank" and "size", the variable or module that they have asked first.
+        exist: whether `hide_rank_from` has been given a stream.
+        own_the_process: whether this process is a DataLoader worker for a stream.
+        asked: for "rank" and "size", the variable or module that a stream has queried first.
         earlier_size: the result of `rank_reads.size_read_without_rank`.
         said: the kinds of line that have been printed.
     """
@@ -74,12 +74,12 @@ class _Streams:
 _streams = _Streams()
 _readings: list[_Reading] = []
 _threads_of_streams: WeakSet[threading.Thread] = WeakSet()
-_searches: list[None] = []  # one for each `streams_as_one_process` that is open
+_searches: list[None] = []  # one entry for each open `streams_as_one_process` context
 
 
 @contextmanager
 def as_one_process() -> Iterator[None]:
-    """Run a stream's code in the body."""
+    """Hide the rank and the world size from the body, which runs a stream's code."""
     _adapt_libraries()
     reading = _Reading(threading.current_thread(), threading.enumerate())
     _readings.append(reading)
@@ -94,7 +94,7 @@ def as_one_process() -> Iterator[None]:
 
 @contextmanager
 def streams_as_one_process() -> Iterator[None]:
-    """Treat likewise every `IterableDataset` that other code reads in the body, once `hide_rank_from` has got one."""
+    """Hide the rank from every `IterableDataset` that is read in the body, once `hide_rank_from` has seen a stream."""
     _searches.append(None)
     try:
         yield
@@ -112,12 +112,12 @@ def hide_rank_from(*sources: Any) -> None:
             hide_rank_from(*source.values())
         elif is_data(source, "IterableDataset"):
             admit_stream(source)
-        elif isinstance(source, sys.modules["torch.utils.data"].DataLoader):  # Accelerate's loaders pass for these
+        elif isinstance(source, sys.modules["torch.utils.data"].DataLoader):  # Accelerate's loaders match too
             hide_rank_from(source.dataset)
 
 
 def admit_stream(stream: Any) -> None:
-    """Say that the job is going to read a stream."""
+    """Record that the job is going to read a stream, and install the patches."""
     _adapt_libraries()
     _streams.exist = True
     _streams.earlier_size = _streams.earlier_size or rank_reads.size_read_without_rank(stream)
@@ -125,7 +125,7 @@ def admit_stream(stream: Any) -> None:
 
 @dataclass(frozen=True)
 class RankHidingInit:
-    """A `worker_init_fn` for the loader of a stream, whose processes need not be forks. It then calls the user's."""
+    """A `worker_init_fn` that hides the rank in a stream's loader processes, forked or not, then calls `users_init`."""
 
     users_init: Callable[[int], None] | None = None
 
@@ -140,7 +140,7 @@ class RankHidingInit:
 
 
 def explain_answers() -> None:
-    """Say once what a stream has been told, if it has asked. Call this after it has yielded a sample."""
+    """Log once which rank or size a stream was given, if it has asked. Call this after it has yielded a sample."""
     name = _streams.earlier_size
     if name is not None and _is_first_time("warning"):
         logger.warning(
@@ -193,7 +193,7 @@ def _note_question(subject: str, source: str) -> None:
 
 
 def _note_question_to_group(subject: str) -> None:
-    if rank_reads.called_function() in (None, _GROUP_QUESTIONS[subject]):  # else a collective asks
+    if rank_reads.called_function() in (None, _GROUP_QUESTIONS[subject]):  # otherwise the caller is a collective
         _note_question(subject, _GROUP)
 
 
@@ -202,7 +202,7 @@ def _note_question_to_group(subject: str) -> None:
 
 @cache
 def _adapt_libraries() -> None:
-    rank_reads.note_reads()  # first, so that it gets none of the questions that are answered here
+    rank_reads.note_reads()  # first, so that it records none of the queries that are answered here
     environ_class = type(os.environ)
     stock_getitem = patches.HIDDEN_RANK.original(environ_class, "__getitem__")
 
@@ -252,7 +252,7 @@ def _adapt_group(c10d: ModuleType) -> None:
 
     @wraps(stock_is_outside)
     def is_outside(given: Any) -> Any:
-        """Every query and collective calls this with the group that it was given."""
+        """Check the group that a query or a collective was given; all of them call this function."""
         if isinstance(given, c10d.ProcessGroup) and given is not group and is_asked_by_stream():
             raise UserError(
                 "a stream uses a process group that it was given earlier, but every pipeline reads the whole stream, "
@@ -271,7 +271,7 @@ def _adapt_group(c10d: ModuleType) -> None:
 
 
 def is_asked_by_stream() -> bool:
-    """Whether the question that is being answered comes from a stream's code."""
+    """Whether the current query for the rank or the world size comes from a stream's code."""
     if not _may_run_stream():
         return False
     frame = rank_reads.asker()
@@ -295,5 +295,5 @@ def _may_run_stream() -> bool:
 
 
 def _reads_stream(frame: FrameType) -> bool:
-    """Whether a frame is that of an `IterableDataset`'s method, or of a DataLoader that takes samples from one."""
+    """Whether a frame belongs to an `IterableDataset`'s method, or to a DataLoader that reads such a data set."""
     return frame.f_code.co_name not in rank_reads.CONSTRUCTORS and is_data(rank_reads.data_of(frame), "IterableDataset")

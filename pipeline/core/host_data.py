@@ -1,4 +1,4 @@
-"""Host data: JSON that travels among the tensors of a message, and stays in host memory wherever they go.
+"""Host data: JSON that travels among the tensors of a message, and stays in host memory wherever the tensors go.
 
 Reading it from a GPU would make the host wait for all work that is queued there. It is a uint64 vector whose bytes
 begin with `MARK`, so it is recognised after any copy, and without reading a tensor of any other dtype.

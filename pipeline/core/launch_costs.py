@@ -1,20 +1,20 @@
-"""The time that heturun's own code takes on a GPU's host, beside that of launching the model's kernels."""
+"""The time that heturun's own code takes on a GPU's host, in addition to launching the model's kernels."""
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
 MAX_QUEUED_FORWARDS = 3  # the GPU still has two micro-batches of work when the host resumes
-KERNEL_LAUNCH_S = 1e-5  # of one small operation of torch, from Python
+KERNEL_LAUNCH_S = 1e-5  # time to launch one small torch operation from Python
 
 
 class LaunchCosts(NamedTuple):
     """The training thread's seconds per action. `bench/stand_in.py --host` measured the defaults, at 2.6 GHz.
 
     Attributes:
-        pass_s: of a forward or a backward, without its blocks' `BlockCost.launch_s`.
-        message_s: of launching a send or a receive, with its header.
-        update_s: of an optimiser step.
+        pass_s: time for a forward or a backward pass, without its blocks' `BlockCost.launch_s`.
+        message_s: time to launch a send or a receive, with its header.
+        update_s: time for an optimiser step.
     """
 
     pass_s: float = 6e-4

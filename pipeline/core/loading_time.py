@@ -9,11 +9,11 @@ from pipeline.core.limits import MAX_TIMEOUT_S
 
 
 class Loading(NamedTuple):
-    """A replica's time to read a sample. It is no wait for data, which would vanish under a smaller share.
+    """A replica's time to read a sample. This is not its wait for data, which would vanish under a smaller share.
 
     Attributes:
-        sample_s: with loader processes, their reading time divided by their number.
-        in_processes: whether loader processes read, beside the computation.
+        sample_s: seconds per sample; with loader processes, their reading time divided by their number.
+        in_processes: whether loader processes do the reading, in parallel with the computation.
     """
 
     sample_s: float = 0.0
@@ -32,7 +32,7 @@ class Loading(NamedTuple):
 
     @staticmethod
     def from_values(values: Any) -> Loading:
-        """Return the loading time that JSON has made a list of; raises `ValueError` or `TypeError` for other values."""
+        """Rebuild a `Loading` from its JSON list; raises `ValueError` or `TypeError` for other values."""
         sample_s, in_processes = values
         if not 0 <= sample_s <= MAX_TIMEOUT_S:
             raise ValueError(f"a sample takes {sample_s} s to load, expected 0 to {MAX_TIMEOUT_S:g}")

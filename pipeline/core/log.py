@@ -81,7 +81,7 @@ def get_logger(name: str, *, rank_zero_only: bool = False) -> Logger:
     """Return the logger of the module `name`.
 
     Args:
-        rank_zero_only: for code that every rank runs alike. Records are dropped inside `logging_rank` of any other
+        rank_zero_only: set it for code that all ranks run. Records are dropped inside `logging_rank` of any other
             rank, and inside `muted`.
     """
     return Logger(name, rank_zero_only=rank_zero_only)
@@ -127,7 +127,7 @@ def _configured_ancestors(logger: logging.Logger) -> list[logging.Logger]:
 def _print(record: logging.LogRecord) -> None:
     """Print the bare message. The stream is looked up now, since a progress bar or a test may have replaced it."""
     line = record.getMessage()
-    if record.levelno == logging.WARNING and is_switched_on(os.environ, TRIAL):  # its hosts may not share --out
+    if record.levelno == logging.WARNING and is_switched_on(os.environ, TRIAL):  # a trial's hosts may not share --out
         line = WARNING + line.removeprefix(WARNING)
     if getattr(record, "stream", "stderr" if record.levelno >= logging.WARNING else "stdout") == "stdout":
         print_line(line)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-STAGED_SHARE = 0.08  # of a GPU's peak memory, which corrections may take while they wait for an update
+STAGED_SHARE = 0.08  # share of a GPU's peak memory that corrections may take while they wait for an update
 
 
 class Footprint(NamedTuple):
@@ -17,8 +17,8 @@ class Footprint(NamedTuple):
 
     Attributes:
         kept: state and buffers held during forwards and backwards.
-        exchange: at an update, in addition to the gradients.
-        stop: at a sync point, when the pipeline is drained and all replicas average their weights.
+        exchange: memory held at an update, in addition to the gradients.
+        stop: memory held at a sync point, when the pipeline is drained and all replicas average their weights.
         staged: corrections that a GPU holds at any time, but only up to `STAGED_SHARE` of its peak.
     """
 
@@ -31,6 +31,6 @@ class Footprint(NamedTuple):
         return Footprint(*(mine + times * more for mine, more in zip(self, other, strict=True)))
 
 
-NO_FOOTPRINT = Footprint()  # for a pipeline without replicas
-BUCKETS = Footprint(0, 0, 1)  # of all-reduce, whose buckets hold the gradients and are never freed
-BF16_BUCKETS = Footprint(0.5, 0.5, 1.5)  # and their casts. int8's buffers do not grow with the model
+NO_FOOTPRINT = Footprint()  # footprint of a pipeline without replicas
+BUCKETS = Footprint(0, 0, 1)  # all-reduce's footprint: its buckets hold the gradients and are never freed
+BF16_BUCKETS = Footprint(0.5, 0.5, 1.5)  # buckets plus their bf16 casts; int8's buffers do not grow with the model

@@ -1,7 +1,7 @@
 """What a site has set for NCCL, in the environment or in NCCL's configuration files. Does not import torch.
 
-A file never replaces a variable, so one that heturun sets would hide the site's value. The rules are those of NCCL's
-`src/misc/param.cc`: a line is NAME=VALUE, without any spaces around the name.
+A file never overrides a variable, so a variable that heturun sets would hide the site's value. The syntax follows
+NCCL's `src/misc/param.cc`: a line is NAME=VALUE, without any spaces around the name.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
-FILE_NAMES = ("nccl.conf", "rccl.conf")  # AMD's RCCL reads the second, with the same variables
+FILE_NAMES = ("nccl.conf", "rccl.conf")  # AMD's RCCL reads rccl.conf, with the same variables
 SYSTEM_DIRECTORY = Path("/etc")
 
 
@@ -33,7 +33,7 @@ def _files(environment: Mapping[str, str]) -> list[Path]:
     if environment.get("NCCL_CONF_FILE"):
         return [Path(environment["NCCL_CONF_FILE"]), *system_files]
     homes = [environment.get("HOME")]
-    with suppress(KeyError):  # in a container, the user may have no entry
+    with suppress(KeyError):  # in a container, the user may have no passwd entry
         homes.append(pwd.getpwuid(os.getuid()).pw_dir)  # where earlier releases of NCCL look
     user_files = [Path(home, f".{name}") for home in homes if home for name in FILE_NAMES]
     return [*user_files, *system_files]

@@ -13,12 +13,12 @@ from pipeline.core.nccl_config import is_configured
 
 NO_NCCL_DUPLEX = "HETURUN_NO_NCCL_DUPLEX"
 DUPLEX_REMEDY = "if NCCL hangs, leave out --nccl-duplex"
-DUPLEX_MAX_SMS = 4  # of a transfer; NCCL's `max_ctas`
+DUPLEX_MAX_SMS = 4  # most SMs per transfer; NCCL's `max_ctas`
 
-GPU_SMS = 108  # of an A100; a profile does not record them
-NVLINK_SMS = 16  # of a transfer between two A100s or H100s
+GPU_SMS = 108  # an A100's SM count; profiles do not record it
+NVLINK_SMS = 16  # SMs that a transfer between two A100s or H100s uses
 OTHER_LINK_SMS = 2
-NVLINK_BYTES_PER_S = 64e9  # a faster link is taken for NVLink, since PCIe 5.0 stays below this
+NVLINK_BYTES_PER_S = 64e9  # a faster link is assumed to be NVLink, since PCIe 5.0 stays below this
 
 
 class TransferCost(NamedTuple):

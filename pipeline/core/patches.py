@@ -2,17 +2,17 @@
 
 Most are applied only when their feature is used; docs/reference/patches.md counts them for each kind of program.
 Search for a patch's name to find its code. `tests/project/test_patches.py` looks for changes that are missing here.
-The methods that `heturun.Trainer` overrides are no patches; `hf_trainer/checks.py` checks their signatures.
+The methods that `heturun.Trainer` overrides are not patches; `hf_trainer/checks.py` checks their signatures.
 
-A patch checks that an attribute exists before it sets it. So if a library renames one, the result is an error, and not
-a change without effect.
+A patch checks that an attribute exists before it sets it. So if a library renames an attribute, the result is an
+error, and not a change without effect.
 """
 
 from pipeline.core.patching import Patch
 
 
 def used() -> list[str]:
-    """Return the names of the patches that this process has applied so far, for good or for a while."""
+    """Return the names of the patches that this process has applied so far, permanently or temporarily."""
     return [name for name, value in globals().items() if isinstance(value, Patch) and value.has_been_used]
 
 
@@ -63,7 +63,7 @@ NO_FIRST_GPU = Patch(
     "TrainingArguments select GPU 0, which would leave every rank's context on it.",
 )
 
-# --- weights in mapped files, and quantised ones
+# --- weights in mapped files, and quantised weights
 
 LARGE_SAFETENSORS = Patch(
     "transformers",

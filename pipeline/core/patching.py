@@ -20,12 +20,12 @@ class Patch:
     """A change to the modules, classes or objects of another library.
 
     Attributes:
-        library: the name under which it is imported.
+        library: the name under which the library is imported.
         targets: the attributes, separated by spaces, each as `Owner.attribute`. The owner is only for the reader.
         reason: why heturun cannot do without the change.
         assigned_in: the files under `pipeline/` that assign the attributes themselves, instead of calling `set` or
-            `applied`. That is for frequent calls, names that are computed (`Owner.*`) and objects of C++ classes.
-            They call `check` or `note` instead.
+            `applied`. This is meant for frequent calls, computed names (`Owner.*`) and objects of C++ classes.
+            Those files call `check` or `note` instead.
     """
 
     library: str
@@ -39,11 +39,11 @@ class Patch:
 
     @property
     def has_been_used(self) -> bool:
-        """Whether this process has applied it, for good or for a while."""
+        """Whether this process has applied the patch, permanently or temporarily."""
         return self in _used
 
     def note(self) -> None:
-        """Record that it is being applied."""
+        """Record that the patch is being applied."""
         _used.add(self)
 
     def check(self, owner: object, *names: str) -> None:
@@ -58,12 +58,12 @@ class Patch:
             raise missing_name(self.library, self.targets.split()[declared.index(name)])
 
     def original(self, owner: object, name: str) -> Any:
-        """Return an attribute that its replacement is going to call."""
+        """Return the original value of an attribute, for its replacement to call."""
         self.check(owner, name)
         return getattr(owner, name)
 
     def set(self, owner: object, /, **values: Any) -> None:
-        """Give a module, class or object these attributes for good."""
+        """Give a module, class or object these attributes permanently."""
         self.check(owner, *values)
         for name, value in values.items():
             _assign(owner, name, value)
@@ -91,7 +91,7 @@ class Patch:
 def _assign(owner: object, name: str, value: Any) -> None:
     if isinstance(owner, type | ModuleType) or _is_property(owner, name):
         setattr(owner, name, value)
-    else:  # its `__setattr__` may register, forward or refuse the value
+    else:  # the owner's `__setattr__` may register, forward or refuse the value
         vars(owner)[name] = value
 
 

@@ -69,7 +69,7 @@ class Group(NamedTuple):
         members: the pipelines, in ascending order.
         generations: if known, each member's generation when the group was formed. A member that was lost since then
             will not take part.
-        parts: the most that a member has proposed for a round in the background.
+        parts: the largest number of parts that any member has proposed for a background round.
     """
 
     round: int

@@ -1,6 +1,6 @@
 """Load plugins: wherever an option takes a registered name, it also takes FILE.py:NAME.
 
-    --sync ring.py:Ring       Ring from ring.py, in the working directory or else beside the script
+    --sync ring.py:Ring       Ring from ring.py, in the working directory or else next to the script
 
 Every failure is a one-line `UserError`: a missing file or name, an exception in the file, or an object of the wrong
 kind.
@@ -41,7 +41,7 @@ def load_object(given: str, *, option: str) -> Any:
 
     Args:
         given: FILE.py:NAME.
-        option: the option that gave it, such as "--sync", for error messages.
+        option: the option that named the plugin, such as "--sync", for error messages.
 
     Raises:
         UserError: the file or the name does not exist, or the file raises an exception.
@@ -59,12 +59,12 @@ def load_object(given: str, *, option: str) -> Any:
 
 
 def plugin_files() -> list[str]:
-    """Return the files that `load_object` has run. They are no modules, so `sys.modules` does not list them."""
+    """Return the files that `load_object` has run. They are not modules, so `sys.modules` does not list them."""
     return sorted(_loaded_files)
 
 
 def search_directories(script: Path | None = None) -> tuple[Path, ...]:
-    """Return where to look for plugins: the working directory, then that of `script` (default: the running one)."""
+    """Return where to look for plugins: the working directory, then the directory of `script` (default: argv[0])."""
     return Path(), (Path(sys.argv[0]) if script is None else script).parent
 
 
@@ -85,7 +85,7 @@ def run(path: Path, *, modules: Mapping[str, ModuleType] = MappingProxyType({}))
     """Run a Python file and return its globals; an exception becomes a `UserError` with the line number.
 
     Args:
-        modules: what the file gets if it imports these names.
+        modules: name -> the module that the file gets if it imports that name.
     """
     try:
         with _RUN_LOCK, _importing_from(path.parent), _providing(modules):
@@ -100,7 +100,7 @@ def run(path: Path, *, modules: Mapping[str, ModuleType] = MappingProxyType({}))
 
 @contextmanager
 def _importing_from(directory: Path) -> Iterator[None]:
-    """Put `directory` on `sys.path` temporarily, so that a plugin can import the files beside it."""
+    """Put `directory` on `sys.path` temporarily, so that a plugin can import the files next to it."""
     before = list(sys.path)
     sys.path.insert(0, str(directory))
     try:
@@ -139,7 +139,7 @@ def load_plugin(given: str, *, option: str, offered: Mapping[str, Any]) -> Calla
 
     Args:
         given: FILE.py:NAME.
-        option: the option that gave it, such as "--model", for error messages.
+        option: the option that named the plugin, such as "--model", for error messages.
         offered: the available arguments, by name.
 
     Raises:
@@ -179,7 +179,7 @@ def parse_file(path: Path) -> ast.Module:
     """Return the syntax tree of a Python file, whatever other threads parse meanwhile.
 
     Python 3.11 raises SystemError if a second `ast.parse`, as for a traceback, starts during the first. Only a garbage
-    collection lets other code run in there, so none may happen.
+    collection lets other code run during a parse, so the collector is disabled.
     """
     source = path.read_bytes()
     with _PARSE_LOCK:

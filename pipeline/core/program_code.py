@@ -1,4 +1,4 @@
-"""Tell the program's own code from that of libraries, by one rule for `fit`, --trainer and --split.
+"""Distinguish the program's own code from library code, by one rule for `fit`, --trainer and --split.
 
 The program is the package that was started, the packages that define its layers and its loss, and every file that no
 installer has put in place. So installing a program changes nothing, and nor does the directory of a library.
@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from functools import cache
 from pathlib import Path
 
-# They supply layers and commands to many programs, and have caches and threads of their own.
+# These packages supply layers and commands to many programs, and have caches and threads of their own.
 FRAMEWORKS = frozenset(
     """
     torch torchvision torchaudio torchao torchmetrics torch_geometric transformers diffusers peft trl accelerate timm
@@ -25,7 +25,7 @@ _packages: set[str] = set()
 
 
 def add_to_program(module_names: Iterable[object]) -> None:
-    """Count the packages of these modules, and the one that was started, as the program's."""
+    """Count the packages of these modules, and the package that was started, as part of the program."""
     names = {str(name).partition(".")[0] for name in (*module_names, *_started_modules())}
     _packages.update(names - FRAMEWORKS)
 

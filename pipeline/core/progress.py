@@ -26,22 +26,22 @@ from pipeline.core.startup import report_progress
 from pipeline.errors import UserError
 
 POST_EVERY_S = 0.2
-POLL_EVERY_S = 1.0  # or `POLLS` times per timeout, if that is more often
+POLL_EVERY_S = 1.0  # poll interval; shortened if needed to poll `POLLS` times per timeout
 POLLS = 8
-ANSWER_S = 0.5  # for the board to answer; a later answer counts at the next poll
+ANSWER_S = 0.5  # time for the board to answer; a later answer counts at the next poll
 TICK_S = 0.1
-IDLE_TICKS = 50  # after which the ticker's thread ends
-SLOW_PASS_SHARE = 0.02  # of the timeout; 50 faster passes in a row still fit into it
-SLOW_PASSES = 3  # of each kind, since new shapes compile again
-USERS_CODE_TIMEOUTS = 10  # for which the others wait for the user's metrics or callbacks
-_EXIT_S = 2.0  # for a write or a read in progress
+IDLE_TICKS = 50  # idle ticks after which the ticker's thread ends
+SLOW_PASS_SHARE = 0.02  # a pass is slow above this share of the timeout; 50 faster passes still fit into it
+SLOW_PASSES = 3  # slow passes reported per kind; more than 1, since new shapes compile again
+USERS_CODE_TIMEOUTS = 10  # the other ranks wait this many timeouts for the user's metrics or callbacks
+_EXIT_S = 2.0  # wait at exit for a write or a read in progress
 _UNREACHABLE = (OSError, RuntimeError, UserError)
 _PROGRESS = "progress"
 
 
 @runtime_checkable
 class SharedValues(Protocol):
-    """Strings that all ranks can write, and read without waiting for them; `LauncherClient` is one."""
+    """Strings that all ranks can write, and read without waiting for them; `LauncherClient` implements this."""
 
     def publish(self, key: str, value: str) -> None: ...
     def peek(self, keys: Sequence[str]) -> list[str]: ...
@@ -51,8 +51,8 @@ class ProgressBoard:
     """This process's access to the progress of all ranks.
 
     Attributes:
-        values: where progress is shared; None until that has been reached.
-        reach: tries to reach it before the rendezvous. It is called, and `values` is replaced, under `opening`.
+        values: the store in which progress is shared; None until it has been reached.
+        reach: tries to reach the store before the rendezvous. Calling it and replacing `values` need `opening` held.
         latest: the newest report that this process has read.
     """
 
@@ -63,14 +63,14 @@ class ProgressBoard:
         self.reach: Callable[[], SharedValues | None] = lambda: None
         self.opening = threading.Lock()
         self.latest = ""
-        self._lock = threading.Lock()  # guards the next three
+        self._lock = threading.Lock()  # guards the next three attributes
         self._unsent: str | None = None
         self._writer: threading.Thread | None = None
         self._reader: threading.Thread | None = None
         self._exiting = threading.Event()
 
     def post(self, phase: str) -> None:
-        """Note that this rank has made progress, and is now in `phase`; "" is none."""
+        """Note that this rank has made progress, and is now in `phase`; "" means no phase."""
         with self._lock:
             self._unsent = phase
             if self._writer is None or not self._writer.is_alive():
@@ -155,7 +155,7 @@ class ProgressDeadline:
         self._polled = self._began = now()
 
     def renew(self) -> bool:
-        """Start again if a rank has made progress since the last call; return whether one has."""
+        """Restart the timeout if a rank has made progress since the last call; return whether any has."""
         if self._now() < self._polled + self.poll_s:
             return False
         BOARD.refresh()
@@ -199,7 +199,7 @@ class Ticker:
                 if idle_ticks >= IDLE_TICKS:
                     self._thread = None
                     return
-            while calls:  # it keeps none, since they may hold a process group
+            while calls:  # keep no reference to the functions, since they may hold a process group
                 calls.pop()()
 
 
@@ -220,7 +220,7 @@ class SlowPasses:
             report_progress()
 
 
-_in_users_code: set[int] = set()  # threads
+_in_users_code: set[int] = set()  # IDs of the threads inside `running_users_code`
 
 
 @contextmanager

@@ -95,7 +95,7 @@ def module_of(command: Sequence[str]) -> str | None:
 
 
 def with_entry(command: Sequence[str], entry: str, *, python: str) -> list[str]:
-    """Return a command whose program is run by the module `entry`. `python` starts one that names no interpreter.
+    """Return a command whose program is run by the module `entry`, with `python` if the command names no interpreter.
 
     Raises:
         UserError: the command gives Python neither a script nor a module.
@@ -119,7 +119,7 @@ def with_trainer_entry(command: Sequence[str], *, python: str) -> list[str]:
     """Return the command that `heturun --trainer` runs.
 
     Raises:
-        UserError: the command is a launcher, or as `with_entry`.
+        UserError: the command is a launcher, or `with_entry` rejects it.
     """
     launcher = launcher_in(with_plain_module_option(command))
     if launcher is not None:
@@ -134,7 +134,7 @@ def with_split_entry(command: Sequence[str], *, python: str) -> list[str]:
     ['python3', '-u', '-m', 'heturun.split', 'train.py --device cpu']
 
     Raises:
-        UserError: as `with_trainer_entry`.
+        UserError: the command is a launcher, or `with_entry` rejects it.
     """
     if not command or module_of(command) == SPLIT_ENTRY:
         return list(command)

@@ -1,7 +1,7 @@
-"""Note which code of a worker's program reads its rank or the number of ranks. Does not import torch.
+"""Record which code of a worker's program reads its rank or the number of ranks. Does not import torch.
 
-Data that the program has divided by such a number look healthy on each rank. The notes change no answer. They decide
-on the warnings of `core/hidden_rank.py`, about a stream, and of `api/own_batches.py`, about a loop's own loader.
+Data that the program has divided by such a number look healthy on each rank. Recording changes no value. The records
+drive the warnings of `core/hidden_rank.py`, about a stream, and of `api/own_batches.py`, about a loop's own loader.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ GROUP_SIZE = "the size of the process group"
 _NO_GROUP = "that there is no process group"
 
 OUR_PACKAGES = ("pipeline", "heturun")
-# They ask for their own purposes, some at every step.
+# These libraries read the rank and the size for their own purposes, some at every step.
 FRAMEWORKS = ("transformers", "accelerate", "trl", "peft", "torch.utils.data.dataloader")
-# They only pass a question on.
+# These modules only forward a query from their caller.
 _MESSENGERS = (
     "os", "collections.abc", "_collections_abc", "torch.distributed", __name__, "pipeline.core.hidden_rank",
     "pipeline.core.single_group", "pipeline.unchanged.hidden_group", "pipeline.unchanged.script_barriers",
@@ -49,12 +49,12 @@ _SHARED_FILE = "heturun-size-read-by-a-loader-process"
 
 
 class _Read(NamedTuple):
-    """That the code of `module` has read `name`.
+    """A record that the code of `module` has read `name`.
 
     Attributes:
-        by_script: whether that module is the user's own, and no installed library.
-        by_data: whether a data set or a sampler has called it.
-        under_construction: the classes whose constructors have called it.
+        by_script: whether that module is the user's own, and not an installed library.
+        by_data: whether a data set or a sampler has called that code.
+        under_construction: the classes whose constructors have called that code.
     """
 
     name: str
@@ -69,12 +69,12 @@ class _Read(NamedTuple):
 
 
 _reads: set[_Read] = set()
-_shared_files: list[int] = []  # at most one, from `watch_loaders` on
+_shared_files: list[int] = []  # holds at most one descriptor, which `watch_loaders` opens
 
 
 @cache
 def note_reads() -> None:
-    """Begin to note the program's reads."""
+    """Start recording the program's reads."""
     environ_class = type(os.environ)
     stock_getitem = patches.RANK_READS.original(environ_class, "__getitem__")
 
@@ -124,12 +124,12 @@ def _note(name: str) -> None:
 
 
 def true_value(name: str) -> str | None:
-    """Return a variable of the environment, whoever asks, and without a note."""
+    """Return the real value of an environment variable, whoever asks, without recording the read."""
     value = os.environb.get(os.fsencode(name))
     return None if value is None else os.fsdecode(value)
 
 
-# --- what the notes show
+# --- what the records show
 
 
 def size_read() -> str | None:
@@ -139,7 +139,7 @@ def size_read() -> str | None:
 
 
 def size_read_by_data() -> str | None:
-    """Likewise for data sets and samplers alone; after `watch_loaders`, also for those in loader processes."""
+    """Like `size_read`, for data sets and samplers only; after `watch_loaders`, also in loader processes."""
     names = [read.name for read in tuple(_reads) if read.is_of_size and read.by_data]
     for descriptor in _shared_files:
         names += os.pread(descriptor, 4096, 0).decode().splitlines()
@@ -149,8 +149,8 @@ def size_read_by_data() -> str | None:
 def size_read_without_rank(stream: Any) -> str | None:
     """Return the name of a number of ranks by which a stream may be "rank 0 of N" on every rank, if there is one.
 
-    Either a stream's constructor has read it, or the script, which has also looked for a process group before there
-    was one. Code that has read its rank from the environment too gives the ranks different shares, which they notice.
+    Either a stream's constructor has read the number, or the script has, and also looked for a process group before one
+    existed. Code that also reads its rank from the environment gives the ranks different shares, which they notice.
     """
     reads = tuple(_reads)
     of_streams = [read for read in reads if any(_is_class_of(stream, kind) for kind in read.under_construction)]
@@ -171,7 +171,7 @@ def _is_class_of(stream: Any, kind: type) -> bool:
 
 
 def watch_loaders() -> None:
-    """From now on, also note what this process's loader processes read, and who asks the process group for its size."""
+    """From now on, also record what this process's loader processes read, and who queries the process group's size."""
     note_reads()
     if not _shared_files:
         with suppress(OSError):
@@ -179,7 +179,7 @@ def watch_loaders() -> None:
 
 
 def _tell_parent(name: str) -> None:
-    """Write to the file of the parent's `watch_loaders`. Only a fork inherits it, so it is found by its name."""
+    """Write to the file of the parent's `watch_loaders`. Only forks inherit that file, so it is found by its name."""
     processes = sys.modules.get("multiprocessing.process")
     parent = None if processes is None else processes.parent_process()
     if parent is None:

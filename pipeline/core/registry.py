@@ -1,6 +1,6 @@
 """Registries: dicts from a name to an entry that describes an implementation without importing it.
 
-`SCHEDULES`, `SYNCHRONISERS`, `MODELS`, `DATASETS` and others are each beside the code that they list. The settings, the
+`SCHEDULES`, `SYNCHRONISERS`, `MODELS`, `DATASETS` and others are next to the code that they list. The settings, the
 command lines, the launcher and the manual's tables read them; `load` imports an implementation.
 """
 

@@ -3,7 +3,7 @@
     outgoing    [ part for pipeline 1 ][ part for pipeline 2 ][ push ]      bytes / bandwidth each, in turn
     incoming                                                        [ pull ]      only the servers' replies
 
-The link only keeps the time. TCP connections (`replicas/p2p/frames.py`) and all-reduce (`replicas/paced_mean.py`) wait.
+The link only computes delays; TCP connections (`replicas/p2p/frames.py`) and `replicas/paced_mean.py` do the waiting.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class LinkQueue:
 
 
 class ReplicaLink:
-    """Both directions of a worker's link; the arguments are those of `LinkQueue`."""
+    """Both directions of a worker's link; takes the same arguments as `LinkQueue`."""
 
     def __init__(self, bandwidth: Callable[[float], float], now: Callable[[], float] = time.monotonic) -> None:
         self.outgoing = LinkQueue(bandwidth, now)

@@ -1,6 +1,6 @@
 """What an attempt resumes, under --max-restarts and --replan, for `fit`, the scripts and Trainer.
 
-    the first that applies                                             it resumes
+    the first condition that holds                                     the attempt resumes
     a snapshot, and an intact checkpoint that was written after it     OWN_CHECKPOINT
     a snapshot                                                         SNAPSHOT
     checkpoints that are this job's, unless --resume names others      OWN_CHECKPOINT
@@ -21,16 +21,16 @@ from typing import NamedTuple
 
 from pipeline.core.attempt import current_attempt
 
-CHECKPOINT_DIRECTORY = "checkpoint directory"  # key under which the workers publish one, once it is theirs
-RESTART_VARIABLE = "HETURUN_RESTART"  # under --max-restarts: those of the earlier attempts, as a JSON list
-LAST_SAVE = "last save"  # key: a `Save`
-ADVICE = "advice"  # key: a warning that names a checkpoint to go back to, which is kept
-KEPT_FOR_ADVICE = 3  # such checkpoints in a directory: the first and the latest
-SHARED_DIRECTORY = "shared directory"  # key: not empty once all hosts have seen the same --checkpoint directory
+CHECKPOINT_DIRECTORY = "checkpoint directory"  # key under which the workers publish a directory that they own
+RESTART_VARIABLE = "HETURUN_RESTART"  # under --max-restarts: JSON list of earlier attempts' checkpoint directories
+LAST_SAVE = "last save"  # key of the latest `Save`
+ADVICE = "advice"  # key of a warning that names a checkpoint to go back to; that checkpoint is kept
+KEPT_FOR_ADVICE = 3  # most checkpoints kept for such warnings in a directory: the first and the latest
+SHARED_DIRECTORY = "shared directory"  # key that is set once all hosts have seen the same --checkpoint directory
 
 
 class Save(NamedTuple):
-    """A checkpoint that a job has written or, with `is_resumed`, resumes. `run` is "" for a Trainer's."""
+    """A checkpoint that a job has written or, with `is_resumed`, resumes. `run` is "" for a Trainer's checkpoint."""
 
     path: str
     step: int
@@ -38,7 +38,7 @@ class Save(NamedTuple):
     is_resumed: bool = False
 
     def is_among(self, runs: Mapping[str, str]) -> bool:
-        """Return whether it is in its directory, has been set aside as damaged, or has given way to a later one.
+        """Return whether the checkpoint is in its directory, was set aside as damaged, or was replaced by a later one.
 
         Args:
             runs: the names in the directory, each with the run of its manifest; "" if it has none that can be read.
@@ -68,7 +68,7 @@ class Resume(Enum):
     """Where an attempt takes its state from."""
 
     AS_ASKED = auto()  # what the script names, if anything
-    OWN_CHECKPOINT = auto()  # the job's newest, if it has written any
+    OWN_CHECKPOINT = auto()  # the job's newest checkpoint, if it has written any
     SNAPSHOT = auto()
 
 
@@ -83,7 +83,7 @@ def choose_resume(
 
     Args:
         owns_checkpoints: an earlier attempt has saved in the job's directory, or has found it free of other runs.
-        names_other_directory: --resume does. The run then finds its own checkpoints as a requeued job does.
+        names_other_directory: --resume names another directory. The run then finds its checkpoints like a requeued job.
     """
     if has_snapshot:
         return Resume.OWN_CHECKPOINT if has_later_checkpoint else Resume.SNAPSHOT
@@ -98,7 +98,7 @@ def resume_without_snapshot(environment: Mapping[str, str], *, checkpoint: str |
     if attempt is None:
         is_owned = str(checkpoint) in restart_directories(environment)
     else:
-        is_owned = attempt.is_relaunch and attempt.resumes  # not by its path, which may differ between hosts
+        is_owned = attempt.is_relaunch and attempt.resumes  # not decided by the path, which may differ between hosts
     return choose_resume(
         owns_checkpoints=checkpoint is not None and is_owned, names_other_directory=resume not in (None, "", checkpoint)
     )

@@ -59,7 +59,7 @@ class Sections(tuple[Section, ...]):
 
 
 def format_partitions(partitions: Sequence[Sequence[int]]) -> str:
-    """Return the value of --partition for these blocks per stage; pipelines that are all alike are written once.
+    """Return the value of --partition for these blocks per stage; if all pipelines are equal, only one is written.
 
     >>> format_partitions([(34,), (12, 11, 11)]), format_partitions([(2, 3), (2, 3)])
     ('34/12,11,11', '2,3')
@@ -82,7 +82,7 @@ def partition_of(partition: str | None, depths: Sequence[int], pipeline: int) ->
     """Return one pipeline's part of --partition: its counts, or a word such as balanced, which may stand for all.
 
     Raises:
-        UserError: the parts are not one for each pipeline.
+        UserError: the number of parts differs from the number of pipelines.
     """
     if partition is None or partition.isalpha() or ("/" not in partition and len(set(depths)) == 1):
         return partition

@@ -14,7 +14,7 @@ from pipeline.errors import UserError
 
 
 class ServerRing(NamedTuple):
-    """A ring of `servers` servers with `copies` copies of each shard, of which those in `lost` are unavailable."""
+    """A ring of `servers` servers with `copies` copies of each shard; the servers in `lost` are unavailable."""
 
     servers: int
     copies: int = 1

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 
 def proportional_shares(samples: int, weights: Sequence[int]) -> tuple[int, ...]:
-    """Divide samples in proportion to `weights`; those with the largest remainders get one more.
+    """Divide samples in proportion to `weights`; the shares with the largest remainders get one more sample.
 
     >>> proportional_shares(256, (24, 8)), proportional_shares(16, (1, 1, 1))
     ((192, 64), (6, 5, 5))

@@ -1,7 +1,7 @@
 """A process group of one rank, which `core/hidden_rank.py` shows to streams. Does not import torch.
 
-Gloo's would need sockets and threads, which a forked loader process cannot share, and torch's fake one leaves the
-outputs of some collectives unwritten.
+A Gloo group would need sockets and threads, which a forked loader process cannot share, and torch's fake group leaves
+the outputs of some collectives unwritten.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any, NoReturn
 from pipeline.errors import UserError
 
 NAME = "single"
-BACKEND = "gloo"  # code that asks for it is to keep its tensors on the host
+BACKEND = "gloo"  # makes code that checks the backend keep its tensors on the host
 
 # The methods that torch.distributed's functions call. Some have had other names in earlier releases.
 _IN_PLACE = "allreduce allreduce_coalesced barrier broadcast monitored_barrier reduce"
@@ -58,7 +58,7 @@ def _refuse(group: Any, *arguments: Any, **options: Any) -> NoReturn:
 
 
 def make_group(torch: ModuleType, *, on_question: Callable[[str], None]) -> Any:
-    """Return such a group, which calls `on_question` with "rank" or "size" whenever it is asked for that."""
+    """Return a one-rank group, which calls `on_question` with "rank" or "size" whenever that value is queried."""
 
     def rank(group: Any) -> int:
         on_question("rank")

@@ -45,7 +45,7 @@ def startup_phase(name: str, *, quiet: bool = False) -> Iterator[None]:
     """Log a phase, named as in "tracing the model". If it stalls, the other ranks' timeout messages name it.
 
     Args:
-        quiet: log it only at the debug level, since it is brief or has been logged before.
+        quiet: log the phase only at the debug level, since it is brief or has been logged before.
     """
     if quiet:
         logger.debug(name)
@@ -82,5 +82,5 @@ def count_progress(done: int, total: int) -> None:
 
 
 def listen_to_progress(listener: Callable[[str], None]) -> None:
-    """Call `listener`, in place of any earlier one, with the current phase or "" at every report."""
+    """Call `listener` with the current phase, or "", at every report. It replaces any earlier listener."""
     _listeners[:] = [listener]

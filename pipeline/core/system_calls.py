@@ -6,7 +6,7 @@ import ctypes
 import os
 
 _MFD_CLOEXEC = 1
-_SYS_PIDFD_OPEN = 434  # on x86-64, ARM64 and POWER; glibc has a function only from 2.36 on
+_SYS_PIDFD_OPEN = 434  # the number on x86-64, ARM64 and POWER; glibc has a wrapper only from 2.36 on
 
 
 def memfd_create(name: str) -> int:
@@ -23,12 +23,12 @@ def pidfd_open(pid: int) -> int:
 
 
 def current_umask() -> int:
-    """Return this process's umask. `os.umask` changes it for a moment, also for other threads, so it comes last."""
+    """Return this process's umask. `os.umask` changes it briefly, also for other threads, so it is only a fallback."""
     with open("/proc/self/status") as file:
         for line in file:
             if line.startswith("Umask:"):
                 return int(line.split()[1], 8)
-    umask = os.umask(0o077)  # some sandboxes show none
+    umask = os.umask(0o077)  # some sandboxes show no umask in /proc
     os.umask(umask)
     return umask
 

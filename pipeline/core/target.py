@@ -55,7 +55,7 @@ class Target(NamedTuple):
         return f"{self.metric} {sign} {self.value:.12g}"
 
     def check_metric(self, names: Collection[str], *, whose: str = "the validations") -> None:
-        """Raise `UserError` unless its metric is among a validation's."""
+        """Raise `UserError` unless the target's metric is among `names`, the metrics of a validation."""
         if self.metric not in names:
             raise UserError(f"--target {self}: {whose} have {', '.join(names)}; repeat the command with one of these")
 

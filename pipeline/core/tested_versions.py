@@ -12,10 +12,10 @@ from pipeline.errors import UserError
 
 logger = get_logger(__name__, rank_zero_only=True)
 
-TESTED_VERSIONS = {  # the first and the last; `make test-floor` and `make test-latest` run them
+TESTED_VERSIONS = {  # oldest and newest tested release; `make test-floor` and `make test-latest` run them
     "torch": ("2.9", "2.16"),
-    "transformers": ("5.15", "5.27"),  # for Trainer
-    "trl": ("1.21", "1.21"),  # the Python of `make test-floor` is too old for it
+    "transformers": ("5.15", "5.27"),  # tested for Trainer
+    "trl": ("1.21", "1.21"),  # the Python of `make test-floor` is too old for TRL
     "accelerate": ("1.4", "1.16"),
     "peft": ("0.18", "0.22"),
 }
@@ -29,7 +29,7 @@ def tested_range(library: str) -> str:
 
 @cache
 def warn_if_untested(library: str, version: str) -> None:
-    """Warn, once in a process, of a version that lies outside `TESTED_VERSIONS`."""
+    """Warn, once per process, about a version outside `TESTED_VERSIONS`."""
     first, last = TESTED_VERSIONS[library]
     if _minor_release(first) <= _minor_release(version) <= _minor_release(last):
         return
@@ -49,14 +49,15 @@ def warn_if_untested(library: str, version: str) -> None:
 
 
 def warn_if_untested_for(model: Any) -> None:
-    """Likewise for torch, for Accelerate if it is in use, and for peft if a module or `LayeredModel` has adapters."""
+    """Warn about an untested torch, Accelerate if it is in use, and peft if a module or `LayeredModel` has adapters."""
     warn_if_untested("torch", str(sys.modules["torch"].__version__))
     accelerate = sys.modules.get("accelerate")  # transformers imports it unasked
-    # Its state is empty until it is used. A release without that attribute gets the warning too.
+    # Accelerate's state is empty until it is used. A release without that attribute gets the warning too.
     if accelerate is not None and getattr(accelerate.PartialState, "_shared_state", True):
         warn_if_untested("accelerate", accelerate.__version__)
     peft = sys.modules.get("peft")  # transformers may import it unasked
-    if hasattr(model, "recipe") and not hasattr(model, "modules"):  # it was cut from the user's module
+    # a `LayeredModel` that was cut from the user's module
+    if hasattr(model, "recipe") and not hasattr(model, "modules"):
         model = model.recipe.template
     if peft is None or not hasattr(model, "modules"):
         return

@@ -20,13 +20,13 @@ from typing import Any, NamedTuple
 from pipeline.core.actions import Op
 
 COMPUTE = frozenset(op.value for op in Op if op.traits.computes)
-_TEXT = re.compile(r"(\d*)(\D*)(\d*)")  # of an action: its stage, its letters, its micro-batch
+_TEXT = re.compile(r"(\d*)(\D*)(\d*)")  # parts of an action's text: stage, letters, micro-batch
 
 
 class Span(NamedTuple):
     """One action of one worker of one pipeline, from `start` to `end` seconds.
 
-    stage: the worker's, or the first one that it holds.
+    stage: the worker's stage, or its first stage if it holds several.
     """
 
     pipeline: int
@@ -72,7 +72,7 @@ class Recorder:
     def spans(self, *, steps: int | None = None) -> list[Span]:
         """Return the spans of the last `steps` steps (default: all that are kept), oldest first.
 
-        Before the first step is closed, return those of the current step.
+        Before the first step is closed, return the spans of the current step.
         """
         recorded_steps = list(self._done) or [self._current]
         return [

@@ -2,7 +2,7 @@
 
 A training script uses `heturun.fit`, `heturun.Pipeline` or `heturun.Trainer`. Or it passes its command line to
 `parse_resnet` or `parse_bert`, and usually calls `train` or `run_recipe`. The source is parsed and never run: an
-unknown program could start real work. Calls into modules beside the script are followed, so
+unknown program could start real work. Calls into modules next to the script are followed, so
 `from train_resnet import main; main()` is a training script too. So is any program under `heturun --trainer`.
 """
 
@@ -24,11 +24,12 @@ from pipeline.errors import UserError
 
 TASK_OF_PARSER = {"parse_resnet": "resnet", "parse_bert": "bert"}
 API_CALLS = frozenset({"heturun.fit", "heturun.Pipeline"})
-NOT_OPTIONS = (  # keywords of those calls that are no flags, or that only act on a run's metrics
+NOT_OPTIONS = (  # keywords of those calls that are not flags, or that only act on a run's metrics
     *("model", "data", "val", "test", "loss", "count", "collate", "scheduler", "argv", "label_names", "callbacks"),
     *("report_to", "metric_for_best_model", "load_best_model_at_end", "early_stopping_threshold"),
 )
-TRAINERS = frozenset({"Trainer", "Seq2SeqTrainer", "adapt_trainer"})  # a script may choose their module when it runs
+# matched by bare name: a script may pick the module at run time
+TRAINERS = frozenset({"Trainer", "Seq2SeqTrainer", "adapt_trainer"})
 MAX_SOURCE_BYTES = 1_000_000  # larger files on a command line are data
 
 
@@ -37,12 +38,12 @@ class TrainingScript(NamedTuple):
 
     Attributes:
         position: index of the script in the command; its options follow it.
-        path: its source file.
-        tasks: the tasks whose options it parses, "resnet", "bert" or "fit".
-        calls_train: whether it calls `train` or the API, which only estimates memory under --dry-run.
-        uses_trainer: whether it trains through transformers' Trainer, whose arguments fill its command line.
-        is_adapted: whether it runs under --trainer. Its source may then be missing on this machine.
-        is_installed: whether it is a console script or an installed module, and so has no project files beside it.
+        path: the script's source file.
+        tasks: the tasks whose options the script parses, "resnet", "bert" or "fit".
+        calls_train: whether the script calls `train` or the API, which only estimates memory under --dry-run.
+        uses_trainer: whether the script trains through transformers' Trainer, whose arguments fill its command line.
+        is_adapted: whether the script runs under --trainer. Its source may then be missing on this machine.
+        is_installed: whether it is a console script or an installed module, and so has no project files next to it.
     """
 
     position: int
@@ -60,7 +61,7 @@ class TrainingScript(NamedTuple):
         return read_api_call(self.path)
 
     def own_flags(self) -> set[str]:
-        """Return the flags that the script defines; under --trainer, also those of the project's modules it imports."""
+        """Return the flags that the script defines; under --trainer, also the flags of project modules it imports."""
         flags = declared_flags(self.path)
         if self.is_adapted:
             for path in imported_files(self.path):
@@ -123,7 +124,7 @@ def _find_module(name: str, roots: Sequence[str | Path], of_package: str) -> Pat
 
 
 def imported_files(script: Path) -> Iterator[Path]:
-    """Yield the modules that a script imports from beside it, from its own package or, as a console script, at all."""
+    """Yield the modules that a script imports from its directory or package; for a console script, from anywhere."""
     is_console_script = script.suffix != ".py"
     roots = [script.parent]
     for package in script.parents:
@@ -185,11 +186,11 @@ class ApiCall(NamedTuple):
     """What the source shows of a script's first call of `fit` or `Pipeline`.
 
     Attributes:
-        keywords: option -> its command-line arguments, for those whose value is a literal or a constant of the module.
-        unknown: the other options; "**" for unpacked ones, or if the call is in another module.
-        has_own_flags: whether it passes `argv=`, so that its command line may hold flags that are not heturun's.
-        reads_command_line: whether heturun's flags may be given there.
-        is_own_loop: whether it is a call of `Pipeline`.
+        keywords: option -> its command-line arguments, for options whose value is a literal or a module constant.
+        unknown: the other options; "**" for unpacked keywords, or if the call is in another module.
+        has_own_flags: whether the call passes `argv=`, so that the command line may hold flags that are not heturun's.
+        reads_command_line: whether heturun's flags may be given on the command line.
+        is_own_loop: whether the call is to `Pipeline`.
     """
 
     keywords: Mapping[str, Sequence[str]]
@@ -252,7 +253,7 @@ def _resolved(node: ast.expr, imports: Mapping[str, str]) -> str:
 
 
 def as_training_script(script: str | Path | TrainingScript) -> TrainingScript:
-    """Return the training script in a file, or one that is given; raise `UserError` if the file has none."""
+    """Return the training script in a file, or pass a `TrainingScript` through; raise `UserError` if there is none."""
     if isinstance(script, TrainingScript):
         return script
     recognised = find_training_script([str(script)], Path())

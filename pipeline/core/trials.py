@@ -1,4 +1,4 @@
-"""What keeps a trial of `heturun compare` away from the state of the run whose command it measures."""
+"""Isolate a trial of `heturun compare` from the state of the run whose command it measures."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from typing import Any
 
 from pipeline.core.extra_arguments import TRIAL, TRIAL_TARGET, is_switched_on
 
-CHECKPOINT = "checkpoint"  # in a trial's directory
-OWN_PATHS = {"checkpoint": CHECKPOINT, "export": "model.safetensors", "trace": "trace"}  # by field of the settings
+CHECKPOINT = "checkpoint"  # name of the checkpoint directory inside a trial's directory
+OWN_PATHS = {"checkpoint": CHECKPOINT, "export": "model.safetensors", "trace": "trace"}  # settings field -> path
 
 
 def with_own_state(options: Mapping[str, Any], environment: Mapping[str, str]) -> dict[str, Any]:
-    """Return a run's options; in a trial, with all that it writes or resumes below its --out.
+    """Return a run's options; in a trial, every path that the run writes or resumes from is moved below its --out.
 
     The workers do this, since the launcher cannot know what a script computes.
 

@@ -1,7 +1,7 @@
 """The file in --out to which a job's workers add their warnings, and the error that has ended the job.
 
-`heturun compare` reports them. The file exists only if there are any, and a failure to write it is ignored, since all
-its lines are printed too.
+`heturun compare` reports them. The file exists only if it has any lines, and a failure to write it is ignored, since
+all its lines are printed too.
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ WARNINGS_FILE = "warnings.txt"
 WARNING = "warning: "
 ERROR = "error: "
 MAX_UNWRITTEN = 100
-# The start-up lines that say that a compressor does nothing. They are recorded too, since a comparison would credit it.
+# Start-up lines that say that a compressor does nothing. They are recorded too, or a comparison would credit it.
 NOT_COMPRESSED = re.compile(
     r"--compressor \S+ nothing is compressed.*"
     r"|(?:int8|bf16): this model is so small.*"
     r"|--activation-compression \S+ does nothing.*"
 )
 
-# No lock guards these, since a signal's handler or a forked loader process may warn.
-_unwritten = deque[str](maxlen=MAX_UNWRITTEN)  # those of start-up
+# No lock guards these two variables, since a signal's handler or a forked loader process may warn.
+_unwritten = deque[str](maxlen=MAX_UNWRITTEN)  # warnings from before recording starts
 _recording_in: list[Path] = []
 
 
@@ -36,7 +36,7 @@ def record_warning(text: str) -> None:
 
 @contextmanager
 def recording_warnings(out: Path) -> Iterator[None]:
-    """Write this process's warnings so far, and those of the body."""
+    """Write this process's warnings so far, and every warning that the body logs."""
     _recording_in.append(out)
     _flush()
     try:
@@ -46,7 +46,7 @@ def recording_warnings(out: Path) -> Iterator[None]:
 
 
 def begin_file(out: Path, *, resumes: bool) -> None:
-    """Forget what an earlier job has left; a resumed one keeps its warnings. One rank calls it, before any records."""
+    """Clear an earlier job's file; a resumed job keeps its warnings. One rank calls this, before any records."""
     kept = [line for line in _lines(out) if resumes and line.startswith(WARNING)]
     with suppress(OSError):
         (out / WARNINGS_FILE).unlink()

@@ -7,7 +7,7 @@ from enum import Enum
 from typing import NamedTuple
 
 RECENT_ACTIONS = 10  # number of earlier actions in a status
-STILL_S = 1.0  # a worker that has begun no action for this long also reports its activity, and its GPU's
+STILL_S = 1.0  # after this long without a new action, a worker also reports its own and its GPU's activity
 
 
 class Activity(str, Enum):
@@ -27,10 +27,10 @@ class WorkerStatus(NamedTuple):
     """A worker's current action, its duration so far, whom it waits for, and its recent actions (newest last).
 
     Attributes:
-        line: the file and line that its training thread is at.
-        is_gpu_busy: whether its GPU has work that it has not finished.
-        begun: how many NCCL operations its GPU has reached, by a name that all ranks of those operations use.
-        timeout_s: its --timeout; 0 if that is not known.
+        line: the file and line that the worker's training thread is at.
+        is_gpu_busy: whether the worker's GPU has unfinished work.
+        begun: how many NCCL operations the GPU has reached, by a name that all ranks of those operations use.
+        timeout_s: the worker's --timeout; 0 if unknown.
     """
 
     doing: str

@@ -47,7 +47,7 @@ class Options:
 
     Attributes:
         samples, num_classes: the size of synthetic data.
-        vocab_size, sequence_length: the model's, which the data are checked against.
+        vocab_size, sequence_length: the model's values, which the data are checked against.
         rotation_degrees: the largest random rotation of CIFAR images.
         training: whether the training samples are needed. If not, validation samples may stand in for them.
         val_labels: the label file of validation images that are in no class folders.
@@ -87,7 +87,7 @@ def generator_for(*numbers: int) -> torch.Generator:
 
 
 class BatchSamples(ABC):
-    """Samples that are read a micro-batch at a time; a single one is a micro-batch of one."""
+    """Samples that are read a micro-batch at a time; a single sample is read as a micro-batch of size 1."""
 
     @abstractmethod
     def __len__(self) -> int: ...

@@ -22,7 +22,7 @@ from pipeline.loading.damaged import readable_samples
 from pipeline.loading.loader import Batch
 from pipeline.loading.seeding import seeded_for_sample
 
-ERASING = 2  # a stream of random numbers, beside those of `seeding.py`
+ERASING = 2  # IDs of random-number streams, distinct from the IDs in `seeding.py`
 MIXING = 3
 
 Keys = Sequence[tuple[int, int]]
@@ -83,7 +83,7 @@ class BatchAugmentation:
         return (self._images(images, keys), *labels)
 
     def targets(self, batch: Batch, keys: Keys) -> Batch:
-        """Return the last stage's micro-batch of the samples `keys`, to match."""
+        """Return the last stage's micro-batch of the samples `keys`, augmented to match `inputs`."""
         if self.labels_travel:
             return batch
         labels, *rest = batch
@@ -106,12 +106,12 @@ class BatchAugmentation:
 
     def _erased(self, images: Tensor, keys: Keys) -> Tensor:
         erasing = v2.RandomErasing()
-        images = images.clone()  # it may be a view of the data set
+        images = images.clone()  # the batch may be a view of the data set
         with seeded_for_sample(self.seed, ERASING, keys[0]):
             is_chosen = torch.rand(len(images), device="cpu") < self.config.random_erase
             for row in torch.nonzero(is_chosen)[:, 0].tolist():
                 box = erasing.make_params([images[row]])
-                if box["v"] is not None:  # its own `transform` would copy the zeros from the host, and so wait
+                if box["v"] is not None:  # `erasing.transform` would copy the zeros from the host, and so wait
                     images[row, :, box["i"] : box["i"] + box["h"], box["j"] : box["j"] + box["w"]].zero_()
         return images
 

@@ -1,4 +1,4 @@
-"""--fast-decode: draw the random crop first, and then decode no more of a JPEG than it needs.
+"""--fast-decode: draw the random crop first, and then decode no more of a JPEG than the crop needs.
 
     +------------+
     |   +----+   |      the rows below the crop are not decoded
@@ -6,7 +6,7 @@
     |   +----+   |      libjpeg-turbo takes its faster approximations
     +- - - - - - +      torch resizes with SIMD, and with antialiasing as Pillow does
 
-The crops are those of `RandomResizedCrop`. Pillow decodes whatever is not a plain and complete JPEG.
+The crops are the same as `RandomResizedCrop`'s. Pillow decodes whatever is not a plain and complete JPEG.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class DecodedCrop:
     """Decodes and crops an `EncodedImage` to (3, size, size) uint8, or to a PIL image."""
 
     crop: RandomResizedCrop
-    as_pil: bool = False  # on which the policies of --auto-augment are faster
+    as_pil: bool = False  # the policies of --auto-augment are faster on PIL images
 
     def __call__(self, image: EncodedImage, generator: torch.Generator) -> Image:
         frame = _baseline_frame(image.data)
@@ -79,7 +79,7 @@ class DecodedCrop:
         size = [self.crop.size, self.crop.size]
         try:
             pixels = _decoded_box(image.data, frame, box, self.crop.size)
-        except ValueError:  # Pillow reads more files, and says what is wrong with the others
+        except ValueError:  # Pillow reads more kinds of file, and explains why it cannot read the others
             return F.resized_crop(self._decoded_by_pillow(image), *box, size, antialias=True)
         resized = torch.nn.functional.interpolate(pixels[None], size, mode="bilinear", antialias=True)[0]
         return F.to_pil_image(resized) if self.as_pil else resized
@@ -120,7 +120,7 @@ def _decoded_box(data: bytes, frame: _Frame, box: tuple[int, int, int, int], siz
         fastupsample=True,
         min_height=bottom // scale,
         min_width=frame.width // scale,
-        strict=False,  # about the rows that are left over
+        strict=False,  # ignore the warning about rows that are left over
     )
     zoom = pixels.shape[1] / frame.width
     columns = slice(round(left * zoom), round((left + width) * zoom))

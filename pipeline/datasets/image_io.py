@@ -1,11 +1,11 @@
 """Decode an image file of any Pillow mode to 8-bit RGB.
 
-Pillow's convert("RGB") clips values above 255, which turns images of more than 8 bits white. Here they are scaled by
-their range:
+Pillow's convert("RGB") clips values above 255, which turns images of more than 8 bits white. Here the values are scaled
+by their range:
 
     I;16, I;16B ...           0..65535      16-bit grey, as PNG, TIFF and PGM hold it
-    I  (32-bit integers)      0..65535 from a PNG or PGM; else the smallest of 255, 65535, 2^31 - 1 that holds it
-    F  (floats)               the smallest of 1, 255, 65535 that holds it
+    I  (32-bit integers)      0..65535 from a PNG or PGM; else the smallest of 255, 65535, 2^31 - 1 that holds them
+    F  (floats)               the smallest of 1, 255, 65535 that holds them
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from PIL import ImageCms, UnidentifiedImageError
 from pipeline.errors import DamagedSample, UserError
 
 SUFFIXES = (".jpg", ".jpeg", ".png", ".ppm", ".bmp", ".pgm", ".tif", ".tiff", ".webp")
-_PREMULTIPLIED = {"La": "LA", "RGBa": "RGBA"}  # Pillow converts these to nothing else
+_PREMULTIPLIED = {"La": "LA", "RGBa": "RGBA"}  # Pillow can convert each key only to its value
 _RANGES = {"I": (255, 65535, 2**31 - 1), "F": (1, 255, 65535)}
 _NETPBM = ("PNG", "PPM")  # formats whose mode I means 16 bits
 MEGAPIXEL = 1e6
 
 
 class EncodedImages(ABC):
-    """Image files by index, wherever they are stored; calling it with an index decodes one."""
+    """Image files by index, wherever they are stored; calling the object with an index decodes that image."""
 
     @abstractmethod
     def encoded(self, index: int) -> Path | IO[bytes]:
@@ -54,7 +54,7 @@ def is_image_name(file_name: str) -> bool:
 
 
 def read_rgb(path: Path) -> Pillow.Image:
-    """Return the image in `path` as RGB; raises as `decode`."""
+    """Return the image in `path` as RGB; raises the same errors as `decode`."""
     return decode(path, place=path, convert=to_rgb)
 
 
@@ -74,7 +74,7 @@ def decode(
         most = 2 * (Pillow.MAX_IMAGE_PIXELS or 0) / MEGAPIXEL
         raise DamagedSample(str(place), f"has more than {most:.0f} million pixels", "make it smaller") from error
     except (OSError, SyntaxError, ValueError) as error:  # UnidentifiedImageError is an OSError
-        if isinstance(error, OSError) and error.errno is not None:  # the file system's, not Pillow's
+        if isinstance(error, OSError) and error.errno is not None:  # a file system error, not Pillow's
             raise unreadable(place, error) from error
         reason = "unknown format" if isinstance(error, UnidentifiedImageError) else str(error).split("\n")[0]
         raise DamagedSample(str(place), f"not a readable image ({reason})", "replace it") from error

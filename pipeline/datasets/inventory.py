@@ -4,7 +4,7 @@
                           refs/main                                   the name of the current snapshot
                           snapshots/b04c/train-00000-of-00041.parquet     a link into blobs/
 
-Names that begin with a dot are passed over. Whatever else is left out is named in the log.
+Names that begin with a dot are skipped. Whatever else is left out is named in the log.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ import xxhash
 from pipeline.core.io.formatting import plural
 from pipeline.errors import UserError
 
-SHOWN = 3  # names in a line
+SHOWN = 3  # most file names in one log line
 # Files of one size are compared by this many pieces, since an archive may take an hour to read.
 COMPARED_PIECES = 16
 PIECE_BYTES = 1 << 16
@@ -63,7 +63,7 @@ class Inventory:
             self.info(f"ignoring {_listed(paths)}: {why}")
 
     def resolve(self, directory: Path) -> Path:
-        """Return the current snapshot if `directory` is a repository in the Hub's cache, or its snapshots; else itself.
+        """Return the current snapshot if `directory` is a Hub cache repository or its snapshots/; else `directory`.
 
         Raises:
             UserError: the cache does not tell which snapshot is the current one.
@@ -91,7 +91,7 @@ class Inventory:
 
         def walk(folder: Path, above: frozenset[Path]) -> Iterator[Path]:
             real_folder = folder.resolve()
-            if real_folder in above:  # a link back up
+            if real_folder in above:  # a symlink to an ancestor
                 return
             folders, files = entries(self.resolve(folder))
             for path in sorted([*folders, *files]):
@@ -107,10 +107,10 @@ class Inventory:
         return files
 
     def distinct(self, files: Sequence[Path]) -> list[Path]:
-        """Return the files in their order, without links to and copies of another one.
+        """Return the files in their order, without links to and copies of another file.
 
         Raises:
-            UserError: one cannot be read.
+            UserError: a file cannot be read.
         """
         by_size: defaultdict[int, list[Path]] = defaultdict(list)
         original_of: dict[Path, Path] = {}
@@ -170,7 +170,7 @@ def _spanned_count(numbers: Sequence[int], first_name: str) -> int:
     >>> _spanned_count([0, 3], "wiki_0"), _spanned_count([4, 5], "train-004.tar"), _spanned_count([2019], "of-2019")
     (4, 5, 1)
     """
-    is_counter = numbers[0] <= 1 or f"0{numbers[0]}" in first_name  # and no year or size
+    is_counter = numbers[0] <= 1 or f"0{numbers[0]}" in first_name  # a counter, not a year or a size
     if not is_counter or len(numbers) == 1:
         return len(numbers)
     return numbers[-1] - min(numbers[0], 1) + 1
@@ -188,7 +188,7 @@ def _copies(paths: Sequence[Path], size: int) -> dict[Path, Path]:
 
 
 def _digest(path: Path, size: int) -> bytes:
-    """Hash evenly spaced pieces of a file, from its start to its end; they cover all of a small one."""
+    """Hash evenly spaced pieces of a file, from its start to its end; the pieces cover all of a small file."""
     last_start = max(0, size - PIECE_BYTES)
     starts = {last_start * piece // (COMPARED_PIECES - 1) for piece in range(COMPARED_PIECES)}
     digest = xxhash.xxh3_128()

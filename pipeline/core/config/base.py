@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pipeline.core.options.flags import Flag, flags_of
 from pipeline.errors import UserError
 
-TASKS = ("resnet", "bert")  # of the two scripts
+TASKS = ("resnet", "bert")  # the tasks of the two training scripts
 FIT = "fit"  # the task of `heturun.fit`, whose caller supplies the model and the data
 
 
@@ -16,8 +16,8 @@ FIT = "fit"  # the task of `heturun.fit`, whose caller supplies the model and th
 class Config:
     """A frozen group of related options, validated on construction.
 
-    A subclass declares its options with `flag`, with what they need of each other. It checks anything else in
-    `__post_init__`, which must call `super().__post_init__()`; an error there lists the `options` of a conflict that
+    A subclass declares its options, and their dependencies, with `flag`. It checks anything else in `__post_init__`,
+    which must call `super().__post_init__()`; an error there lists the `options` of a conflict that
     `pipeline.precedence` may settle. A config that needs another's fields inherits from it. `None` means "not given":
     the property or module that uses the value chooses the default.
 

@@ -1,4 +1,4 @@
-"""Config of validation within an epoch, the best checkpoint, and early stopping; the names are those of Trainer."""
+"""Config of validation within an epoch, the best checkpoint, and early stopping, under Trainer's option names."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ from pipeline.errors import UserError
 BERT_WARMUP_STEPS = 2000
 RESNET_WARMUP_EPOCHS = 1.0
 LBSGD_WARMUP_EPOCHS = 5.0
-WARMUP_LENGTHS = ("warmup_epochs", "warmup_steps", "warmup_ratio")  # fields, of which one may be given
+WARMUP_LENGTHS = ("warmup_epochs", "warmup_steps", "warmup_ratio")  # at most one of these fields may be given
 _NESTEROV = "--nesterov needs --optimizer sgd and a --momentum above 0"
 
 
@@ -29,8 +29,8 @@ class OptimizerEntry(NamedTuple):
     """A value of `--optimizer`, which `stage/optim/factory.py` builds.
 
     Attributes:
-        server_state: the keys of its state per weight; None if it cannot run on parameter servers.
-        usual_rate: the order of magnitude of its learning rates. Optimisers with the same can share a preset's rate.
+        server_state: the keys of the optimiser's state per weight; None if it cannot run on parameter servers.
+        usual_rate: the order of magnitude of its learning rates. Optimisers with equal values can share a preset's lr.
         decouples_decay: whether --weight-decay shrinks the weights directly, and is not added to the gradient.
     """
 
@@ -65,7 +65,7 @@ OPTIMIZERS = {
         "MXNet's large-batch SGD: a learning-rate warm-up (Goyal et al., 2017), or layer-wise rates (You et al., "
         "2017) under `--warmup-strategy lars`",
         _MOMENTUM,
-        usual_rate=0.05,  # of one batch, since it scales the rate itself
+        usual_rate=0.05,  # learning rate for one batch, since lbsgd scales the rate itself
     ),
     "adam": OptimizerEntry(
         "Adam (Kingma and Ba, 2015), with weight decay added to the gradient; eps defaults to 1e-8", _MOMENTS

@@ -73,7 +73,7 @@ class CheckpointConfig(Config):
 
     @property
     def resume_directory(self) -> str | None:
-        """The directory to resume from, or None for a fresh start; a bare --resume means that of --checkpoint."""
+        """The directory to resume from, or None for a fresh start; a bare --resume means the --checkpoint directory."""
         return self.checkpoint if self.resume == "" else self.resume
 
     @property
@@ -88,7 +88,7 @@ class CheckpointConfig(Config):
 
     @property
     def grace_s(self) -> float:
-        """The seconds allowed for saving after a signal: --grace, else the launcher's, else 25."""
+        """The seconds allowed for saving after a signal: --grace, else the launcher's --grace, else 25."""
         return float(os.environ.get(GRACE_VARIABLE) or DEFAULT_GRACE_S) if self.grace is None else self.grace
 
 

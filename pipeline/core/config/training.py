@@ -71,7 +71,7 @@ class DataConfig(Config):
 class TrainingConfig(Config):
     """Batch size, length of the run, validation and seed.
 
-    `batch_size` may be given as one size per pipeline. It then holds the largest, and `batch_sizes` holds all.
+    `batch_size` may be given as one size per pipeline. It then holds the largest size, and `batch_sizes` holds all.
 
     Attributes:
         nominal_batch_sizes: --batch-size for each pipeline, if the sum has since been divided anew, by a number of
@@ -79,8 +79,8 @@ class TrainingConfig(Config):
         every_sample: whether the last batch of an epoch is trained however short it is, as in `heturun.fit`.
         typed: the fields that the user has given as flags or keyword arguments, even if with their default values.
         from_preset: the fields that have their values from --preset.
-        preset_unsuited: its fields that were dropped because they do not suit the other options.
-        preset_notes: what was dropped and why, and which of its values are doubtful in this command.
+        preset_unsuited: the preset's fields that were dropped because they do not suit the other options.
+        preset_notes: what was dropped and why, and which of the preset's values are doubtful in this command.
     """
 
     preset: str | None = flag(
@@ -261,7 +261,7 @@ class PlacementConfig(Config):
 
     @property
     def encrypts(self) -> bool:
-        """Whether heturun's own tensor sockets encrypt: unless this option or the launcher's turns that off."""
+        """Whether heturun's own tensor sockets encrypt: yes, unless the script or the launcher got --no-encryption."""
         return not (self.no_encryption or is_switched_on(os.environ, NO_ENCRYPTION))
 
     @property

@@ -16,7 +16,8 @@ from pipeline.core.io.text_files import content_lines
 from pipeline.core.limits import quoted, shorten
 
 _THOUSANDS = re.compile(r"[1-9]\d{0,2},\d{3}")  # 1,200 may be 1.2 or 1200
-_FAILED_FORMULA = re.compile(r"#(N/A|NV|DIV/0!|NAME\?|[A-Z]{3,7}!)(?=[,;\t\"]|$)", re.MULTILINE)  # no comment
+# Spreadsheet errors start with #, but are not comments.
+_FAILED_FORMULA = re.compile(r"#(N/A|NV|DIV/0!|NAME\?|[A-Z]{3,7}!)(?=[,;\t\"]|$)", re.MULTILINE)
 
 
 class NumberTable(NamedTuple):

@@ -7,9 +7,9 @@ from typing import Any
 
 from pipeline.errors import UserError
 
-# Of summary.json, which the worker writes and the launcher reads. In format 1, "mixing" may lack "replicas_s".
+# Format of summary.json, which the worker writes and the launcher reads. In format 1, "mixing" may lack "replicas_s".
 SUMMARY_FORMAT = 2
-METRICS_FILE = "metrics.jsonl"  # in --out, unless --metrics names another
+METRICS_FILE = "metrics.jsonl"  # written to --out, unless --metrics names another file
 
 
 class FormatError(UserError):
@@ -23,7 +23,7 @@ def check_format(values: Any, *, newest: int, file: object) -> int:
         values: the file's content. newest: the format that this version writes. file: its name, for the error.
 
     Raises:
-        FormatError: the number is invalid, or that of a later release.
+        FormatError: the number is invalid, or belongs to a later release.
     """
     number = values.get("format", 1) if isinstance(values, dict) else 1
     if type(number) is not int or number < 1:

@@ -30,7 +30,7 @@ def numeric_table(rows: Sequence[Sequence[str]]) -> str:
 
 
 def noun_for(count: float, noun: str) -> str:
-    """Return a regular noun in the number that `count` calls for."""
+    """Return the singular or the plural of a regular noun, as `count` requires."""
     if count == 1:
         return noun
     return f"{noun}es" if noun.endswith(("s", "ch")) else f"{noun}s"
@@ -55,7 +55,7 @@ def numbered(noun: str, numbers: Sequence[object]) -> str:
 
 
 def with_current_plurals(stored: str) -> str:
-    """Return a text that an earlier release has stored as this one would write it, so that the two compare equal.
+    """Rewrite the plurals in a text that an earlier release has stored, so that it compares equal to the current text.
 
     >>> with_current_plurals("2 stage(s) x 1 pipeline(s)")
     '2 stages x 1 pipeline'

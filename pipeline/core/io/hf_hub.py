@@ -36,7 +36,7 @@ def missing_owner_hint(given: str | Path) -> str:
 
 @contextmanager
 def _without_progress_bars() -> Iterator[None]:
-    """Hide the Hub's progress bars, of which each rank would draw its own."""
+    """Hide the Hub's progress bars, which every rank would otherwise draw."""
     from huggingface_hub.utils.tqdm import are_progress_bars_disabled, disable_progress_bars, enable_progress_bars
 
     if are_progress_bars_disabled():
@@ -55,7 +55,7 @@ def fetch(name: str | Path, files: Sequence[str], *, option: str) -> Path:
 
     Args:
         name: OWNER/MODEL, optionally with @ and a branch, tag or commit.
-        files: file names or glob patterns; the last is the one without which a cached copy is of no use.
+        files: file names or glob patterns; a cached copy is usable only if it has a match for the last pattern.
         option: the option that gave `name`, for error messages.
 
     Raises:

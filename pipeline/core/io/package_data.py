@@ -6,5 +6,5 @@ from importlib.resources import files
 
 
 def package_text(package: str, name: str) -> str:
-    """Return the text of a file that lies in a package."""
+    """Return the text of a file that is stored in a package."""
     return files(package).joinpath(name).read_text(encoding="utf-8")

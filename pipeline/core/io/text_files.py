@@ -15,7 +15,7 @@ from pathlib import Path
 from pipeline.core.limits import MAX_CONFIG_BYTES, MAX_CONFIG_LINES, shorten
 from pipeline.errors import UserError
 
-_MARKS = (  # the little-endian mark of UTF-32 starts with that of UTF-16
+_MARKS = (  # UTF-32 comes first: its little-endian mark starts with UTF-16's mark
     (codecs.BOM_UTF32_LE, "utf-32"),
     (codecs.BOM_UTF32_BE, "utf-32"),
     (codecs.BOM_UTF16_LE, "utf-16"),
@@ -36,7 +36,7 @@ def read_text(path: str | Path, *, option: str = "", remedy: str = "", limit: in
 
     Args:
         path: the file.
-        option: how the user gave it, such as "--hetero"; it starts every error message.
+        option: the option that named the file, such as "--hetero"; it starts every error message.
         remedy: what to do if the file cannot be opened.
         limit: the largest size in bytes; no more is read.
 
@@ -72,7 +72,7 @@ def open_text(
 
     Args:
         path: the file.
-        option: how the user gave it, such as "--data"; it starts every error message.
+        option: the option that named the file, such as "--data"; it starts every error message.
         remedy: what to do if the file cannot be opened.
         errors: as for `open`: "replace" and "surrogateescape" let undecodable bytes pass.
 
@@ -99,7 +99,7 @@ def content_lines(text: str) -> Iterator[tuple[int, str]]:
 
 
 def encoding_of(start: bytes) -> str:
-    """Return the codec for a file that starts with these bytes. It drops the byte-order mark.
+    """Return the codec for a file that starts with these bytes. The codec drops the byte-order mark.
 
     >>> encoding_of("a".encode("utf-16")), encoding_of("ab".encode("utf-16-le")), encoding_of(b"abcd")
     ('utf-16', 'utf-16-le', 'utf-8-sig')

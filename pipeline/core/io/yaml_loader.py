@@ -69,7 +69,7 @@ def load_yaml(text: str, *, as_text: bool = False) -> Any:
     ([10, 3.1, 0.001, '12:30:00'], ['010', '3.10', 'true'])
 
     Raises:
-        ValueError: in one short line, with the place where it is known.
+        ValueError: the text is invalid or rejected; the message is one short line, with the position if known.
     """
     try:
         _check(yaml.parse(text, Loader=SafeLoader))
@@ -80,7 +80,7 @@ def load_yaml(text: str, *, as_text: bool = False) -> Any:
         raise ValueError(_explained(error, text)) from None
     except RecursionError:
         raise ValueError("not YAML: nested too deeply") from None
-    except Exception as error:  # a control character, or of a tag's constructor: !!bool x is a KeyError, and so on
+    except Exception as error:  # a control character, or an error in a tag's constructor (!!bool x: KeyError)
         raise ValueError(f"not YAML: {shorten(one_line(error), 150)}") from None
 
 
@@ -136,7 +136,7 @@ def _check(events: Iterable[yaml.Event]) -> None:
         if isinstance(event, yaml.AliasEvent):
             if any(ancestor.anchor == event.anchor for ancestor in stack):
                 raise _RefusedYaml(event, f"alias {quoted(event.anchor)} contains itself")
-            size = sizes.get(event.anchor, size)  # the loader reports an unknown one
+            size = sizes.get(event.anchor, size)  # the loader reports an unknown alias
         elif isinstance(event, yaml.ScalarEvent):
             size = sizes[event.anchor] = (1, len(event.value))
         else:

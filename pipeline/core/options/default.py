@@ -2,4 +2,4 @@
 
 
 class Default(float):
-    """The default of an option. It acts as the number, but a run may replace it with one that suits it better."""
+    """The default of an option. It acts as the number, but a run may replace it with a more suitable value."""

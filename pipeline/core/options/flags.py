@@ -37,20 +37,20 @@ class Flag:
     """Declaration of one command-line option.
 
     Attributes:
-        field: the config field that it fills; `batch_size` is `--batch-size`.
-        group: its heading in --help; "" continues the group of the flag before it.
-        tasks: the tasks that have it; empty for all.
+        field: the config field that the option fills; `batch_size` is `--batch-size`.
+        group: the option's heading in --help; "" continues the group of the previous flag.
+        tasks: the tasks that have the option; empty for all.
         task_defaults: task -> default, where that differs from `default`.
         convert: parses the text; None for a switch.
-        const: the value of the option if given without one; None if it needs one.
+        const: the value of the option if it is given without a value; None if it requires a value.
         alias: another name, written as a field.
-        choices: the valid names, or a function from the task to them.
+        choices: the valid names, or a function that returns them for a task.
         plugin, file, numbered: whether FILE.py:NAME, a path, and NAME:NUMBER are valid too.
         ge, gt: inclusive and exclusive lower bound. The upper limits are in `pipeline.core.limits`.
-        requires_sync, requires_optimizer: the synchronisers and optimisers that use it; empty for all.
-        needs: what else it needs of other options.
-        replaces: the other ways to say the same, which it removes from earlier sources of options.
-        path: whether its value may be a path, although `metavar`, `plugin` and `file` do not say so.
+        requires_sync, requires_optimizer: the synchronisers and optimisers that use the option; empty for all.
+        needs: further conditions on other options.
+        replaces: other options for the same setting, which this option removes from earlier sources of options.
+        path: whether the value may be a path, although `metavar`, `plugin` and `file` do not say so.
     """
 
     help: str
@@ -82,7 +82,7 @@ class Flag:
 
     @property
     def is_switch(self) -> bool:
-        """Whether it is off by default, and on if given without a value; --resume counts too."""
+        """Whether the option is off by default, and on if given without a value; --resume counts too."""
         return self.convert is None or self.const == ""
 
     @property
@@ -94,12 +94,12 @@ class Flag:
 
     @property
     def takes_path(self) -> bool:
-        """Whether its value may name a file or a directory."""
+        """Whether the option's value may name a file or a directory."""
         return self.path or self.plugin or self.file or self.metavar in ("FILE", "DIR")
 
     @property
     def is_dependent(self) -> bool:
-        """Whether it suits only some values of other options."""
+        """Whether the option suits only some values of other options."""
         return bool(self.needs or self.requires_sync or self.requires_optimizer)
 
     def suits_synchroniser(self, name: str) -> bool:
@@ -109,11 +109,11 @@ class Flag:
         return not self.requires_optimizer or name in self.requires_optimizer
 
     def replaced_among(self, earlier: Mapping[str, Any]) -> Collection[str]:
-        """Return the fields that it removes from these options of earlier sources."""
+        """Return the fields that this option removes from the options of earlier sources."""
         return self.replaces(earlier) if callable(self.replaces) else self.replaces
 
     def unmet_needs(self, value: object, others: Mapping[str, Any]) -> Iterator[UserError]:
-        """Yield an error for each of `needs` that `others` do not meet; a need of a field that they lack is met."""
+        """Yield an error for each of `needs` that `others` do not meet; a need of a field not in `others` is met."""
         if value == self.default:
             return
         for need in self.needs:
@@ -155,14 +155,14 @@ class Flag:
 
 
 def flag(default: T, help: str, *, task_defaults: Mapping[str, T] = MappingProxyType({}), **attributes: Any) -> T:
-    """Declare a dataclass field that a command-line option fills; `attributes` are those of `Flag`."""
+    """Declare a dataclass field that a command-line option fills; `attributes` are passed to `Flag`."""
     declared = Flag(help=help, default=default, task_defaults=task_defaults, **attributes)
     field: T = dataclasses.field(default=default, metadata={"flag": declared})
     return field
 
 
 def flags_of(config: type) -> tuple[Flag, ...]:
-    """Return the flags of a dataclass in field order; `convert` and `metavar` default to those of the field's type."""
+    """Return the flags of a dataclass in field order; the field's type gives the default `convert` and `metavar`."""
     return _cached_flags(config)
 
 

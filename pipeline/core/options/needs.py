@@ -2,8 +2,8 @@
 
     nesterov: bool = flag(False, "use Nesterov momentum", needs=(Need.one_of("optimizer", ["sgd"], PROBLEM, REMEDY),))
 
-A config refuses an option whose need is not met. `pipeline.precedence` drops it instead, if a preset has set it or a
-later source of options has taken away what it needs.
+A config refuses an option whose need is not met. `pipeline.precedence` drops the option instead, if a preset has set
+it or a later source of options has taken away what it needs.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ class Need(NamedTuple):
     """A condition on another option, which must hold if an option does not have its default.
 
     Attributes:
-        field: the other option; "synchroniser" for the one that all options together choose.
-        is_met: takes the other option's value.
-        problem, remedy: of the error. In `problem`, {given} is the option with its value, and {other} the other value.
+        field: the other option; "synchroniser" means the synchroniser that all options together choose.
+        is_met: a predicate on the other option's value.
+        problem, remedy: the error's texts. In `problem`, {given} is the option with its value, {other} the other value.
         unless: further values of the option itself that need nothing.
     """
 

@@ -25,7 +25,7 @@ SHAPES: Mapping[str, Callable[[float, float, float], float]] = MappingProxyType(
         "convex": lambda a, b, t: 1 / (1 / a + (1 / b - 1 / a) * t),
     }
 )
-POSITIVE_SHAPES = ("exponential", "convex")  # need learning rates above 0
+POSITIVE_SHAPES = ("exponential", "convex")  # these shapes need learning rates above 0
 
 
 class Piece(NamedTuple):

@@ -25,7 +25,7 @@ from pipeline.errors import UserError
 
 PRESET_VARIABLE = "HETURUN_PRESET"
 DIRECTORY = Path("config/presets")
-MAX_BYTES = 20_000  # its JSON must fit into an environment variable
+MAX_BYTES = 20_000  # largest preset file; its JSON must fit into an environment variable
 SWITCH_VALUES = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
 
 
@@ -41,7 +41,7 @@ class Preset(NamedTuple):
 
 
 def read_preset(name: str, environment: Mapping[str, str | None]) -> Preset:
-    """Return the preset with this name or path: the launcher's copy if there is one, else that of its file.
+    """Return the preset with this name or path: the launcher's copy if there is one, else read from its file.
 
     Raises:
         UserError: there is no such preset, or its file is not a mapping of flags to values.
@@ -59,7 +59,7 @@ def read_preset(name: str, environment: Mapping[str, str | None]) -> Preset:
 
 
 def _path_of(name: str) -> Path:
-    """Return a preset's file. A name is looked up in the working directory's config/, and then among those shipped."""
+    """Return a preset's file. A name is looked up in the working directory's config/, then in the shipped presets."""
     if "/" in name or name.lower().endswith((".yml", ".yaml")):
         return Path(expand_path(name, os.environ))
     paths = {}

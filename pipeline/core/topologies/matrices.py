@@ -16,7 +16,7 @@ from itertools import pairwise
 from math import isclose
 from typing import Literal
 
-Graph = tuple[frozenset[int], ...]  # the in-neighbours of each node; it is among them if it has a self-loop
+Graph = tuple[frozenset[int], ...]  # the in-neighbours of each node, including the node itself if it has a self-loop
 Matrix = tuple[Mapping[int, float], ...]  # sparse rows: in-neighbour -> weight
 Trait = Literal["balanced", "symmetric", "static", "tree"]
 

@@ -57,7 +57,7 @@ class Topology(Protocol):
 class NamedTopology:
     """A topology that is generated for a number of replicas.
 
-    If it does not exist for the number of survivors, nodes are removed from the next larger one.
+    If the topology does not exist for the number of survivors, nodes are removed from its next larger size.
 
     Attributes:
         make: node count -> matrices, or None if the topology does not exist for that count.

@@ -2,10 +2,10 @@
 
 He retired in 2015.         the last prose
 
-See also                    an English closing section goes with all that follows it
+See also                    an English closing section is dropped with all that follows it
  List of footballers.
 
-1981 births                 in any language, so do the lines after the last sentence
+1981 births                 in any language, so are the lines after the last sentence
 Living people
 """
 
@@ -16,12 +16,12 @@ from collections.abc import Sequence
 from pipeline.datasets.nlp.sentence_splitter import ends_sentence, has_final_mark
 
 CLOSING_HEADINGS = frozenset(("see also", "references", "notes and references", "further reading", "external links"))
-LONGEST_LABEL = 150  # characters of a heading or category
+LONGEST_LABEL = 150  # most characters in a heading or category
 CITATIONS = 500  # characters of sentences that may follow a closing heading, however short the article is
 
 
 def without_tail(lines: Sequence[str]) -> Sequence[str]:
-    """Return an article's lines, none of which is blank, up to its last prose. One without any stays whole."""
+    """Return an article's lines, none of which is blank, up to its last prose. An article without prose stays whole."""
     end = _closing_section(lines)
     while end and not _is_prose(lines, end - 1):
         end -= 1
@@ -44,5 +44,5 @@ def _is_prose(lines: Sequence[str], number: int) -> bool:
     line = lines[number].strip()
     if len(line) > LONGEST_LABEL or ends_sentence(line):
         return True
-    # It may end in an abbreviation, like "He lives in the U.S." and the category "People from Washington, D.C.".
+    # The line may end in an abbreviation, like "He lives in the U.S." or the category "People from Washington, D.C.".
     return has_final_mark(line) and (number == 0 or ends_sentence(lines[number - 1]))

@@ -1,4 +1,4 @@
-"""Change what is masked in BERT's samples, or tell the model where: views of a split's inputs and targets.
+"""Views of a split's inputs and targets that redraw BERT's masks, or mark the masked positions for the model.
 
 stored words      [CLS] the cat    sat [SEP]
 input_ids         [CLS] the [MASK] sat [SEP] [PAD]
@@ -30,11 +30,11 @@ from pipeline.loading.read_once import read_once
 from pipeline.models.labels import PREDICTED
 
 Keys = list[tuple[int, int]]
-_SEED_STREAM = 3  # beside those of the two splits and of a user's sampler
+_SEED_STREAM = 3  # distinct from the random streams of the two splits and of a user's sampler
 
 
 def with_marked_positions(split: Split) -> Split:
-    """Return the split with its masked positions marked in the input mask, for a head that scores only those."""
+    """Return the split with its masked positions marked in the input mask, for a head that scores no other position."""
     return replace(split, inputs=_MarkedInputs(split.inputs, split.targets))
 
 
@@ -62,7 +62,7 @@ class _MarkedInputs(BatchSamples):
 
 
 def with_dynamic_masks(split: Split, special: SpecialTokens, *, seed: int) -> Split:
-    """Return the split with new masks in every epoch but the first, of as many tokens as the stored ones.
+    """Return the split with new masks in every epoch but the first; each masks as many tokens as the stored mask.
 
     A mask depends only on the seed, the epoch and the sample's index.
 
@@ -101,7 +101,7 @@ class _DynamicMasks:
         priority, treatment, replacement = self._uniform(keys, words.shape[1])
 
         priority[~is_word] = np.inf
-        count = was_masked.sum(axis=1, keepdims=True)  # below the length, since [CLS] has no label
+        count = was_masked.sum(axis=1, keepdims=True)  # less than the length, since [CLS] has no label
         is_masked = priority < np.take_along_axis(np.sort(priority, axis=1), count, axis=1)
         is_first_epoch = np.array([[epoch == 0] for epoch, _ in keys])
         random_words = self._words[(replacement * len(self._words)).astype(np.int64)]

@@ -18,8 +18,8 @@ from pipeline.datasets.nlp.wordpiece import SPECIAL
 Sentence = list[int]  # token ids
 Article = list[Sentence]
 
-NVIDIA_PREDICTIONS = 20  # for 128 tokens; shorter sequences get as many columns
-# Of the chosen words; the rest become random words.
+NVIDIA_PREDICTIONS = 20  # NVIDIA's most masked tokens at length 128; shorter sequences get as many columns
+# Shares of the chosen words that become [MASK] and that stay; the rest become random words.
 MASK_SHARE = 0.8
 KEEP_SHARE = 0.1
 

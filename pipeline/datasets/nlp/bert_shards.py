@@ -4,14 +4,14 @@
     input_mask             (rows, sequence) int8      1 up to the last [SEP], 0 on the padding
     segment_ids            (rows, sequence) int8      1 on the second sentence
     masked_lm_positions    (rows, predictions) int32  padded with 0; position 0 is [CLS] and never masked
-    masked_lm_ids          (rows, predictions) int32  the words that stood there, padded with 0
+    masked_lm_ids          (rows, predictions) int32  the original words at those positions, padded with 0
     next_sentence_labels   (rows,) int8               1: the second sentence comes from elsewhere
 
 NVIDIA's compressed chunks are thousands of rows high, so one row at random costs milliseconds. Each file is therefore
 divided into blocks of rows, which are the shards of a `ShardShuffle`. A block that is in frequent use is read whole and
 kept in memory for a while. Any other order, such as the permutation of all rows of `--shuffle rows`, reads single rows.
 
-While one window of blocks is trained, a thread opens and decompresses the next one; h5py releases the GIL for that.
+While one window of blocks is trained, a thread opens and decompresses the next window; h5py releases the GIL for that.
 """
 
 from __future__ import annotations
@@ -46,14 +46,14 @@ INPUT_KEYS = ("input_ids", "segment_ids", "input_mask")
 PREDICTION_KEYS = ("masked_lm_positions", "masked_lm_ids")
 TARGET_KEYS = (*PREDICTION_KEYS, "next_sentence_labels")
 KEYS = (*INPUT_KEYS, *TARGET_KEYS)
-# These two decide the order of the samples, which a resumed run must keep.
-BLOCK_TOKENS = 1 << 21  # the most in a block: 16,384 rows of 128
+# The next two constants decide the order of the samples, which a resumed run must keep.
+BLOCK_TOKENS = 1 << 21  # most tokens in a block: 16,384 rows of 128
 MIXED_BLOCKS = 8
-ROWS_BEFORE_WHOLE = 8  # a random order seldom asks a recent block for so many
+ROWS_BEFORE_WHOLE = 8  # rows requested before a block is read whole; a random order seldom requests so many
 LARGE_VALIDATION = 1_000_000  # samples
-OPEN_FILES = 8  # per process, for single rows
-READ_AHEAD = "read ahead"  # the name of its threads
-_CHUNK_CACHE = {"rdcc_nbytes": 32 << 20, "rdcc_nslots": 10_007}  # per key and file; holds a shard of 60000 rows
+OPEN_FILES = 8  # open files per process, for reading single rows
+READ_AHEAD = "read ahead"  # name of the read-ahead threads
+_CHUNK_CACHE = {"rdcc_nbytes": 32 << 20, "rdcc_nslots": 10_007}  # cache per key and file; holds 60000 rows
 
 
 def load(options: Options) -> Splits:
@@ -120,7 +120,7 @@ class Shards:
     """Thread-safe access to the rows of many HDF5 files by one index. Each process opens its own handles on demand.
 
     Args:
-        seed: that of the order in which the rows will be read, for `read_ahead`.
+        seed: seed of the order in which the rows will be read, for `read_ahead`.
 
     Attributes:
         shuffle: the order that uses a few blocks at a time.
@@ -137,7 +137,7 @@ class Shards:
         self.vocab_size = vocab_size
         self.sequence_length = shapes[0].length
         self.predictions = max(shape.predictions for shape in shapes)
-        self._spans: list[tuple[int, int, int]] = []  # of each block: its file, first row and end
+        self._spans: list[tuple[int, int, int]] = []  # per block: file number, first row, end row
         for number, (file, shape) in enumerate(zip(files, shapes, strict=True)):
             if shape.length != self.sequence_length:
                 raise UserError(
@@ -153,9 +153,9 @@ class Shards:
         self._files = files
         self._size = sum(shape.rows for shape in shapes)
         self._handles = ShardCache[Mapping[str, Any]](open_files)
-        self._blocks = ShardCache[_Block](3 * MIXED_BLOCKS)  # the last window, this one and the next
+        self._blocks = ShardCache[_Block](3 * MIXED_BLOCKS)  # room for the previous, current and next window
         self._seed = seed
-        self._ahead: dict[tuple[str, ...], list[int]] = {}  # by keys: the blocks that were last read ahead
+        self._ahead: dict[tuple[str, ...], list[int]] = {}  # keys -> the blocks that were last read ahead
 
     def __len__(self) -> int:
         return self._size
@@ -211,7 +211,7 @@ class Shards:
         return self._blocks.get(number, lambda _: _Block())
 
     def _fill(self, number: int, block: _Block, keys: tuple[str, ...]) -> None:
-        """Read those of a block's columns that it lacks."""
+        """Read the columns `keys` that a block still lacks."""
         file, first, end = self._spans[number]
         with _block_lock():
             missing = [key for key in keys if key not in block.columns]
@@ -334,7 +334,7 @@ def _why_unreadable(error: Exception) -> str:
     if "unable to lock file" in str(error):
         return "another program is writing it (it is locked); wait until that has ended"
     number = error.errno if isinstance(error, OSError) else None
-    if number is not None:  # the file system's, not HDF5's
+    if number is not None:  # a file system error, not HDF5's
         return f"cannot be read ({os.strerror(number)})"
     return f"not a readable HDF5 file ({error}); prepare or copy this shard again"
 

@@ -163,7 +163,7 @@ class BpttInputs:
 
     def together(self, keys: list[tuple[int, int]]) -> tuple[Tensor, ...]:
         places, starts = self.pieces.find(keys)
-        last = self.pieces.columns.shape[1] - 1  # a target only
+        last = self.pieces.columns.shape[1] - 1  # the last word is only a target
         time = min(self.pieces.length, last - int(starts.min()))
         at = (starts[:, None] + torch.arange(time)).clamp(max=last)  # the targets ignore this padding
         return self.pieces.columns[places[:, None], at], places

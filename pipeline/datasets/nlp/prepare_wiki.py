@@ -5,7 +5,7 @@
 
 The shards have the file names, keys, dtypes and compression of NVIDIA's create_pretraining_data.py. Their contents
 depend on the text, the options and the seed, but not on the number of processes. A run keeps the shards that an earlier
-one has made from the same text and options, and so resumes it.
+run has made from the same text and options, and so resumes that run.
 """
 
 from __future__ import annotations
@@ -45,21 +45,21 @@ from pipeline.datasets.nlp.wordpiece import COVERAGE, Vocabulary, load_vocabular
 from pipeline.errors import UserError
 
 COMMAND = "heturun prepare-wiki"
-WARN_ABOVE = 0.01  # fraction of all tokens
+WARN_ABOVE = 0.01  # warn if a larger fraction of all tokens is unknown or truncated
 MAX_NOT_NEXT = 0.75  # half of the pairs are drawn as random, and a lone sentence always gives a random pair
 FEWEST_JUDGED_PAIRS = 30
 MAX_PADDING = 0.5
-JUDGED_POSITIONS = 256  # many of Wikipedia's articles rightly leave the rest of a longer sequence empty
+JUDGED_POSITIONS = 256  # positions checked for padding; many Wikipedia articles cannot fill a longer sequence
 FEWEST_SHARDS = 16
-SHARD_BYTES = 8_000_000  # of text, from which on there are more shards
-VOCABULARY_BYTES = 64_000_000  # of text, beyond which a vocabulary is trained on a sample
-PROGRESS_LINE_S = 30.0  # between two lines of progress where there is no terminal
+SHARD_BYTES = 8_000_000  # text per shard; a text above FEWEST_SHARDS times this size gets more shards
+VOCABULARY_BYTES = 64_000_000  # on a larger text, a vocabulary is trained on a sample
+PROGRESS_LINE_S = 30.0  # time between two progress lines where there is no terminal
 WORK_DIRECTORY = ".prepare-wiki"
 
 
 @dataclass(frozen=True, kw_only=True)
 class Job:
-    """Options for the shards; None is derived from the text or the vocabulary.
+    """Options for the shards; an option that is None is derived from the text or the vocabulary.
 
     `test_shards` further shards are held out for validation.
     """
@@ -187,7 +187,7 @@ class _Report:
 
 @contextmanager
 def _work_directory(output: Path) -> Iterator[Path]:
-    """Create `output`, and provide a temporary directory in it. Its name is fixed, so a killed run's is reused."""
+    """Create `output`, and provide a temporary directory in it. The name is fixed, to reuse what a killed run left."""
     work = output / WORK_DIRECTORY
     try:
         work.mkdir(parents=True, exist_ok=True)
@@ -262,7 +262,7 @@ def _train(store: ArticleStore, job: Job, size: int, coverage: float, report: _R
 def _write_shards(
     store: ArticleStore, vocabulary: Vocabulary, job: Job, output: Path, processes: int, report: _Report
 ) -> list[Written]:
-    """Write the tokenizer and the shards that are not there yet, and return the statistics of all."""
+    """Write the tokenizer and the shards that are not there yet, and return the statistics of all shards."""
     paths = [output / name for name in job.file_names()]
     writer = ShardWriter(
         store=store,
@@ -280,7 +280,7 @@ def _write_shards(
     for number, path in enumerate(paths):
         written = writer.finished(path)
         if written is None:
-            path.unlink(missing_ok=True)  # it may have token ids of another vocabulary
+            path.unlink(missing_ok=True)  # the old shard may have token ids of another vocabulary
             missing[number] = path
         else:
             done[number] = written

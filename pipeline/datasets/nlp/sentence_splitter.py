@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator
 
 import regex
 
-LONGEST_ARTICLE = 2_000_000  # characters, after which text without a blank line continues as another article
+LONGEST_ARTICLE = 2_000_000  # after this many characters without a blank line, text continues as another article
 
 _HEADING = re.compile(r"^\s*(=(?: =)*|=+)\s+(\S.*?)\s+\1\s*$")
 _ENDS_SENTENCE = regex.compile(r"""[:;\p{STerm}]["'”’)\]\s]*$""")
@@ -91,7 +91,7 @@ def heading_level(line: str) -> int:
 
 
 def _may_precede_title(line: str) -> bool:
-    """False after an unfinished sentence of prose, where ` = 1 henry and capacitance C = ` is part of a formula."""
+    """Whether a title may follow. Not after unfinished prose, where ` = 1 henry and capacitance C = ` is a formula."""
     return bool(_ENDS_SENTENCE.search(line)) or heading_level(line) > 0 or len(sentences(line)) < 2
 
 
@@ -123,7 +123,7 @@ _WIKITEXT_JOINS = re.compile(r" @([-,.])@ ")
 
 
 def sentences(paragraph: str) -> list[str]:
-    """The sentences of a paragraph, in order; joined they give it back, up to white space.
+    """Return the sentences of a paragraph, in order; joined, they equal the paragraph up to white space.
 
     WikiText's ` @-@ ` is undone. Abbreviations and initials end no sentence: a wrong join costs less than a cut. Where
     a paragraph has no capitals at all, a sentence may begin with a small letter.

@@ -28,20 +28,20 @@ from pipeline.datasets.nlp.sentence_splitter import sentences
 from pipeline.datasets.nlp.wordpiece import Vocabulary
 from pipeline.errors import UserError
 
-UNFINISHED = ".unfinished"  # a file beside the shards, until all are written
-GROUP_TOKENS = 1 << 19  # of the articles that are paired and shuffled together
+UNFINISHED = ".unfinished"  # marker file that is next to the shards until all are written
+GROUP_TOKENS = 1 << 19  # tokens in a group of articles that are paired and shuffled together
 CACHED_WORDS = 1 << 16
 PIECES = 4  # --long-sentences split limits a piece to 1/PIECES of a sequence, so that both segments fit
 ROWS_PER_CHUNK = 32  # small chunks, so that reading one row decompresses little else
-_RECORD = "heturun"  # the attribute of a shard with its source and its statistics
+_RECORD = "heturun"  # the HDF5 attribute that holds a shard's source and statistics
 
 
 class Written(NamedTuple):
     """Statistics of one shard.
 
     Attributes:
-        tokens, unknown, cut: the tokens of its text: all, [UNK], and truncated ones.
-        row_tokens, masked: the tokens of its rows without the padding, and those of them that are to be predicted.
+        tokens, unknown, cut: token counts of the shard's text: all, [UNK], and truncated.
+        row_tokens, masked: the tokens in the shard's rows without the padding, and how many are to be predicted.
         not_next: the rows whose second segment is from another article.
     """
 
@@ -80,7 +80,8 @@ class ShardWriter:
         try:
             with h5py.File(path, "r", locking="best-effort") as file:
                 source, name, statistics = json.loads(file.attrs[_RECORD])
-                not_next = int(np.count_nonzero(file["next_sentence_labels"]))  # 0.4.0 did not record it
+                # shards written by 0.4.0 lack this count
+                not_next = int(np.count_nonzero(file["next_sentence_labels"]))
         except (OSError, KeyError, ValueError):
             return None
         return Written(*statistics)._replace(not_next=not_next) if (source, name) == (self.source, path.name) else None
@@ -113,7 +114,7 @@ class ShardWriter:
 
     @property
     def _room(self) -> int:
-        """The tokens of a sequence beside [CLS] and the two [SEP]."""
+        """The number of tokens in a sequence, not counting [CLS] and the two [SEP]."""
         return self.recipe.sequence_length - 3
 
     def _tokenised(self, number: int) -> Iterator[Article]:

@@ -4,7 +4,7 @@
     JSON Lines        the same, one object per line, as from WikiExtractor's --json
     text              the three forms of `sentence_splitter.articles`
 
-The last two may be compressed. Paragraphs with markup or JSON are left out, and a file that has many is refused.
+The last two may be compressed. Paragraphs with markup or JSON are left out, and a file with many of them is refused.
 """
 
 from __future__ import annotations
@@ -35,16 +35,16 @@ from pipeline.datasets.nlp.sentence_splitter import LONGEST_ARTICLE, articles, h
 from pipeline.errors import UserError, first_line
 
 FORMATS = "plain text, JSON Lines or Parquet"
-MAX_MARKUP = 0.3  # of a file's characters
-NEGLIGIBLE_MARKUP = 0.01  # of all characters read so far
-JUDGED_AFTER = 1 << 20  # characters; a shorter file is judged at its end
+MAX_MARKUP = 0.3  # largest share of a file's characters in paragraphs with markup
+NEGLIGIBLE_MARKUP = 0.01  # markup up to this share of all characters read so far never rejects a file
+JUDGED_AFTER = 1 << 20  # characters read before a file's markup is checked; a shorter file is checked at its end
 ROWS_AT_ONCE = 256
 
 Records = Iterator[tuple[str, str]]  # titles and texts
 
 _EXTRACT = "extract the text with WikiExtractor, or give the Parquet files of wikimedia/wikipedia on the Hub"
 _AS_JSON_LINES = 'give JSON Lines, one object with a "text" on each line'
-_NOT_DATA = re.compile(  # what lies beside the data in a download, a saved data set or an earlier --output
+_NOT_DATA = re.compile(  # files next to the data in a download, a saved data set or an earlier --output
     r"(models|spaces)--.*|CACHEDIR\.TAG|version\.txt|(README|LICEN[CS]E)(\..*)?|.*\.(py|log|lock|hdf5)|vocab\.txt"
     r"|(dataset_infos?|dataset_dict|state|tokenizer|tokenizer_config)\.json"
 )
@@ -65,7 +65,7 @@ _MARKUP = re.compile(
     r'|\{ ?"|"\w+": ?["\[{]|\\u[0-9a-f]{4}|\\n[A-Z\\]'  # JSON's objects and escapes
 )
 _ENTITY = re.compile(r"&(?:amp;)*#?\w{2,8};")
-_LINK = re.compile(r'<a href="[^"]*">|</a>')  # of WikiExtractor's --links
+_LINK = re.compile(r'<a href="[^"]*">|</a>')  # the links that WikiExtractor's --links writes
 
 
 def input_files(inputs: Sequence[Path], inventory: Inventory) -> list[Path]:
@@ -90,7 +90,7 @@ class ArticleReader:
     """Reads files as articles, each a list of paragraphs of prose.
 
     Args:
-        advance: is told the bytes of input that have been read since its last call.
+        advance: called with the number of input bytes that have been read since its last call.
 
     Attributes:
         formats: the number of files read, by format.
@@ -110,12 +110,13 @@ class ArticleReader:
         self._characters = 0
 
     def read_all(self, paths: Sequence[Path]) -> Iterator[list[str]]:
-        """Yield the articles of all files, without those of an earlier file: it may be the same in another format."""
+        """Yield the articles of all files, except any that an earlier file has: two files may differ only in format."""
         with closing(sqlite3.connect(":memory:")) as seen:  # a dict would take several times the memory
             seen.execute("CREATE TABLE articles (digest INTEGER PRIMARY KEY, file INTEGER)")
             for number, path in enumerate(paths):
                 for article in self.read(path):
-                    digest = xxhash.xxh3_64_intdigest("\n".join(article).encode(errors="ignore")) >> 1  # signed there
+                    # drop a bit, since SQLite's integers are signed
+                    digest = xxhash.xxh3_64_intdigest("\n".join(article).encode(errors="ignore")) >> 1
                     seen.execute("INSERT OR IGNORE INTO articles VALUES (?, ?)", (digest, number))
                     (first_file,) = seen.execute("SELECT file FROM articles WHERE digest = ?", (digest,)).fetchone()
                     if first_file == number:
@@ -266,7 +267,7 @@ def _json_records(lines: Iterable[str], name: str) -> Records:
             record = None
         if not isinstance(record, dict):
             raise UserError(f"{name}: line {number} is not a whole JSON object; {_AS_JSON_LINES}")
-        if record.keys() != {"index"}:  # which stands before each article of Wikimedia's search dumps
+        if record.keys() != {"index"}:  # an "index" line precedes each article in Wikimedia's search dumps
             yield _title_and_text(record, f"{name}: line {number}")
 
 

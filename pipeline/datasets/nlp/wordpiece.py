@@ -23,9 +23,9 @@ VOCABULARY = "vocab.txt"
 TOKENIZER = "tokenizer.json"
 TOKENIZER_CONFIG = "tokenizer_config.json"
 SPECIAL = ("[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]")
-ALPHABET = 1000  # characters that are kept in any case, the most frequent ones, as in BERT's own vocabulary
-COVERAGE = 0.9995  # of the text, by the characters that are kept; more of them than ALPHABET where it needs them
-UNREACHABLE = 0.005  # the share of tokens that a normalisation may change, and still be taken for the vocabulary's
+ALPHABET = 1000  # this many of the most frequent characters are always kept, as in BERT's own vocabulary
+COVERAGE = 0.9995  # share of the text that the kept characters cover, with more than ALPHABET of them if needed
+UNREACHABLE = 0.005  # a normalisation that changes at most this share of the tokens matches the vocabulary
 _WORDS_PER_LINE = 1000
 _MAX_JSON_BYTES = 100_000_000
 
@@ -35,7 +35,7 @@ class Vocabulary:
     """The ids of the tokens, in ascending order, and how text is normalised for them.
 
     Attributes:
-        strip_accents: None does so together with `lowercase`, as BERT does.
+        strip_accents: whether to strip accents; None follows `lowercase`, as BERT does.
         splits_chinese: whether each Chinese character is a word.
     """
 
@@ -86,10 +86,10 @@ def load_vocabulary(path: Path, *, lowercase: bool | None = None) -> Vocabulary:
     """Read a vocabulary as `read_tokens` does, with the normalisation that its tokenizer states or its tokens show.
 
     Args:
-        lowercase: what the user asks for, if anything.
+        lowercase: whether the user asks for lower case; None if unspecified.
 
     Raises:
-        UserError: as `read_vocabulary`; or the tokenizer contradicts `lowercase`.
+        UserError: `read_vocabulary` fails, or the tokenizer contradicts `lowercase`.
     """
     file = vocabulary_file(path)
     ids = read_vocabulary(file)
@@ -139,7 +139,7 @@ def _read_json(path: Path) -> dict[str, Any]:
 
 
 def vocabulary_file(path: Path) -> Path:
-    """Return the file with the tokens of a directory or of a model on the Hub; any other path is that file."""
+    """Return the vocabulary file of a directory or of a model on the Hub; any other path is returned unchanged."""
     if is_hub_model_id(path):
         path = fetch(path, [TOKENIZER_CONFIG, TOKENIZER, VOCABULARY], option="--vocab")
     if not path.is_dir():
@@ -213,7 +213,7 @@ def train_vocabulary(
     """Train a vocabulary of at most `size` tokens, deterministically; return them in the order of their IDs.
 
     The `tokenizers` trainer numbers continuations (##a) in hash-map order and breaks ties by number, so they are passed
-    in beforehand in a fixed order. It also drops rare characters in random order, so it is given none.
+    in beforehand in a fixed order. It also drops rare characters in random order, so they are removed from its input.
 
     Raises:
         UserError: `size` is too small for the special tokens and the alphabet.
@@ -238,7 +238,7 @@ def train_vocabulary(
 def _count_words(lines: Iterable[str], *, lowercase: bool) -> Counter[str]:
     normalise = normalizers.BertNormalizer(lowercase=lowercase).normalize_str
     cut = pre_tokenizers.BertPreTokenizer().pre_tokenize_str
-    spellings: Counter[str] = Counter()  # normalising each of them once is much faster
+    spellings: Counter[str] = Counter()  # normalising each distinct spelling once is much faster
     for line in lines:
         spellings.update(line.split(" "))
     words: Counter[str] = Counter()

@@ -24,7 +24,7 @@ from pipeline.errors import UserError
 
 Generator = torch.Generator
 Box = tuple[int, int, int, int]  # left, top, right, bottom
-MEAN = (123.68, 116.779, 103.939)  # of ImageNet, red, green, blue, from 0 to 255
+MEAN = (123.68, 116.779, 103.939)  # ImageNet's mean red, green and blue, from 0 to 255
 HUES = 180.0  # 8-bit images store hue in steps of two degrees
 # Principal components of ImageNet's colours (Krizhevsky et al., ImageNet Classification with Deep Convolutional Neural
 # Networks, 2012): a column each, and their standard deviations.
@@ -105,7 +105,7 @@ class Augmentation:
             angle=self.max_rotate_angle,
             shear=self.max_shear_ratio,
             scales=(self.min_random_scale, self.max_random_scale),
-            ratios=(1.0, 1.0) if self.random_resized_crop else self._ratios(),  # that crop has a ratio of its own
+            ratios=(1.0, 1.0) if self.random_resized_crop else self._ratios(),  # ResizedCrop draws its own ratio
             fill=self.fill_value,
         )
 
@@ -312,7 +312,7 @@ def from_hls(hls: Tensor) -> Tensor:
     lightness = hls[1] / 255
     saturation = hls[2] / 255
     reach = saturation * torch.minimum(lightness, 1 - lightness)
-    k = (hue + torch.tensor([0.0, 8.0, 4.0])[:, None, None]) % 12  # red, green, blue lie thirds of a circle apart
+    k = (hue + torch.tensor([0.0, 8.0, 4.0])[:, None, None]) % 12  # red, green, blue: a third of a circle apart
     return (lightness - reach * torch.minimum(k - 3, 9 - k).clamp(-1, 1)) * 255
 
 

@@ -23,13 +23,13 @@ from pipeline.errors import UserError
 MAGIC = 0xCED7230A
 MAGIC_BYTES = MAGIC.to_bytes(4, "little")
 HEAD = struct.Struct("<II")
-LONGEST = 2**29 - 1  # bytes
+LONGEST = 2**29 - 1  # longest record in bytes
 WHOLE, FIRST, MIDDLE, LAST = range(4)
 
 
 T = TypeVar("T")
 READERS = 16  # threads that read labels; disks and network file systems serve many requests at once
-# The head of a chunk, the header of an image, and the label behind it where it was packed as a list.
+# The head of a chunk, the header of an image, and the label after that header if it was packed as a list.
 START = np.dtype("<u4, <u4, <u4, <f4, <u8, <u8, <f4")
 
 
@@ -86,7 +86,7 @@ def unframe(data: bytes) -> bytes:
     """Decode the single record in `data`.
 
     Raises:
-        ValueError: as `chunks`, or there is not exactly one record.
+        ValueError: `chunks` fails, or there is not exactly one record.
     """
     record_chunks = list(chunks(lambda at, length: data[at : at + length], len(data)))
     if sum(chunk.begins_a_record for chunk in record_chunks) != 1:
@@ -180,10 +180,10 @@ class RecordFile:
 
 @dataclass(frozen=True, eq=False)
 class Records:
-    """The concatenated records of several files; `records[n]` returns the bytes of one.
+    """The concatenated records of several files; `records[n]` returns the bytes of record n.
 
     Raises, when a record is read:
-        UserError: it is damaged, or of another layout; the message names file and record.
+        UserError: the record is damaged, or has another layout; the message names file and record.
     """
 
     files: tuple[RecordFile, ...]
@@ -251,7 +251,7 @@ class Records:
                 images are, are left out, and in a file that has them an image's first label is its class.
 
         Raises:
-            UserError: a record that is damaged, or of another layout.
+            UserError: a record is damaged, or has another layout.
         """
         with ThreadPoolExecutor(READERS) as pool:
             starts = np.frombuffer(b"".join(pool.map(self._starts, np.array_split(self.spans, READERS))), START)
@@ -263,7 +263,7 @@ class Records:
         of_faces = np.isin(self.spans[:, 0], self.spans[ranges, 0])
         usual = whole & (word >= HEADER.size + 4 * count.astype(np.int64)) & ((count <= 1) | of_faces)
         labels = np.where(count >= 1, listed, label)
-        for index in np.flatnonzero(~usual).tolist():  # split within its header, or damaged, which raises
+        for index in np.flatnonzero(~usual).tolist():  # a record split within its header, or a damaged one (raises)
             labels[index] = self._read(index, _first_label if of_faces[index] else _only_label)
         return replace(self, spans=self.spans[~ranges]), labels[~ranges]
 
@@ -301,7 +301,7 @@ def _spans(number: int, file: RecordFile) -> NDArray[np.int64]:
 def find_files(given: str) -> list[Path]:
     """Resolve ImageRecordIter's `path_imgrec` to files.
 
-    It is a `;`-separated list of files, directories (all .rec in them) or paths whose last part is a regular
+    The value is a `;`-separated list of files, directories (all .rec in them) or paths whose last part is a regular
     expression.
 
     Raises:
