@@ -17,7 +17,7 @@ def tunnel_variables(interface: str) -> dict[str, str]:
     """Return the variables that confine a process to `interface`. RDMA is switched off, since it bypasses IP."""
     return {
         **dict.fromkeys((TUNNEL_VARIABLE, "HETURUN_INTERFACE", "GLOO_SOCKET_IFNAME"), interface),
-        "NCCL_SOCKET_IFNAME": f"={interface}",  # without the sign, a prefix
+        "NCCL_SOCKET_IFNAME": f"={interface}",  # without "=", NCCL reads the name as a prefix
         "NCCL_NET": "Socket",
         "NCCL_IB_DISABLE": "1",
         "NCCL_MNNVL_ENABLE": "0",

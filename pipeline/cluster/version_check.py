@@ -23,9 +23,9 @@ def version_string(root: Path | None = None) -> str:
     root = Path(__file__).resolve().parents[2] if root is None else root
     digest = hashlib.sha256()
     for path in sorted(path for package in PACKAGES for path in (root / package).rglob("*.py")):
-        if path.is_relative_to(root / TEMPLATES):  # only a wheel has these, and it must match its checkout
+        if path.is_relative_to(root / TEMPLATES):  # only a wheel has the templates, and it must match its checkout
             continue
-        data = path.read_bytes().replace(b"\r\n", b"\n")  # as Git on Windows checks it out
+        data = path.read_bytes().replace(b"\r\n", b"\n")  # Git on Windows checks files out with CRLF
         digest.update(f"{path.relative_to(root).as_posix()} {len(data)}\n".encode() + data)
     return f"{VERSION} (sources {digest.hexdigest()[:DIGITS]})"
 

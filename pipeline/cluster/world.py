@@ -71,7 +71,7 @@ _SHUTDOWN_S = 10.0  # how long rank 0 keeps the store open for the others at the
 POLL_S = 0.01
 
 
-# Above those of the transports.
+# The barrier's tags are higher than any tag of the transports.
 _TAG = 2**30
 _UNUSED_TAG = 2**30 + 1
 _FOR_EVER = timedelta(seconds=MAX_TIMEOUT_S)
@@ -131,9 +131,9 @@ class PeerInfo:
     host: str
     cuda: bool
     shares_gpu: bool
-    cores: tuple[int, ...]  # its CPU affinity
-    tunnel: bool = False  # whether its MPI, Gloo and NCCL are bound to a tunnel
-    vendor: str = ""  # of its GPU, if it has one
+    cores: tuple[int, ...]  # CPU affinity of the process
+    tunnel: bool = False  # whether the process's MPI, Gloo and NCCL are bound to a tunnel
+    vendor: str = ""  # GPU vendor; "" without a GPU
 
     def to_text(self) -> str:
         return json.dumps([self.host, self.cuda, self.shares_gpu, self.cores, self.tunnel, self.vendor])
@@ -192,9 +192,9 @@ class World:
         self.num_stages = placement.depths[self.pipeline]
         self.num_pipelines = placement.num_pipelines
         self.rows_per_stage = placement.rows_of(self.pipeline)
-        self.last_worker = self.num_stages - 1  # holds the model's last stage; a `Worker` sets it from its plan
+        self.last_worker = self.num_stages - 1  # worker with the model's last stage; `Worker` sets it from its plan
         self.address = os.environ.get("HETURUN_ADDRESS") or "127.0.0.1"
-        provisional = layout_device(placement, me.rank)  # until `select_device` has checked it
+        provisional = layout_device(placement, me.rank)  # provisional until `select_device` has checked it
         self.device = provisional.device
         self.shares_gpu = provisional.shared
         self.device_option: str | None = None  # the value of --device
@@ -202,28 +202,28 @@ class World:
         self.amp_source = "flag"  # or "keyword" or "trainer": where the user sets mixed precision, for remedies
         self.oversubscribed = me.local_size > len(available_cores())  # if so, busy-waiting must be avoided
         self.uses_nccl = False  # whether replicas may all-reduce with NCCL; set by connect()
-        self.uses_duplex = False  # whether its transfers follow --nccl-duplex; set by choose_transport()
-        self.mixes_vendors = False  # whether its peers have both NVIDIA and AMD GPUs; set by connect()
+        self.uses_duplex = False  # whether transfers follow --nccl-duplex; set by choose_transport()
+        self.mixes_vendors = False  # whether the peers have both NVIDIA and AMD GPUs; set by connect()
         self.uses_relay = False  # whether torch.distributed crosses hosts through the relay; set by connect()
         self._hosts = tuple(worker.device.host for worker in self._workers)
-        self.replica_link: ReplicaLink | None = None  # that of --hetero; set on all ranks or on none
+        self.replica_link: ReplicaLink | None = None  # link that --hetero emulates; set on all ranks or on none
         self.control = control
         self.incarnation = int(os.environ.get("HETURUN_INCARNATION", "0"))
-        self.earlier_runs = 0  # of this process; each run has keys of its own
-        self.counts_runs = False  # whether a later run will know that it is one
+        self.earlier_runs = 0  # number of earlier runs in this process; each run has its own store keys
+        self.counts_runs = False  # whether a later run in this process will have `earlier_runs` set
         self.store: Any = None  # the job-wide store, after the rendezvous
         self.job_key: bytes | None = None  # set by the rendezvous, if the job has a key
         self._rendezvous: Rendezvous | None = None
         self._pipeline_store: Any = None
         self.peers: Sequence[PeerInfo] = ()  # the ranks that torch.distributed and MPI connect with this one
         self._connected = False
-        self.has_connected = False  # stays true after `close`: its keys in the store are used up
+        self.has_connected = False  # stays true after `close`, since this run's keys in the store are used up
         self._spans_job = False  # whether torch.distributed spans the whole job
         self.uses_script_group = False  # whether torch's default group is the script's; set before connect()
         self.job_group: Any = None  # the Gloo group of all ranks that torch.distributed spans, after connect()
-        self._groups: list[Any] = []  # those that were made beside the script's, and so do not end with the default one
+        self._groups: list[Any] = []  # groups made next to the script's default group, which do not end with it
         self._pipeline_group: Any = None
-        self.stage_threads: StageThreads | None = None  # in place of `pipeline_group`, under --launcher threads
+        self.stage_threads: StageThreads | None = None  # replaces `pipeline_group` under --launcher threads
         self._communicator: Any = None
         self._visits: Counter[str] = Counter()
         share_progress(me, control)
@@ -231,7 +231,7 @@ class World:
     def select_device(self, option: str | None, *, quiet: bool = False) -> None:
         """Choose this rank's device as `--device option` asks, and log the choice unless `quiet`.
 
-        Only the first call counts; `connect` makes it, with None, if nobody has.
+        Only the first call counts; if there has been none, `connect` calls this method with None.
 
         Raises:
             UserError: a GPU is asked for that is missing or that torch cannot use.
@@ -282,7 +282,7 @@ class World:
         return frozenset(stage for stage, host in enumerate(self.hosts_of_pipeline) if host != mine)
 
     def replica_host(self, rank: int) -> str:
-        """Return a rank's host as its replicas see it: an emulated link or `PRETEND_HOSTS` parts those of one host."""
+        """Return a rank's host as its replicas see it: an emulated link or `PRETEND_HOSTS` splits up a real host."""
         host = self._hosts[rank]
         pipeline = self._workers[rank].pipeline
         if self.replica_link is not None:
@@ -340,7 +340,7 @@ class World:
             peers = dict(enumerate(self._rendezvous_job(None)))
             store = PrefixStore(f"pipeline {self.pipeline}", self.store)
         elif self.num_stages == 1:
-            set_interface(os.environ, self.address, networks())  # for --replica-transport nccl
+            set_interface(os.environ, self.address, networks())  # --replica-transport nccl needs the interface
             peers = {self.rank: self._peer_info()}
         else:
             peers = self._rendezvous_pipeline(row)
@@ -353,7 +353,8 @@ class World:
             self._pipeline_group = self.job_group
 
     def _join_torch(self, store: Any, rank: int, size: int) -> None:
-        if self.uses_script_group and dist.is_initialized():  # which may have only NCCL, and another timeout
+        # the script's group may be NCCL-only or have another timeout
+        if self.uses_script_group and dist.is_initialized():
             self.job_group = self.group(range(size))
             return
         self.uses_script_group = False
@@ -401,7 +402,7 @@ class World:
         self.uses_nccl = has_own_gpu and not self.uses_relay and not self.mixes_vendors and dist.is_nccl_available()
 
     def open_store(self, control: LauncherConnection | None) -> None:
-        """Open the job-wide store, unless it is open. All ranks call it; `connect` does so where it is needed."""
+        """Open the job-wide store, unless it is open. All ranks call this; `connect` does so if it needs the store."""
         if self.store is not None:
             return
         run = f"/run {self.earlier_runs}" if self.earlier_runs else ""
@@ -467,7 +468,7 @@ class World:
 
         Args:
             max_sms: if not 0, the most SMs that a kernel of this NCCL group may take.
-            arguments: further ones of `dist.new_group`.
+            arguments: further arguments of `dist.new_group`.
         """
         arguments.setdefault("timeout", timedelta(seconds=self.timeout_s))
         if backend == "gloo":
@@ -482,12 +483,12 @@ class World:
     def _nccl_arguments(self, max_sms: int) -> dict[str, Any]:
         """Return the arguments with which an NCCL group connects at its first use, on this rank's GPU.
 
-        Since torch 2.15, it would connect at once, on the GPU whose number is LOCAL_RANK.
+        Without them, torch 2.15 and later connect the group at once, on the GPU whose number is LOCAL_RANK.
         """
         options: Any = dist.ProcessGroupNCCL.Options()
         if max_sms:
             options.config.max_ctas = max_sms
-        if not hasattr(options, "lazy_init"):  # here, a `device_id` would make it connect at once
+        if not hasattr(options, "lazy_init"):  # in this torch, a `device_id` would make the group connect at once
             return {"pg_options": options} if max_sms else {}
         options.lazy_init = True
         return {"pg_options": options, "device_id": self.device}
@@ -571,11 +572,11 @@ class World:
         stored = read_value(store, key) if store.check([key]) else 0
         return stored if isinstance(stored, int) else 0
 
-    # --- the rest
+    # --- shutdown
 
     @property
     def has_lost_groups(self) -> bool:
-        """Whether the script has destroyed its process group, and with it those of the job."""
+        """Whether the script has destroyed its process group, and with it the job's groups."""
         return self.uses_script_group and self._spans_job and not dist.is_initialized()
 
     def close(self) -> None:
@@ -658,8 +659,8 @@ def _announce(store: Any, size: int, timeout_s: float, name: Callable[[Sequence[
 
 # A Gloo barrier whose deadline moves while ranks make progress.
 #
-# Gloo's own timeouts are fixed, and break the group when they pass. So a thread waits without one, and the caller
-# keeps the deadline. A peer that exits is still noticed at once.
+# Gloo's own timeouts are fixed, and break the group when they expire. So a thread waits with no timeout, and the
+# caller keeps the deadline. A peer that exits is still noticed at once.
 
 
 def barrier(group: Any, timeout_s: float) -> None:

@@ -34,7 +34,7 @@ from pipeline.stage.optim.state import is_momentum, reset
 from pipeline.sync.model_averaging.local_sgd import LocalSteps
 from pipeline.sync.model_averaging.outer_optimizers import DiLoCo, OuterRule, SlowMo
 
-OPT_OUT = "allow_data_parallelism"  # False in a param group: stepped here, never averaged or copied
+OPT_OUT = "allow_data_parallelism"  # a param group that sets this to False is stepped, but never averaged or copied
 INITIAL_STEP_METHODS = ("single_process", "multiple_processes")
 MOMENTUM_POLICIES = ("keep", "average", "reset")
 _SHARED_ARGUMENTS = frozenset(

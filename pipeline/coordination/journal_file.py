@@ -1,7 +1,7 @@
 """The coordinator's journal as a file on its host.
 
-It has to outlive the process, not the host, so it is never synced to the disk. An exclusive lock on its directory keeps
-two coordinators of a job from running at the same time.
+The file has to outlive the process, not the host, so it is never synced to the disk. An exclusive lock on its directory
+keeps two coordinators of a job from running at the same time.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from pipeline.core.log import get_logger
 
 logger = get_logger(__name__)
 
-LOCK_S = 10.0  # for the predecessor to exit
+LOCK_S = 10.0  # how long to wait for the previous coordinator to exit
 POLL_S = 0.02
 
 

@@ -10,7 +10,7 @@ The job key is in HETURUN_KEY (hexadecimal). Under heturun the address is publis
 frame of compact JSON; an oversized, malformed or unknown one is dropped, with one warning on stderr. A worker that does
 not read its messages loses them and blocks nobody. Imports no torch.
 
-Under heturun it keeps a journal (`state/journal.py`), from which a replacement continues if it is killed or silent.
+Under heturun the coordinator keeps a journal (`state/journal.py`); a replacement continues from it after a failure.
 """
 
 from __future__ import annotations
@@ -67,8 +67,8 @@ QUEUED = 1000  # unread messages per worker; more are dropped
 SLEEP_S = 1.0  # the longest wait of the event loop
 PAUSE_S = 0.5  # a longer oversleep means that this process was frozen, not its workers
 SERVING_S = 0.5  # a replacement that has handled messages for this long has taken over
-ORPHAN_S = 30.0  # of silence, after which a coordinator ends if the worker that started it has exited
-UNCONNECTED_S = 3.0  # the same if no worker is connected
+ORPHAN_S = 30.0  # silence after which a coordinator ends if the worker that started it has exited
+UNCONNECTED_S = 3.0  # replaces ORPHAN_S if no worker is connected
 LINGER_MS = 500  # time for the last replies to leave
 _MAX_WARNINGS = 64  # distinct warnings that are printed
 
@@ -94,7 +94,7 @@ class Coordinator:
         self.on_probe: Callable[[], object] = lambda: None
         self._probed = False
         self.on_stopped: Callable[[str], object] | None = None  # called once, when too few pipelines are left
-        self.on_server: Callable[[str, int], object] = lambda what, number: None  # called when one is lost, or returns
+        self.on_server: Callable[[str, int], object] = lambda what, number: None  # called when a server is lost or back
         self._lost_servers: frozenset[int] = frozenset()
         self._context = zmq.Context()
         self._admitted = curve_keys(key, "client").public
@@ -138,7 +138,7 @@ class Coordinator:
         os.write(self._wake, b"!")
 
     def probe(self) -> None:
-        """Have the event loop call `on_probe`, which shows that it runs. Thread-safe."""
+        """Have the event loop call `on_probe`, which shows that the loop is running. Thread-safe."""
         self._probed = True
         os.write(self._wake, b"!")
 
@@ -157,7 +157,7 @@ class Coordinator:
         self._stdin = sys.stdin.fileno()
 
     def end_with_workers(self) -> None:
-        """End once the workers have gone, since no launcher is left to say so. Thread-safe."""
+        """End once the workers have gone, since no launcher is left to end the coordinator. Thread-safe."""
         self._parentless = True
 
     def run(self, *, for_ever: bool = False) -> None:
@@ -191,7 +191,7 @@ class Coordinator:
         return silent_s > ORPHAN_S or (silent_s > UNCONNECTED_S and not self._has_connections())
 
     def _has_connections(self) -> bool:
-        """Return whether a worker may be connected. A stalled one stays so, and a killed one does not."""
+        """Return whether a worker may be connected. A stalled worker stays connected, and a killed one does not."""
         _, port = split_address(self.address)
         try:
             connections = psutil.net_connections("tcp")
@@ -322,10 +322,10 @@ def _resolve(address: str) -> str:
 def spawn_coordinator(key: bytes, address: str) -> tuple[subprocess.Popen[bytes], str]:
     """Start a coordinator on this host, for a job without heturun; return its process and "host:port".
 
-    It exits when all workers have left or are silent.
+    The coordinator exits when all workers have left or are silent.
 
     Raises:
-        CoordinatorLost: it did not start, or did not report its address in time.
+        CoordinatorLost: the coordinator did not start, or did not report its address in time.
     """
     try:
         return spawn("pipeline.coordination.server", "the coordinator", key, address)
@@ -367,7 +367,7 @@ def _watch(coordinator: Coordinator, signals: HelperSignals, message: dict[str, 
 
 
 def _tell_launcher(control: LauncherClient, key: str, value: str) -> None:
-    with suppress(ConnectionError):  # the workers still need the coordinator, to save
+    with suppress(ConnectionError):  # the workers still need the coordinator to save a checkpoint
         control.publish(key, value)
 
 
@@ -393,7 +393,7 @@ def main() -> None:
         coordinator.on_server = lambda what, number: tell(what, f"server{number}")
     else:
         print(f"coordinator {coordinator.address}", flush=True)
-    # The launcher ends it, so that a worker that returns late still learns that the job is over.
+    # The launcher ends the coordinator, so that a worker that returns late still learns that the job is over.
     coordinator.run(for_ever=control is not None)
     exposed.close()
     coordinator.close()

@@ -65,7 +65,7 @@ class Traits:
 
     @property
     def needs_others(self) -> bool:
-        """Whether it cannot finish before other processes have done their part, which includes mixing with replicas."""
+        """Whether the operation cannot finish before other processes have done their part, as when replicas mix."""
         return self.waits or self.holds_device
 
     @property
@@ -74,7 +74,7 @@ class Traits:
 
     @property
     def is_tied(self) -> bool:
-        """Whether it moves tied parameters or their gradients."""
+        """Whether the operation moves tied parameters or their gradients."""
         return bool(self.sends or self.receives) and not self.hop
 
 
@@ -103,7 +103,7 @@ class Op(str, Enum):
     REDUCE = "R", Traits(meets="replicas", waits=True, box=_REDUCE_BOX)
     # compute the global gradient norm with the other workers of this pipeline
     NORM = "N", Traits(meets="pipeline", waits=True, box=_REDUCE_BOX)
-    # the same without a barrier: send this worker's norm, and some updates later wait until all have sent theirs
+    # NORM without a barrier: send this worker's norm, and some updates later wait until all have sent theirs
     SEND_NORM = "SN"
     RECV_NORM = "RN", Traits(meets="pipeline", waits=True, box=_REDUCE_BOX)
     KEEP_WEIGHTS = "K"  # forwards use the weights of this moment from here on, even after an update
@@ -121,16 +121,16 @@ class Op(str, Enum):
     RECV_ACTIVATION = "RA", Traits(receives="A", hop=-1, waits=True)
     SEND_GRADIENT = "SG", Traits(sends="G", hop=-1)
     RECV_GRADIENT = "RG", Traits(receives="G", hop=+1, waits=True)
-    SEND_TIED_GRADIENT = "ST", Traits(sends="T")  # of a parameter that another worker owns
+    SEND_TIED_GRADIENT = "ST", Traits(sends="T")  # gradient of a parameter that another worker owns
     RECV_TIED_GRADIENT = "RT", Traits(receives="T", waits=True)
-    SEND_TIED_WEIGHT = "SW", Traits(sends="W")  # from its owner to a worker with a copy
+    SEND_TIED_WEIGHT = "SW", Traits(sends="W")  # sent by the parameter's owner to a worker with a copy
     RECV_TIED_WEIGHT = "RW", Traits(receives="W", waits=True)
     # under NCCL: launch the transfers to a peer, from it, or both (`schedules/launch_order.py`)
     EXCHANGE_SEND = "XS", Traits(launches_sends=True)
     EXCHANGE_RECV = "XR", Traits(launches_receives=True)
     EXCHANGE_BOTH = "XB", Traits(launches_sends=True, launches_receives=True)
 
-    __hash__ = str.__hash__  # the enum's own is a Python-level call in the hot loop
+    __hash__ = str.__hash__  # Enum's own __hash__ is a Python-level call in the hot loop
 
 
 # The parts of a split backward, and the share of its time that emulation and simulation give to each.

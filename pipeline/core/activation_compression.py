@@ -1,4 +1,4 @@
-"""The values of `--activation-compression`, and the size of what they send."""
+"""The values of `--activation-compression`, and the size of the messages under each."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ def compressed_share(compression: str, *, wide: float, half: float) -> float:
     """Return the share of a message's bytes that is left after compression.
 
     Args:
-        wide, half: the shares of its bytes in compressible tensors of float32, and of 16-bit floats.
+        wide, half: the shares of the message's bytes in compressible tensors of float32, and of 16-bit floats.
 
     >>> compressed_share("bf16", wide=0.5, half=0.25)
     0.75

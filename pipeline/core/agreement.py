@@ -32,12 +32,12 @@ class Fold(Enum):
     SUM = "sum"
     ANY = "any"
     ALL = "all"
-    MIN = "min"  # of the values that are not None
-    MAX = "max"  # likewise
-    UNION = "union"  # of frozensets
+    MIN = "min"  # minimum of the values that are not None
+    MAX = "max"  # maximum of the values that are not None
+    UNION = "union"  # union of frozensets
     SAME = "same"  # the value that all ranks have, or None if they differ
     FIRST = "first"  # the lowest rank's value that is not None; a dict is taken whole
-    RECORD = "record"  # of encoded records, which travel in this one; None unless all ranks give one of the same class
+    RECORD = "record"  # folds nested encoded records; None unless all ranks give a record of the same class
 
 
 def encode_record(record: tuple[Any, ...]) -> dict[str, Any]:
@@ -81,7 +81,7 @@ def decode_inner_record(record_class: type[Record], message: Any) -> Record:
     """Return the value of a `Fold.RECORD` field as a record.
 
     Raises:
-        UserError: not all ranks have given one of this class.
+        UserError: not all ranks have given a record of this class.
     """
     if message is None:
         name = record_class.__name__

@@ -1,4 +1,4 @@
-"""A fork server, and what turns one of its forks into the process that a client has asked for.
+"""A fork server, and the functions that turn one of its forks into the process that a client has asked for.
 
 A fork still differs from a fresh process. It has the server's login session, hash seed and private random generators,
 and the libraries that only the recorded worker's rank or arguments call for. What a library prints at import does not
@@ -32,17 +32,17 @@ from typing import Any, NamedTuple
 from pipeline.cluster.standby import protocol
 from pipeline.core.system_calls import pidfd_open
 
-PADDING = " " * 65536  # in the server's environment, to make room for that of a fork; see `_overwrite_in_proc`
+PADDING = " " * 65536  # reserves room for a fork's environment in the server's; see `_overwrite_in_proc`
 IDLE_S = 1.0
-REQUEST_S = 30.0  # from a client's connection to its request
-_ARGUMENTS_FIELD = 45  # of /proc/PID/stat, after the name; the next field is the end of the range
+REQUEST_S = 30.0  # longest wait for a client's request after it has connected
+_ARGUMENTS_FIELD = 45  # index of the arguments' start address in /proc/PID/stat, after the name; the end is next
 _ENVIRONMENT_FIELD = 47
 
 Request = dict[str, Any]
 
 
 class Call(NamedTuple):
-    """A request that is yet to be answered, and the files that came with it."""
+    """A request that is yet to be answered, and the file descriptors that came with it."""
 
     request: Request
     files: list[int]
@@ -56,7 +56,7 @@ class _Fork(NamedTuple):
 
 
 class ForkServer:
-    """Listens at `address`, and watches its forks. Each has a session of its own.
+    """Listens at `address`, and watches its forks. Each fork has a session of its own.
 
     Args:
         owner_ended: a descriptor that becomes readable when the server is to end.
@@ -117,10 +117,10 @@ class ForkServer:
             _close_all(call.files)
             return False
         os.setsid()
-        signal.pthread_sigmask(signal.SIG_BLOCK, protocol.CATCHABLE)  # until the script's handlers are in place
+        signal.pthread_sigmask(signal.SIG_BLOCK, protocol.CATCHABLE)  # blocked until the script's handlers are set
         try:
             call.connection.send(b"%s%d" % (protocol.FORKED, os.getpid()))
-        except OSError:  # the client has given up
+        except OSError:  # the client has disconnected
             os._exit(1)
         for connection in (self._listener, call.connection, *(fork.call.connection for fork in self._forks)):
             connection.close()
@@ -132,7 +132,7 @@ class ForkServer:
         self._listener.close()
 
     def wait_for_forks(self) -> None:
-        """Return when all have ended, or have been killed because their clients have gone."""
+        """Return when all forks have ended, or have been killed because their clients have disconnected."""
         while self._forks:
             self._watch()
 
@@ -161,7 +161,7 @@ class ForkServer:
         """Reap a fork, after killing its process group if `kill`, and send its exit status to the client."""
         self._forks.remove(fork)
         if kill:
-            os.kill(fork.pid, signal.SIGKILL)  # it may not have its own group yet
+            os.kill(fork.pid, signal.SIGKILL)  # the fork may not have its own process group yet
             with suppress(ProcessLookupError):
                 os.killpg(fork.pid, signal.SIGKILL)
         _, wait_status, usage = os.wait4(fork.pid, 0)
@@ -201,13 +201,13 @@ def become(request: Request, files: Sequence[int]) -> None:
         sys.modules["numpy.random"].seed()
     if torch := sys.modules.get("torch"):
         torch.default_generator.seed()
-    if fingerprint := sys.modules.get("datasets.fingerprint"):  # it names cache files, which another fork would load
+    if fingerprint := sys.modules.get("datasets.fingerprint"):  # forks must not share cache file names
         getattr(fingerprint, "fingerprint_rng", random).seed()
 
     for number in protocol.CATCHABLE:
         default = signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL
         handler = signal.SIG_IGN if number in request["ignored"] else default
-        if signal.getsignal(number) not in (handler, None):  # otherwise compiled code may have installed one
+        if signal.getsignal(number) not in (handler, None):  # otherwise keep a handler that compiled code installed
             signal.signal(number, handler)
     signal.pthread_sigmask(signal.SIG_SETMASK, request["blocked"])
 
@@ -244,7 +244,7 @@ def _overwrite_in_proc(field: int, entries: Iterable[bytes]) -> None:
 
 
 class _MainAlias(types.ModuleType):
-    """multiprocessing's name for `__main__`. It follows an entry module that hands that role to a script."""
+    """multiprocessing's name for `__main__`. It stays valid when an entry module makes a script `__main__`."""
 
     def __getattr__(self, name: str) -> Any:  # type: ignore[explicit-override]
         return getattr(sys.modules["__main__"], name)

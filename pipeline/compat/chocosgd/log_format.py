@@ -51,7 +51,7 @@ class ChocoLog:
     tests: int = 0
     records: list[dict[str, Any]] = field(default_factory=list)
     _epochs: int = 0
-    _done: dict[int, list[tuple[float, dict[str, float]]]] = field(default_factory=dict)  # epoch -> samples, measured
+    _done: dict[int, list[tuple[float, dict[str, float]]]] = field(default_factory=dict)  # epoch -> (samples, metrics)
     _best: tuple[float, int, float] | None = None  # top1 or perplexity, update, epoch
 
     def lines(self, event: Mapping[str, Any], *, time: str) -> list[str]:

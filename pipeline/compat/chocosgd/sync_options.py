@@ -44,7 +44,7 @@ USED: Mapping[str, tuple[str, ...]] = {  # compressor -> the flags that it reads
 }
 FIXED_COMPRESSOR: Mapping[str, str] = {"ef_sign_sgd": "sign", "powersgd": "low-rank:4"}
 ADAM = "adam"
-TREATMENTS = ("keep", "average", "reset")  # of Adam's moments when weights are averaged
+TREATMENTS = ("keep", "average", "reset")  # what happens to Adam's moments when weights are averaged
 VOTING = ("signum", "sign_sgd")  # majority-vote synchronisers, which have their own momentum
 
 
@@ -52,7 +52,7 @@ def synchroniser_of(args: ParsedArgs) -> str:
     """Return the name of the heturun synchroniser that implements --optimizer.
 
     Raises:
-        UserError: there is none, or it conflicts with the other flags.
+        UserError: no synchroniser implements it, or it conflicts with the other flags.
     """
     optimizer = args["optimizer"]
     steps = args["local_step"]
@@ -175,7 +175,7 @@ def compressor_of(args: ParsedArgs) -> str | None:
         level = args["quantize_level"]
         if level is None or not 1 <= level <= 16:
             raise UserError(f"--quantize_level {level}: expected bits from 1 to 16 for {comm_op}; give e.g. 8")
-        return f"{'qsgd-biased' if args['is_biased'] else 'qsgd'}:{level + 1}"  # and a bit for the sign
+        return f"{'qsgd-biased' if args['is_biased'] else 'qsgd'}:{level + 1}"  # one more bit for the sign
     if kind == "sign":
         return kind
     unbiased = kind == "random-k" and "is_biased" in args.given and not args["is_biased"]
@@ -183,7 +183,7 @@ def compressor_of(args: ParsedArgs) -> str | None:
 
 
 def equivalent_compressor(args: ParsedArgs) -> str | None:
-    """Return a compressor whose messages have the size of this --optimizer's; None if those are uncompressed."""
+    """Return a compressor whose messages are as large as this --optimizer's; None if it does not compress."""
     return compressor_of(args) or ("sign" if "sign" in synchroniser_of(args) else None)
 
 

@@ -78,7 +78,7 @@ _EARLY: Mapping[str, Any] = {"epochs": 164, "schedule": (81, 122)}
 _DEEP: Mapping[str, Any] = {"depth": 110, "weight_decay": 1e-4, **_EARLY}
 _LATE: Mapping[str, Any] = {"epochs": 300, "schedule": (150, 225)}
 SHAPE = ("depth", "cardinality", "widen_factor", "growth_rate")
-RECIPES: Mapping[str, Mapping[str, Any]] = {  # from the README; flags that it omits keep their defaults
+RECIPES: Mapping[str, Mapping[str, Any]] = {  # recipes of the README; omitted flags keep their defaults
     "alexnet": _EARLY,
     **dict.fromkeys(VGG, _EARLY),
     "resnet": _DEEP,

@@ -1,4 +1,4 @@
-"""Job scripts that run launch.py's command under a batch scheduler. To add one, extend `BATCH_SCHEDULERS`.
+"""Job scripts that run launch.py's command under a batch scheduler. To add a scheduler, extend `BATCH_SCHEDULERS`.
 
 pbs, sge, slurm   the script runs on the first allocated host and calls launch.py with the list of all hosts, which it
                   reaches over ssh; under Slurm, with job steps

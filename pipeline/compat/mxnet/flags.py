@@ -64,7 +64,7 @@ _MNIST_FLAGS: FlagTable = {
     "add_stn": compat_flag("--add_stn", False, unsupported="spatial transformers are not supported; leave it out"),
     "data_dir": compat_flag("--data-dir", "data", help="not in MXNet: directory with MNIST's four files"),
 }
-_RECORDIO_FLAGS: FlagTable = {  # train_imagenet.py and train_cifar10.py
+_RECORDIO_FLAGS: FlagTable = {  # flags of train_imagenet.py and train_cifar10.py
     "data_train": compat_flag("--data-train", help="FILE.rec"),
     "data_train_idx": compat_flag("--data-train-idx", ""),
     "data_val": compat_flag("--data-val", help="FILE.rec; without it nothing is validated"),

@@ -86,8 +86,8 @@ class MxLogger:
         self._every = disp_batches
         self._first_epoch = first_epoch
         self._logs_lr = tells_rate
-        self._sums = Window()  # since the last line
-        self._last: int | None = None  # batch, from 0
+        self._sums = Window()  # statistics summed since the last line
+        self._last: int | None = None  # index of the last batch, from 0
         self._since = (0, 0.0)  # (batch, time) at which the clock started
         self._lr: float | None = None
 

@@ -2,7 +2,7 @@
 
 The .params files are compatible with MXNet in both directions. The symbol file that we write is a short description of
 our own. MXNet's is an operator graph, which we do not interpret: the names and shapes of the weights then decide
-whether they fit. MXNet cannot load a checkpoint without its graph, so such a file is never replaced.
+whether they fit. MXNet cannot load a checkpoint without its graph, so MXNet's symbol file is never replaced.
 """
 
 from __future__ import annotations

@@ -45,7 +45,7 @@ OPTIMIZERS: Mapping[str, Mapping[str, Any]] = MappingProxyType(
         "rmsprop": {"optimizer": "rmsprop"},
         "adagrad": {"optimizer": "adagrad"},
         "signum": {"optimizer": "signum"},
-        "dcasgd": {"optimizer": "sgd"},  # plus delay compensation on the servers
+        "dcasgd": {"optimizer": "sgd"},  # the servers add delay compensation
     }
 )
 INITIALIZERS = ("xavier", "msra", "orthogonal", "normal", "uniform", "one", "zero")

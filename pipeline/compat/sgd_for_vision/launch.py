@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from pipeline.errors import UserError
 
 LOOPBACK = "127.0.0.1"
-DEFAULT_CPU_PROCESSES = 2  # averaging needs at least two
+DEFAULT_CPU_PROCESSES = 2  # averaging needs at least two processes
 
 
 class LaunchPlan(NamedTuple):

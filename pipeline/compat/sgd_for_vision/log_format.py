@@ -95,10 +95,10 @@ class VisionLogger:
         self._next_writer = beside
         self._epoch = RunningMeans()
         self._shown = self._trained = 0  # updates at the last line, and at the end of the last epoch
-        # Of this run.
+        # Totals and best accuracies of this run.
         self._steps = 0
         self._seconds = 0.0
-        self._best = {"acc": 0.0, "acc5": 0.0}  # in percent
+        self._best = {"acc": 0.0, "acc5": 0.0}  # accuracies in percent
 
     def write(self, event: str, values: Mapping[str, Any]) -> None:
         if self._next_writer is not None:
@@ -128,7 +128,7 @@ class VisionLogger:
             self._print(f"=> loaded checkpoint '{values['resume']}' (epoch {values['batches'] // self._batches})")
 
     def _on_window(self, values: Mapping[str, Any]) -> None:
-        # waiting for data or for other ranks
+        # waited_s is the time spent waiting for data or for other ranks
         times = {"step_s": values["step_s"], "waited_s": values["bubble"] * values["step_s"]}
         measured = {"loss": values["loss"], **{name: 100 * values[name] for name in ("acc", "acc5")}}
         known = self._epoch.add(times, of=max(1, values["update"] - self._shown))

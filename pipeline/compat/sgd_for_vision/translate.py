@@ -65,7 +65,7 @@ _BASE_FLAGS: FlagTable = {
 }
 FLAGS: FlagTable = {name: with_both_spellings(flag) for name, flag in _BASE_FLAGS.items()}
 CIFAR = "cifar.py"
-CIFAR_FIXED_VALUES: Mapping[str, Any] = {  # cifar.py has no flags for these
+CIFAR_FIXED_VALUES: Mapping[str, Any] = {  # values for which cifar.py has no flags
     "arch": "small",
     "pretrained": False,
     "start_epoch": 0,
@@ -81,10 +81,10 @@ CIFAR_FLAGS: FlagTable = {
 
 
 LOCAL_SGD_FIELDS = ("local_steps", "initial_steps", "initial_step_method")
-LR_DECAY_EPOCHS = 30  # epochs
+LR_DECAY_EPOCHS = 30
 
 
-# Table of the flags of imagenet.py (also called imtest.py) and of cifar.py, which has fewer and other defaults.
+# Table of the flags of imagenet.py (also called imtest.py) and of cifar.py, which has fewer flags and other defaults.
 #
 # --initial-steps and --initial_steps are the same flag, because the original README uses both spellings.
 
@@ -149,7 +149,7 @@ def translate_error(text: str) -> str:
 
 
 def resume_directory(given: str) -> PurePath:
-    """Return the directory to resume from; the original checkpoint file names map to directories beside them.
+    """Return the directory to resume from; the original checkpoint file names map to directories next to them.
 
     >>> [str(resume_directory(name)) for name in ("checkpoint.pth.tar", "a/model_best.pth.tar", "checkpoint")]
     ['checkpoint', 'a/checkpoint/best', 'checkpoint']

@@ -1,6 +1,6 @@
 """The policy "all": a round waits for every replica of its scope, the whole stage or one host.
 
-A round of scope `COUNTS` has the replicas that request one. It closes when every replica waits for some round, so a
+A round of scope `COUNTS` has the replicas that request it. It closes when every replica waits for some round, so a
 replica that has just joined, and counts its labels while the others already wait with their gradients, blocks nobody.
 """
 

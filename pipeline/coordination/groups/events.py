@@ -55,7 +55,7 @@ class Form(NamedTuple):
 
 
 class WakeAt(NamedTuple):
-    """Send a `Tick` at this time, whatever happens before. Later timers are requested then."""
+    """Send a `Tick` at this time, whatever happens before. The scheduler requests later timers after that tick."""
 
     time: float
 

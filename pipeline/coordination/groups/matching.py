@@ -13,7 +13,7 @@ class MatchingPolicy:
     """Group formation at one stage by a random matching per step."""
 
     deadline: float | None = None
-    HISTORY_SIZE = 64  # matchings
+    HISTORY_SIZE = 64  # number of steps whose matchings are cached
 
     def __init__(self, stage: StageMembers, job: SharedState) -> None:
         self.waiting: dict[int, int] = {}  # pipeline -> step
@@ -27,7 +27,7 @@ class MatchingPolicy:
         pipeline = event.pipeline
         known = pipeline in self._steps
         self._steps[pipeline] = self.waiting[pipeline] = event.step
-        if not known:  # it has just joined, and is matched from this step on
+        if not known:  # the pipeline has just joined, and is matched from this step on
             return self._rematch()
         return self._settle([pipeline, *self._awaited.get(pipeline, ())])
 

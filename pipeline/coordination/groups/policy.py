@@ -63,7 +63,7 @@ class SharedState:
 
 
 class MeetingNumber(NamedTuple):
-    """Numbers a meeting (see `StageMembers`): the count of final averages, and of other meetings since the last one.
+    """A meeting's number (see `StageMembers`): the count of final averages, and of other meetings since the last one.
 
     The second count restarts because it may differ between stages at a final average: a pipeline that is lost just
     then may have had more meetings at one stage than at another.
@@ -121,9 +121,9 @@ class StageMembers:
         return any(last > self.last.get(pipeline, MeetingNumber()) for pipeline, last in met.items())
 
     def excuse(self) -> None:
-        """Skip the meetings that the earliest late pipeline has missed, since nobody is left to hold them.
+        """Skip the meetings that the earliest late pipeline has missed, since no pipeline is left to hold them.
 
-        Pipelines that joined after it stay late, since it may have had meetings without them at another stage.
+        Pipelines that joined later stay late: the earliest may have had meetings without them at another stage.
         """
         self.meetings = max(self.meetings, min(self.late.values()))
         self._admit_late()
@@ -142,7 +142,7 @@ class StageMembers:
         self.newcomers.add(pipeline)
 
     def all_drained(self) -> list[int]:
-        """Return the members of the final average (all but the late), or [] while one of them still works."""
+        """Return the members of the final average (all but late pipelines), or [] while one of them still works."""
         if self.late:
             waiting = [pipeline for pipeline in self.drained if pipeline not in self.late]
             return waiting if self.working <= self.late.keys() else []

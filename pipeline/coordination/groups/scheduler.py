@@ -26,7 +26,7 @@ POLICIES: dict[Policy, Callable[[StageMembers, SharedState], _StageScheduler]] =
 class GroupScheduler:
     """Answers every `Ready` and `Final` of a live pipeline with exactly one `Form`; groups are disjoint.
 
-    `hosts[stage][pipeline]` serves the scope "host". `live` lists the pipelines at the start (default: all).
+    `hosts[stage][pipeline]` is used for the scope "host". `live` lists the pipelines at the start (default: all).
 
     >>> scheduler = GroupScheduler(1, 2, Rules())
     >>> scheduler.handle(Ready(0, 0, 1), 0.0)

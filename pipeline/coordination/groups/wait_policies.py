@@ -28,12 +28,12 @@ GAIN = 0.3  # the value of one more member, in batches
 BUDGET = 0.1  # the fraction of its compute time that a worker waits on average, at most
 OUTLIER = 1.5  # a compute time above this multiple of the typical one is a pause
 BURST = 0.6  # the longest single wait, as a fraction of the compute time
-FIRST_WAIT_S = 0.002  # for a worker whose compute time is unknown
-LONGEST_FIRST_WAIT_S = 1.0  # while that holds for all
+FIRST_WAIT_S = 0.002  # wait of a worker whose compute time is unknown
+LONGEST_FIRST_WAIT_S = 1.0  # longest wait while no worker's compute time is known
 
 
 class Deadline(NamedTuple):
-    """When to close a round if no replica arrives first, on the caller's clock; with a reason if it is now."""
+    """When to close a round if no replica arrives first, on the caller's clock; has a reason if that time is now."""
 
     time: float
     reason: str
@@ -52,7 +52,7 @@ class Wait(Protocol):
         """Stop expecting a pipeline that is lost or has drained."""
 
     def restarted(self, pipelines: Iterable[int]) -> None:
-        """Record that these pipelines left a sync point together, so that their next interval is no compute time."""
+        """Record that these pipelines left a sync point together, so their next interval is not a compute time."""
 
     def deadline(self, now: float, *, missing: int, full: bool) -> Deadline:
         """Return the current round's deadline. `missing` replicas may still come; a `full` group cannot grow."""
@@ -116,15 +116,15 @@ class _History:
     def __init__(self) -> None:
         self.recent: deque[float] = deque(maxlen=HISTORY_SIZE)
         self.typical_s = 0.0
-        self.late_s = 0.0  # compute time after which it is no longer expected
-        self.credit_s = 0.0  # how long it may wait
-        self.asked_at = self.wait_s = 0.0  # its last request, and how long that waited
-        self.usual_wait = 0.0  # in units of its compute time
-        self.usual_period = 1.0  # likewise
-        self.began: float | None = None  # when its compute time began: at the reply, or earlier if waits are hidden
-        self.since: float | None = None  # waiting since
+        self.late_s = 0.0  # compute time after which the worker is no longer expected
+        self.credit_s = 0.0  # how long the worker may still wait
+        self.asked_at = self.wait_s = 0.0  # time of the last request, and how long that request waited
+        self.usual_wait = 0.0  # moving average of the waits, in units of the compute time
+        self.usual_period = 1.0  # moving average of the time between requests, in the same units
+        self.began: float | None = None  # start of the compute time: the reply, or earlier if waits are hidden
+        self.since: float | None = None  # start of the current wait; None while the worker is not waiting
         self.there = True
-        self.turn = 0  # invalidates its older entries in the heap
+        self.turn = 0  # raised to invalidate the worker's older entries in the heap
 
     def learn(self, compute_s: float) -> None:
         first = not self.recent
@@ -156,7 +156,7 @@ class AdaptiveWait:
         self._rate = 0.0  # batches per second that the waiting replicas would train
         self._opened = 0.0
         self._budget_end = inf
-        self._worth_end: float | None = None  # until when waiting pays; recomputed when a replica comes or goes
+        self._worth_end: float | None = None  # time until which waiting pays; recomputed when a replica comes or goes
         self._must_guess = True
         self._latest: _History | None = None  # the last worker with a known compute time
         self._first_wait_s = FIRST_WAIT_S
@@ -191,7 +191,7 @@ class AdaptiveWait:
             self._budget_end = min(self._budget_end, now + FIRST_WAIT_S)
 
     def _guess(self, now: float, known: _History) -> None:
-        """After a start or restart, assume that the others began with this worker, and by default at its speed."""
+        """After a start or restart, assume that the others began when `known` did, and by default at its speed."""
         self._must_guess = False
         for pipeline, worker in enumerate(self._workers):
             if worker.there and worker.since is None and (worker.typical_s or worker.began is not None):
@@ -279,7 +279,7 @@ class HiddenWait(AdaptiveWait):
     """
 
     ALONE = 3.0
-    FIRST_ALONE_S = 1.0  # while nothing is known yet
+    FIRST_ALONE_S = 1.0  # wait of a lone replica while its compute time is unknown
 
     def __init__(self, pipelines: int) -> None:
         super().__init__(pipelines)
@@ -297,7 +297,7 @@ class HiddenWait(AdaptiveWait):
 class SdPipeWait:
     """SDPipe's rule: wait 1 ms; double it after a group of one (to 10 ms), else multiply it by 0.9 (to 0.01 ms).
 
-    Each worker has its own wait; that of the first to arrive sets the round's deadline.
+    Each worker has its own wait; the wait of the first worker to arrive sets the round's deadline.
     """
 
     FIRST_S = 1e-3

@@ -59,7 +59,7 @@ class Client(ClientApi):
     """One worker's connection to the coordinator. Thread-safe; a process may have several.
 
     Futures fail with `Fenced` (this pipeline was declared lost: copy from `state_source()`, then call `refreshed()`),
-    `CoordinatorLost`, `TooFewReplicas`, `PeerLate` (which names the missing workers), `JobOver`, `Replaced`, or
+    `CoordinatorLost`, `TooFewReplicas`, `PeerTimeout` (which names the missing workers), `JobOver`, `Replaced`, or
     `ValueError` for an invalid request. Every wait for a future has a deadline, even if the thread dies.
 
     Args:
@@ -73,7 +73,7 @@ class Client(ClientApi):
         on_server: called likewise with the number of a parameter server that is lost or back.
         max_silence_s: silence after which the coordinator is lost; by default 5 heartbeat timeouts, at least 10 s.
         on_silent: given if the coordinator may be replaced (`replace_coordinator`). It is called with the coordinator's
-            number, repeatedly, once that has been silent for a heartbeat timeout.
+            number, repeatedly, once the coordinator has been silent for a heartbeat timeout.
         progressed: called regularly by a thread that waits for a reply. If it returns True, `timeout_s` starts again.
     """
 
@@ -104,17 +104,17 @@ class Client(ClientApi):
         self._on_lost = on_lost
         self._on_joined = on_joined
         self._on_server = on_server
-        # The coordinator replies within `timeout_s`, once the thread has reached it or given up on it.
+        # The coordinator replies within `timeout_s`; the thread may first need `max_silence_s` to reach it or fail.
         self._longest_s = timeout_s + self._session.max_silence_s + GRACE_S
         self._server_key = curve_keys(key, "server").public
         self._keys = curve_keys(key, "client")
         self._lock = threading.Lock()  # guards the session and the fields below
-        self._futures: dict[int, Future[Any]] = {}  # of unresolved requests
+        self._futures: dict[int, Future[Any]] = {}  # request number -> future, for unresolved requests
         self._woken = False  # whether the thread has been woken to send
         self._closed = False
         self._on_silent = on_silent
         self._progressed = progressed
-        self._number = 0  # of the coordinator that the thread is connected to
+        self._number = 0  # number of the coordinator that the thread is connected to
         self._newest = (0, address)  # number and address of the newest coordinator
         self._no_successor = ""  # why the coordinator is lost for good
         self._wake_end, self._wake = os.pipe()
@@ -129,7 +129,7 @@ class Client(ClientApi):
 
         Raises:
             UserError: this worker's rules differ from the others'.
-            PeerLate: a worker did not arrive in time.
+            PeerTimeout: a worker did not arrive in time.
             CoordinatorLost: the coordinator cannot be reached.
         """
         future: Future[Welcome] = self.ask(self._session.hello)
@@ -177,7 +177,7 @@ class Client(ClientApi):
 
     @property
     def is_in_contact(self) -> bool:
-        """Whether the job goes on, and its coordinator has answered within a heartbeat timeout."""
+        """Whether the job is still running, and its coordinator has answered within a heartbeat timeout."""
         return not self.has_ended and not self._session.overdue(time.monotonic())
 
     @property
@@ -211,7 +211,7 @@ class Client(ClientApi):
         return future
 
     def _renew(self) -> bool:
-        """Extend the deadlines of this worker's requests if another has made progress; return whether one has."""
+        """Extend the deadlines of this worker's requests if another worker has made progress, and then return True."""
         if progressed := self._progressed():
             self.ask(ExtendDeadlines())
         return progressed
@@ -244,7 +244,7 @@ class Client(ClientApi):
             self._connect_and_serve()
         except CoordinatorLost as error:
             failure = partial(CoordinatorLost, str(error))
-        except BaseException as error:  # also from a callback: pass it to every waiting caller
+        except BaseException as error:  # includes a callback's error, which every waiting caller gets
             failure = partial(_with_cause, error)
         finally:
             with self._lock:
@@ -293,12 +293,12 @@ class Client(ClientApi):
                 if (on_silent := self._on_silent) is not None and self._session.overdue(time.monotonic()):
                     on_silent(self._number)
             self._flush(connection)
-            if self._no_successor or self._number != self._newest[0]:  # `_flush` may have taken that wake-up
+            if self._no_successor or self._number != self._newest[0]:  # `_flush` may have consumed their wake-up
                 continue
             pause_s = max(0.0, self._session.next_wake - time.monotonic())
             expected = time.monotonic() + pause_s
             payloads = connection.wait(self._wake_end, pause_s)
-            if connection.reconnected():  # first: the payloads may have come over the new connection
+            if connection.reconnected():  # checked first: the payloads may have come over the new connection
                 self._connected()
             for payload in payloads:
                 with self._lock:
@@ -334,7 +334,7 @@ class Client(ClientApi):
 
 def _resolve(future: Future[Any] | None, resolved: Resolved) -> None:
     if future is not None:
-        with suppress(InvalidStateError):  # the caller cancelled it
+        with suppress(InvalidStateError):  # the caller cancelled the future
             if resolved.error is None:
                 future.set_result(resolved.value)
             else:

@@ -63,7 +63,7 @@ class ClientApi(ABC):
 
     @property
     def done_before(self) -> int:
-        """The global batch before which all are finished, as far as this worker knows."""
+        """The global batch index before which all batches are finished, as far as this worker knows."""
         return self._session.done_before
 
     @property
@@ -185,7 +185,7 @@ class ClientApi(ABC):
         return self.ask(JoinGroup(step, scope, section, parts))
 
     def final(self, segment: int, attempt: int = 0, section: int | None = None) -> Future[Group]:
-        """Request the group of all live replicas, formed once all have drained. After a loss, raise `attempt`."""
+        """Request the group of all live replicas, formed once all have drained. After a loss, increment `attempt`."""
         return self.ask(JoinFinal(segment, attempt, section))
 
     def pushed(self, wave: int, section: int | None = None) -> Future[int]:
@@ -202,8 +202,8 @@ class ClientApi(ABC):
         Args:
             scope: "stage" (its replicas; in unequal pipelines, counted from the last), "pipeline" or "all".
             fold: "nothing" (a barrier), "record" (see `pipeline.core.agreement`) or "given" (the value that is not
-                None). With "rows to first" and "rows to speaker", the first rank or the last of the first pipeline
-                receives all values by rank, and the others None.
+                None). With "rows to first" and "rows to speaker", the first rank, or the last rank of the first
+                pipeline, receives all values by rank, and the others None.
         """
         return self.ask(GatherValue(key, value, scope, fold))  # type: ignore[arg-type]
 

@@ -53,7 +53,7 @@ class Connection:
         self._socket.ipv6 = self._address.startswith("[")
         self._monitor = self._socket.get_monitor_socket(_EVENTS)
         self._socket.connect(f"tcp://{self._address}")
-        self._handshake_done = False  # on this socket
+        self._handshake_done = False  # whether this socket has completed a handshake
         self._broke = False
 
     def renew(self) -> None:

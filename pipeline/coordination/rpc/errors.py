@@ -27,7 +27,7 @@ class Welcome(NamedTuple):
     Attributes:
         late: the job is already running, so the worker must copy state first.
         step: the last step after which all live replicas synchronised.
-        reopenings: of the segment.
+        reopenings: how often the segment has been reopened.
     """
 
     generation: int

@@ -11,7 +11,7 @@ from typing_extensions import override
 
 from pipeline.errors import PeerTimeout
 
-SLICE_S = 1.0  # waits are counted in slices, so a freeze of this process costs at most one
+SLICE_S = 1.0  # waits are counted in slices, so a freeze of this process costs at most one slice
 
 T = TypeVar("T")
 
@@ -36,7 +36,7 @@ class DeadlineFuture(Future[T]):
         """Return the result, or raise the future's exception.
 
         Raises:
-            PeerLate: the default deadline has passed.
+            PeerTimeout: the default deadline has passed.
             TimeoutError: the given `timeout` has passed.
         """
         if timeout is None:

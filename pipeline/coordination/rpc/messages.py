@@ -16,12 +16,12 @@ from typing import Any, Literal, NamedTuple
 from pipeline.coordination.groups.policy import Rules
 from pipeline.coordination.rpc.codec import Message
 
-MAX_WORKERS = 1 << 20  # per job
+MAX_WORKERS = 1 << 20  # most workers in a job
 FRAME_BYTES = 1 << 20  # the longest message that the coordinator accepts
-HANG_CHECKS = 20  # heartbeats, and checks for hung pipelines, per timeout at least
-PROBE = "consensus/"  # begins the keys of gathers that no worker waits for
+HANG_CHECKS = 20  # least number of heartbeats, and of checks for hung pipelines, per timeout
+PROBE = "consensus/"  # key prefix of the gathers that no worker waits for
 OUT_OF_TIME = "the replicas cannot average within --grace"  # why a job stops after `OutOfTime`
-NEAR_END = 16  # batches per pipeline before a segment's end, in which background rounds take batches only when needed
+NEAR_END = 16  # with background rounds, a segment's last NEAR_END batches per pipeline are granted only on demand
 MAX_IN_FLIGHT = 128  # unanswered requests per worker; must exceed the number that wait for other workers
 
 
@@ -30,9 +30,9 @@ class JobRules:
     """The job's configuration, which every worker sends and which must be equal for all.
 
     `policy`, `max_group`, `connect_within`, `wait` and `seed` configure the group scheduler (`groups.policy.Rules`);
-    `even`, `fixed`, `team` and `lockstep` configure the `WorkQueue`. `hosts[stage][pipeline]` serves groups in a host.
+    `even`, `fixed`, `team` and `lockstep` configure the `WorkQueue`. `hosts[stage][pipeline]` is for per-host groups.
     `servers` is the number of parameter servers, and `server_replicas` the number of copies of each shard.
-    `depths` has the workers of each pipeline if they differ; `stages` is then the largest, and `hosts` is padded.
+    `depths` has each pipeline's worker count if these differ; `stages` is then the largest, and `hosts` is padded.
     """
 
     stages: int
@@ -79,7 +79,7 @@ class JobRules:
     def hosts_of_teams(self) -> list[list[str]]:
         """`hosts`, with each worker's host replaced by its team's hosts, such as "w0+w1".
 
-        Mates then always fall into the same group when workers are grouped by host.
+        The members of a team then always fall into the same group when workers are grouped by host.
         """
         firsts = [pipeline - pipeline % self.team for pipeline in range(self.pipelines)]
         return [["+".join(row[first : first + self.team]) for first in firsts] for row in self.hosts or ()]
@@ -109,8 +109,8 @@ class Hello(NamedTuple):
     stage: int
     pipeline: int
     incarnation: int  # how many times the process has been restarted
-    address: str  # its peer-to-peer address
-    timeout_s: float  # how long its requests may wait for other workers
+    address: str  # the worker's peer-to-peer address
+    timeout_s: float  # how long the worker's requests may wait for other workers
     rules: JobRules
 
 
@@ -121,7 +121,7 @@ class HoldSections(NamedTuple):
     a worker is told lists one endpoint for each of that worker's own sections (`core.peers.join_endpoints`).
     """
 
-    workers: tuple[tuple[int, ...], ...]  # [section][pipeline]: the stage that holds it
+    workers: tuple[tuple[int, ...], ...]  # [section][pipeline]: the stage that holds the section
     endpoints: tuple[str, ...]  # the peer-to-peer address of each section of this worker
 
 
@@ -142,7 +142,7 @@ class WelcomeReply(NamedTuple):
         late: the worker must copy a live replica's state first.
         returned_servers: (number, address) of the parameter servers that came back after a loss.
         step: the last step of this segment after which all replicas synchronised, for algorithms that do.
-        reopenings: of this segment.
+        reopenings: how often this segment has been reopened.
     """
 
     generation: int
@@ -150,8 +150,8 @@ class WelcomeReply(NamedTuple):
     segment: int
     k: int
     live: tuple[int, ...]
-    generations: tuple[int, ...]  # of all pipelines
-    peers: tuple[tuple[int, str], ...]  # (pipeline, address) of its stage's live replicas
+    generations: tuple[int, ...]  # generation of each pipeline
+    peers: tuple[tuple[int, str], ...]  # (pipeline, address) of the live replicas of the worker's stage
     lost_servers: tuple[int, ...] = ()
     returned_servers: tuple[tuple[int, str], ...] = ()
     step: int = 0
@@ -186,13 +186,13 @@ class ReadProgress(NamedTuple):
 
 
 class SegmentProgress(NamedTuple):
-    """Where replicas in lockstep stand in their segment.
+    """How far replicas in lockstep have come in their segment.
 
     Attributes:
         position: the global batch index that the trained batches amount to.
-        stride: how far each further batch of a pipeline advances it.
+        stride: how far each further batch of a pipeline advances `position`.
         is_paused: whether a fault has ended the pipelines' shares.
-        has_ever_paused: whether that has happened in this job.
+        has_ever_paused: whether a fault has paused any segment of this job.
     """
 
     owes_batches: bool
@@ -209,7 +209,7 @@ class OutOfTime(NamedTuple):
 
 
 class CutSegment(NamedTuple):
-    """End the segment after the fewest multiples of `stride` batches that cover those granted; 0 only asks."""
+    """End the segment at the first multiple of `stride` that covers the granted batches; 0 only reads its range."""
 
     segment: int
     stride: int
@@ -290,7 +290,7 @@ class GroupFormed(NamedTuple):
     """The pipelines to average with. `round` is -1 for a pipeline that is not live and stays alone.
 
     `generations` has (pipeline, generation) for each member whose generation was not 0 when the group was formed. All
-    members must see the same values, however late this reply reaches them. `parts` is their largest proposal.
+    members must see the same values, however late this reply reaches them. `parts` is the largest that they proposed.
     """
 
     round: int
@@ -433,7 +433,7 @@ REQUESTS: dict[str, RequestKind] = {
     "progress": RequestKind(ReadProgress, SegmentProgress),
     "out of time": RequestKind(OutOfTime, Ack, waited_for=False),
     "batch": RequestKind(NextBatch, BatchGranted, survives_fence=True),  # all stages need the same reply
-    "cut": RequestKind(CutSegment, SegmentRange, survives_fence=True),  # likewise
+    "cut": RequestKind(CutSegment, SegmentRange, survives_fence=True),  # all stages need the same reply
     "forecast": RequestKind(ForecastBatches, BatchList, survives_fence=True),
     "owed": RequestKind(ListOwedBatches, BatchList, survives_fence=True),
     "leave": RequestKind(Leave, Ack, survives_fence=True, survives_stop=True),
@@ -443,7 +443,7 @@ REQUESTS: dict[str, RequestKind] = {
     "wave": RequestKind(WavePushed, ClockTime),
     "clock": RequestKind(AwaitClock, ClockTime),
     "gather": RequestKind(GatherValue, Gathered),
-    "first": RequestKind(ProposeFirst, Agreed, survives_fence=True),  # likewise
+    "first": RequestKind(ProposeFirst, Agreed, survives_fence=True),  # all stages need the same reply
     "forward": RequestKind(SendToLogger, Ack, waited_for=False),
     "state source": RequestKind(FindStateSource, StateSource),
     "refreshed": RequestKind(StateCopied, WelcomeReply),
@@ -488,8 +488,8 @@ class RequestHeader(NamedTuple):
 class Ping(NamedTuple):
     """A heartbeat. After a reconnection (`anew`), the `Pong` is followed by a `CurrentMembership`.
 
-    `partners` are the members of the oldest peer-to-peer round of the worker, if any: one of `section`, in which it has
-    been for `waited_s` seconds.
+    `partners` are the members of the worker's oldest peer-to-peer round, if any. That round belongs to `section`, and
+    the worker has been in it for `waited_s` seconds.
     """
 
     generation: int
@@ -560,7 +560,7 @@ class ForwardedValue(NamedTuple):
 
 
 class JobStopped(NamedTuple):
-    """The job stops, because too few pipelines are left or have time to average; `done_before` as in a grant."""
+    """The job stops: too few pipelines are left or have time to average. `done_before` is as in `BatchGranted`."""
 
     text: str
     done_before: int = 0

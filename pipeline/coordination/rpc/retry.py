@@ -30,7 +30,7 @@ class Backoff:
         """Record a failed attempt, and return how long to wait before the next one.
 
         Raises:
-            PeerLate: the deadline has passed.
+            PeerTimeout: the deadline has passed.
         """
         self._reasons[refusal] += 1
         left_s = self._began + self._limit_s - now

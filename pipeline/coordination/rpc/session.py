@@ -83,7 +83,7 @@ class PendingRequest(NamedTuple):
 
     request: Message
     kind: RequestKind
-    generation: int  # when it was made
+    generation: int  # the pipeline's generation when the request was made
     done: int | None  # `RequestHeader.done`
     encoded: Payload
 
@@ -114,12 +114,12 @@ class Session:
         max_silence_s: silence after which the coordinator is lost; by default 5 heartbeat timeouts, at least 10 s.
 
     Attributes:
-        generation: of this pipeline.
+        generation: this pipeline's generation.
         fenced: whether this pipeline was declared lost and has not rejoined.
         live, peers, generations: the membership as last heard, with the addresses of this stage's replicas.
         lost_servers, returned_servers: the lost parameter servers, and the addresses of those that came back.
         failure: makes the error with which all further requests fail, if any.
-        done_before: the global batch before which all are finished, as last heard.
+        done_before: the global batch index before which all batches are finished, as last heard.
         ended: whether the session is closed.
         current_round: returns what heartbeats report of the worker's peer-to-peer round (`Ping`).
     """
@@ -167,7 +167,7 @@ class Session:
         """The ZeroMQ identity of this worker's connections."""
         return b"p%d.s%d.i%d" % (self.hello.pipeline, self.hello.stage, self.hello.incarnation)
 
-    # --- out
+    # --- output
 
     @property
     def has_unsent_requests(self) -> bool:
@@ -181,7 +181,7 @@ class Session:
         if not self.has_unsent_requests:
             return out
         sent: list[int] = []
-        for number, waiting in self._waiting.items():  # in the order of their numbers
+        for number, waiting in self._waiting.items():  # requests are ordered by number
             if number > self._sent:
                 if len(sent) >= MAX_IN_FLIGHT:
                     break
@@ -210,7 +210,7 @@ class Session:
         self._forwarded = []
         return values
 
-    # --- in: this worker's requests
+    # --- input: this worker's requests
 
     def ask(self, request: Message) -> int:
         """Queue a request and return its number. It is resolved at once if the result is already known.
@@ -257,7 +257,7 @@ class Session:
         for number in list(self._waiting):
             self._resolve(number, error=self.failure())
 
-    # --- in: the connection and the clock
+    # --- input: the connection and the clock
 
     def connected(self, now: float) -> None:
         """Handle a new connection: whatever was in flight on the previous one is resent."""
@@ -310,7 +310,7 @@ class Session:
         acked = next(iter(self._waiting), self._asked + 1)
         return self._serializer.encode_ping(Ping(self.generation, acked, anew, *self.current_round()))
 
-    # --- in: the coordinator's messages
+    # --- input: the coordinator's messages
 
     def take(self, payload: Payload, now: float) -> None:
         """Handle a received reply or notification."""
@@ -336,8 +336,8 @@ class Session:
         if waiting is None:
             return  # a duplicate, or the request has already failed
         if self._stale and isinstance(reply, GroupFormed | ClockTime | Gathered):
-            # Acting on these needs the current membership. The coordinator sends that in reply to the first ping of a
-            # connection, and then repeats this answer, because every open question is sent again after that ping.
+            # These replies need the current membership. The coordinator sends it in reply to the first ping of a
+            # connection, and then repeats this reply, because every pending request is sent again after that ping.
             return
         if isinstance(reply, Refusal):
             self._on_refusal(number, waiting, reply)
@@ -376,7 +376,7 @@ class Session:
                 return value
             case ClockTime(waves):
                 return waves
-            case Peers(peers):  # a reply that is repeated after a reconnection may name one that was lost since
+            case Peers(peers):  # a reply that is repeated after a reconnection may name a peer that was lost since
                 self.peers = {pipeline: address for pipeline, address in peers if pipeline in self.live}
             case StateSource(pipeline):
                 self.state_source = pipeline
@@ -452,7 +452,7 @@ class Session:
         for pipeline, generation in enumerate(present.generations):
             if pipeline == self.hello.pipeline:
                 continue
-            # every loss starts a generation; a pipeline that is no longer live in the same one has finished
+            # every loss starts a generation; a pipeline that is no longer live in the same generation has finished
             if pipeline in self.live and generation > self.generations.get(pipeline, 0):
                 self._change(PipelineLost(pipeline, generation, "while this one was not connected"))
             if pipeline in present.live and pipeline not in self.live:

@@ -3,8 +3,8 @@
     fold "record"          2: [4]    3: [1]     5: [2]      ──► all: [7], as `core/agreement.py` folds it
     fold "rows to first"   2: 0.9    3: 0.8     (5 is lost) ──► 2: {2: 0.9, 3: 0.8}    the others: None
 
-The members are the workers that are live at the first contribution. One that is lost later is removed, and one that
-joins later is not waited for. The result is computed once and cached for late requests.
+The members are the workers that are live at the first contribution. A member that is lost later is removed, and a
+worker that joins later is not waited for. The result is computed once and cached for late requests.
 
 There is no all-gather, which would pass N^2 values through one process. Memory is bounded: a gather is dropped when
 nobody waits for it, and a first value when its segment ends.
@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 from pipeline.coordination.state.membership import Requester
 from pipeline.core.agreement import fold_records
 
-HISTORY_SIZE = 256  # finished gathers; the oldest are forgotten
+HISTORY_SIZE = 256  # finished gathers that are cached; the oldest are dropped
 MAX_WAITING = 64  # gathers that one worker may wait for at a time
 
 Values = Mapping[int, Any]  # worker rank -> its contribution
@@ -41,7 +41,7 @@ class GatherResult(NamedTuple):
     value: Any
     receiver: int | None
     rows: Values
-    requesters: tuple[tuple[Requester, int], ...]  # with their ranks
+    requesters: tuple[tuple[Requester, int], ...]  # (requester, its rank)
 
 
 def logging_rank(ranks: Iterable[int], stages: int) -> int:
@@ -97,7 +97,7 @@ class Gathers:
     def __init__(self, stages: int) -> None:
         self._stages = stages
         self._open: dict[GatherKey, _OpenGather] = {}
-        self._names: dict[Requester, GatherKey] = {}  # of the waiting requests
+        self._names: dict[Requester, GatherKey] = {}  # waiting request -> its gather
         self._finished: dict[GatherKey, Any] = {}
 
     def __len__(self) -> int:

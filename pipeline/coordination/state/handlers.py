@@ -159,7 +159,7 @@ def begin(job: JobState, requester: Requester, request: BeginSegment, now: float
     """Start a segment at the first request for it, and check that the others agree."""
     known = job.segment
     if not job.is_live(requester.member):
-        return Ack()  # its welcome will say where to resume
+        return Ack()  # the worker's welcome will say where to resume
     if request.segment == known.segment and request != known:
         its, ours = (f"[{one.first}, {one.stop})" for one in (request, known))
         return Refusal("refused", f"segment {known.segment} is {ours}, not {its}")
@@ -283,7 +283,7 @@ def gather(job: JobState, requester: Requester, request: GatherValue, now: float
     pipeline = job.membership.pipeline_of(requester.member)
     if (wrong := rejection(fold, value)) is not None:
         return Refusal("refused", wrong)
-    if pipeline.phase != "live":  # its other stages may be fenced already, and would never contribute
+    if pipeline.phase != "live":  # the pipeline's other stages may be fenced already, and would never contribute
         return Refusal("fenced", pipeline.why)
     column = job.membership.column(member)
     place = {"stage": (column,), "pipeline": (pipeline.index, pipeline.generation)}.get(scope, ())

@@ -1,8 +1,8 @@
-"""Find the workers that hang while their heartbeats go on, from who waits for whom.
+"""Find the workers that hang while their heartbeats continue, from who waits for whom.
 
     pipeline 0 ── waits for the final average ──► pipeline 1 ── waits in a round of gossip ──► pipeline 2: it hangs
 
-They must be found before the waits time out, or the healthy pipelines would fail and leave the job to the hung ones.
+Hung workers must be found before the waits time out, or the healthy pipelines would fail and only hung ones be left.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from typing import NamedTuple
 
 from pipeline.coordination.state.membership import Member, Membership
 
-PATIENCE = 0.8  # of the timeout; the rest is for the waiting workers, and the stages that wait for them, to continue
-IDLE = 0.1  # of the timeout; a worker that has just been released from a wait gets this long
+PATIENCE = 0.8  # fraction of the timeout before a hang check; the rest lets waiting workers and their stages continue
+IDLE = 0.1  # fraction of the timeout that a worker gets after its release from a wait, before it counts as idle
 
 
 class Wait(NamedTuple):
     """A worker has been waiting for some of `awaited` since the time `began`.
 
-    `drained`: it waits for the final average, so it has sent its own stages all that they need.
+    `drained`: the worker waits for the final average, so it has sent its pipeline's other stages all that they need.
     """
 
     worker: Member
@@ -32,9 +32,9 @@ def hung_workers(waits: Sequence[Wait], membership: Membership, now: float) -> l
     """Return the workers that are waited for, wait for nobody themselves, and whose pipelines make no requests.
 
     Waits between the stages of a pipeline are not known here. So an idle worker is excused if another stage of its
-    pipeline waits too, before draining, and not for an idle stage of its own. If that excuses all, the oldest wait
+    pipeline waits too, before draining, and not for an idle stage of that pipeline. If all are excused, the oldest wait
     decides. A worker with several sections may hang while its early request for another section's group still waits, so
-    one that stays away from a round of its own comes first then.
+    such a worker is then chosen first if it is absent from a round to which it belongs.
     """
     waiting = {wait.worker for wait in waits}
 

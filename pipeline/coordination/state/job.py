@@ -56,8 +56,8 @@ from pipeline.coordination.state.work_queue import WorkQueue
 OVER = "the job is over: the other pipelines finished it while this one was away"
 REPLACED = "another incarnation of this process has taken its place, or it never said hello"
 LEFT_OUT = "; its share of the data is left out until it returns"
-MAX_RECOVERIES = 3  # a pipeline may diverge this often
-RECOVERY_BATCHES = 1000  # within so many of its batches
+MAX_RECOVERIES = 3  # most divergences from which a pipeline recovers within RECOVERY_BATCHES
+RECOVERY_BATCHES = 1000  # window of a pipeline's batches in which its divergences are counted
 
 
 class JobState:
@@ -84,22 +84,22 @@ class JobState:
         self.notes: list[str] = []
         self.stopped: str | None = None  # why the job stopped, if too few pipelines are left
         self.segment = BeginSegment(segment=-1, first=0, stop=0)  # the newest segment that any worker has begun
-        self.reopenings = 0  # of that segment
+        self.reopenings = 0  # how often that segment has been reopened
         self._closing = -1  # the segment whose final averages have begun
         self._scheduler: GroupScheduler | None = None  # None until the job starts
         self._rounds: dict[tuple[int, int], Requester] = {}  # (section, pipeline) -> its request for a group
-        self._steps: dict[tuple[int, int], int] = {}  # the step of that request, if its scope is all replicas
-        self._proposed_parts: dict[tuple[int, int], int] = {}  # in that request
-        self._synced_step = 0  # the last such step of this segment at which a group was formed, at any stage
+        self._steps: dict[tuple[int, int], int] = {}  # same key -> the request's step, if its scope is all replicas
+        self._proposed_parts: dict[tuple[int, int], int] = {}  # same key -> the `parts` that the request proposes
+        self._synced_step = 0  # this segment's last step in `_steps` at which a group was formed, at any stage
         self._wake_at = NEVER  # the scheduler's next deadline
-        self.first_batch_at: dict[int, float] = {}  # of the latest segment that has handed one out
+        self.first_batch_at: dict[int, float] = {}  # latest segment with a granted batch -> time of its first grant
         self._check_heartbeats_at = NEVER  # no heartbeat can expire before this time
         self._stalled_until = 0.0  # all pipelines were silent a heartbeat timeout before this time
-        self._waiting_since: float | None = None  # for silent workers, if a note has said so
+        self._waiting_since: float | None = None  # start of the wait for silent workers, if a note has reported it
         self._check_hangs_at = 0.0
-        self._beyond_recovery = False  # pipelines that diverge are no longer taken out
+        self._beyond_recovery = False  # if set, pipelines that diverge are no longer taken out
 
-    # --- in
+    # --- input
 
     def accept(self, member_id: bytes, header: RequestHeader, now: float) -> Requester | None:
         """Process a request's header; return the requester if the request should go to its handler."""
@@ -118,7 +118,7 @@ class JobState:
         if refusal is not None:
             self.reply(requester, refusal)
             return None
-        if REQUESTS[header.name].request is not CutSegment:  # a timer sends these, also while training hangs
+        if REQUESTS[header.name].request is not CutSegment:  # a timer sends cuts, even while training hangs
             pipeline.active_at = now
         if header.done is not None and pipeline.phase == "live":
             self.work_queue.done(pipeline.index, header.done, now)
@@ -181,7 +181,7 @@ class JobState:
             self._expire(now)
 
     def _expire(self, now: float) -> None:
-        """Fail overdue requests. At the start, the pipelines that they awaited are lost, or would remain alone."""
+        """Fail overdue requests. At start-up, also declare the awaited pipelines lost, or they would remain alone."""
         late: dict[int, str] = {}
         for requester, ask in self.replies.expired(self.membership.asking(), now):
             member = requester.member
@@ -217,7 +217,7 @@ class JobState:
     def next_wake(self) -> float:
         return min(self._wake_at, self._check_heartbeats_at, self.replies.expire_at)
 
-    # --- out
+    # --- output
 
     def reply(self, requester: Requester, reply: Message) -> None:
         if isinstance(reply, Refusal):
@@ -278,12 +278,12 @@ class JobState:
         teammates = [
             other for other in self.membership.team_of(pipeline) if other is not pipeline and other.phase == "away"
         ]
-        for teammate in teammates:  # teammates must copy state again, together with it
+        for teammate in teammates:  # teammates must copy state again, together with the restarted pipeline
             self._fence(teammate, f"pipeline {pipeline.index} of its team was started again")
         early = self._scheduler is None and all(map(self.membership.there, teammates))
         for renewed in (pipeline, *teammates):
             renewed.take("enrol" if early else "restart")
-        if early:  # it neither leaves nor joins the queue, which would otherwise not know of the fault
+        if early:  # the pipeline neither leaves nor joins the queue, which would otherwise not know of the fault
             self.work_queue.pause()
 
     def _start(self) -> None:
@@ -376,7 +376,7 @@ class JobState:
             self._check_heartbeats_at = max(self._check_heartbeats_at, now + heartbeat_s / 4)
 
     def _note_wait(self, silent: Sequence[Member], now: float) -> None:
-        """Say once that the job waits for these workers, and once that it goes on."""
+        """Note once that the job waits for these workers, and once that it continues."""
         if not silent:
             if self._waiting_since is not None and self.stopped is None:
                 self.notes.append(f"the job goes on after {now - self._waiting_since:.0f} s")
@@ -447,7 +447,7 @@ class JobState:
         self.admit(now)
 
     def diverged(self, member: Member, now: float) -> None:
-        """Declare a live pipeline lost so that it copies a healthy one, unless none is left or that does not help."""
+        """Declare a live pipeline lost so that it copies a healthy one, unless none is left or recovery has failed."""
         pipeline = self.membership.pipeline_of(member)
         team = self.membership.team_of(pipeline)
         k = self.work_queue.next_k(pipeline.index)
@@ -462,7 +462,7 @@ class JobState:
             if len(team) < self.rules.pipelines:
                 self.notes.append(f"pipeline {pipeline.index} has diverged, and no healthy replica is left")
         else:
-            self.work_queue.skip(pipeline.index)  # one of its batches may be the cause, so nobody gets them
+            self.work_queue.skip(pipeline.index)  # one of the pipeline's batches may be the cause, so all are skipped
             why = f"stage {member.stage} has values that are not finite, so it copies a healthy replica"
             self.lose(pipeline, why, now, recovers=True)
 
@@ -470,7 +470,7 @@ class JobState:
         """Declare a pipeline and its team lost: fence them, and let the others continue.
 
         Args:
-            recovers: they are about to rejoin, and still count for `min_replicas`.
+            recovers: the lost pipelines are about to rejoin, and still count for `min_replicas`.
         """
         before = pipeline.phase
         if before == "finished":
@@ -479,7 +479,7 @@ class JobState:
         for teammate in lost:
             self._fence(teammate, why if teammate is pipeline else f"pipeline {pipeline.index} of its team was")
             teammate.recovers = recovers
-        if before == "away":  # they were rejoining, and start that again
+        if before == "away":  # the team was rejoining, and starts to rejoin again
             return
         self.notes += [teammate.why + (LEFT_OUT if self.rules.fixed else "") for teammate in lost]
         if not self._enough():
@@ -548,7 +548,7 @@ class JobState:
         return self.stopped is None
 
     def out_of_time(self, pipeline: FailureDomain, *, whole_job: bool) -> None:
-        """Stop the job, so that one pipeline saves without an average, unless enough pipelines will go on."""
+        """Stop the job, so that one pipeline saves without an average, unless enough pipelines will continue."""
         for teammate in self.membership.team_of(pipeline):
             teammate.is_out_of_time = True
         staying = [other for other in self.membership.of("live") if not other.is_out_of_time]
@@ -576,7 +576,7 @@ class JobState:
     def reopen(self) -> None:
         """Hand out the segment's untrained batches.
 
-        It stays `closing`, so it is not cut, and no pipeline joins it. Not so in lockstep: most of it may be left.
+        The segment stays `closing`, so it is neither cut nor joined; except in lockstep, where most of it may be left.
         """
         if self.rules.lockstep:
             self._closing = -1
@@ -711,7 +711,7 @@ class JobState:
             if self._steps[place] > self._synced_step:
                 self._synced_step = self._steps[place]
             requester = self._rounds.pop(place)
-            if requester.number in requester.member.waiting:  # it has not timed out
+            if requester.number in requester.member.waiting:  # the request has not timed out
                 waiting.append(requester)
         generations = self.membership.generations_of(form.members)
         parts = max(self._proposed_parts[form.stage, pipeline] for pipeline in form.members)

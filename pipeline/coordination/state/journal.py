@@ -30,9 +30,9 @@ from pipeline.coordination.rpc.serializer import Payload
 from pipeline.coordination.state.machine import CoordinatorStateMachine
 from pipeline.coordination.state.reply_cache import Outgoing
 
-DUMP_EVERY = 5000  # records; replaying them takes a fraction of a second
+DUMP_EVERY = 5000  # records between two dumps; replaying them takes a fraction of a second
 DUMP_BYTES_PER_RECORD = 50  # a larger state is saved less often, which bounds the cost per record
-MAX_LOG_BYTES = 32 << 20  # of the records after a dump
+MAX_LOG_BYTES = 32 << 20  # most bytes of records after a dump
 
 _HEADER = struct.Struct("!BdIHI")  # kind, time, checksum, length of the sender, length of the body
 
@@ -105,7 +105,7 @@ class JournalledStateMachine(CoordinatorStateMachine):
     """A `CoordinatorStateMachine` that logs each input before it returns the output.
 
     Args:
-        now: on a clock that the predecessor used too.
+        now: the time, on a clock that the predecessor used too.
         recover: continue from the journal in `storage`, instead of starting a new one.
 
     Raises:
@@ -125,17 +125,17 @@ class JournalledStateMachine(CoordinatorStateMachine):
         self._storage = storage
         self._dump_every = dump_every
         self._external = (self._make_scheduler, self._serializer)
-        self._records_left = self._bytes_left = 0  # until the next dump
+        self._records_left = self._bytes_left = 0  # records and bytes until the next dump
         if recover:
             super().paused(now - self._replay(), now)  # downtime does not count as worker silence
-            self.take_notes()  # the predecessor has printed them
+            self.take_notes()  # the predecessor has printed these notes
         self._write_dump(now)
 
     @override
     def handle(self, worker_id: bytes, payload: Payload, now: float) -> Outgoing:
         try:
             outgoing = super().handle(worker_id, payload, now)
-        except Malformed:  # it may still have counted as a heartbeat
+        except Malformed:  # the message may still have counted as a heartbeat
             self._log(Kind.MESSAGE, now, [], worker_id, payload)
             raise
         return self._log(Kind.MESSAGE, now, outgoing, worker_id, payload)

@@ -38,23 +38,23 @@ LISTED = 8  # workers named in one message
 
 # Transition -> current phase -> next phase. Anything else is invalid.
 TRANSITIONS: Mapping[Transition, Mapping[Phase, Phase]] = {
-    # The job starts with the pipelines that have arrived; one that was lost before has to rejoin.
+    # The job starts with the pipelines that have arrived; a pipeline that was lost before has to rejoin.
     "start": {"coming": "live"},
-    # It was silent, suspected, reported dead or restarted. If it was rejoining, it starts that again. A finished
-    # pipeline cannot be lost.
+    # The pipeline was silent, suspected, reported dead or restarted. If it was rejoining, it starts to rejoin again.
+    # A finished pipeline cannot be lost.
     "lose": {"coming": "away", "live": "away", "away": "away"},
-    # All its stages have copied a live replica, and the others are in the middle of a segment.
+    # All the pipeline's stages have copied a live replica, and the other pipelines are in the middle of a segment.
     "return": {"away": "live"},
-    # All its members have said bye.
+    # All the pipeline's members have said bye.
     "finish": {"live": "finished"},
-    # It was restarted before the job began, and is waited for like the others.
+    # The pipeline was restarted before the job began, and is waited for like the others.
     "enrol": {"coming": "coming", "away": "coming"},
-    # It was restarted later (a live one is lost first), and has to copy state.
+    # The pipeline was restarted later (a live one is lost first), and has to copy state.
     "restart": {"away": "away", "finished": "away"},
 }
 
 
-# Membership of the parameter servers: one whose shards have other copies may be lost, and may come back.
+# Membership of the parameter servers: a server whose shards have other copies may be lost, and may come back.
 #
 #     live ── a replica reports it ──► lost ── every stage restores its shards at one sync point ──► live
 #
@@ -72,7 +72,7 @@ class ServerMembership:
     def __init__(self, servers: int, copies: int, *, stages: int) -> None:
         self.ring = ServerRing(servers, copies)
         self.returned: dict[int, str] = {}
-        self.stages = stages  # or sections
+        self.stages = stages  # number of stages, or of sections once they are declared
         self._filled: dict[tuple[int, str], frozenset[int]] = {}  # (server, its address) -> stages
 
     def lose(self, number: int) -> bool:
@@ -133,19 +133,19 @@ class Member:
     address: str
     timeout_s: float
     last_seen: float
-    segment: int = -1  # the last segment that it has begun
+    segment: int = -1  # the last segment that the worker has begun
     silent: bool = False
-    gone: bool = False  # it has left the job
+    gone: bool = False  # the worker has left the job
     refreshed: bool = False
     behind: bool = False  # readmitted, but has begun no segment since, so it may still be copying state
-    waited_at: float = 0.0  # when it was last seen waiting for other workers
-    partners: tuple[int, ...] = ()  # the members of its peer-to-peer round at its last heartbeat
+    waited_at: float = 0.0  # when the worker was last seen waiting for other workers
+    partners: tuple[int, ...] = ()  # the members of the worker's peer-to-peer round at its last heartbeat
     round_section: int = 0
     round_began: float = 0.0
-    endpoints: dict[int, str] = field(default_factory=dict)  # section -> address, once it has declared them
-    acked: int = 0  # it has the replies to all requests with smaller numbers
+    endpoints: dict[int, str] = field(default_factory=dict)  # section -> address, once the worker has declared them
+    acked: int = 0  # the worker has the replies to all requests with smaller numbers
     waiting: dict[int, WaitingRequest] = field(default_factory=dict)
-    sent_replies: dict[int, Payload] = field(default_factory=dict)  # unacknowledged, by request number
+    sent_replies: dict[int, Payload] = field(default_factory=dict)  # request number -> unacknowledged reply
 
 
 class Requester(NamedTuple):
@@ -163,16 +163,16 @@ class FailureDomain:
     phase: Phase = "coming"
     generation: int = 0
     incarnation: int = 0
-    why: str = ""  # why it was declared lost
-    recovers: bool = False  # it was last lost only because it diverged
-    is_out_of_time: bool = False  # a signal will end it before the next sync point
-    diverged_at: list[int] = field(default_factory=list)  # its k at recent divergences
-    active_at: float = 0.0  # the time of its last request
-    members: dict[int, Member] = field(default_factory=dict)  # by stage
-    # k -> global batch index, in its current or last segment
+    why: str = ""  # why the pipeline was declared lost
+    recovers: bool = False  # the pipeline was last lost only because it diverged
+    is_out_of_time: bool = False  # a signal will end the pipeline before the next sync point
+    diverged_at: list[int] = field(default_factory=list)  # the pipeline's batch number k at each recent divergence
+    active_at: float = 0.0  # the time of the pipeline's last request
+    members: dict[int, Member] = field(default_factory=dict)  # stage -> worker
+    # k -> global batch index, in the pipeline's current or last segment
     batch_indices: dict[int, int] = field(default_factory=dict)
-    segment: int = -1  # of these batches
-    state_source: int | None = None  # the pipeline that its stages copy state from
+    segment: int = -1  # the segment of `batch_indices`
+    state_source: int | None = None  # the pipeline from which this pipeline's stages copy state
 
     def take(self, transition: Transition) -> None:
         """Apply a transition."""
@@ -215,7 +215,7 @@ class Membership:
         self.servers = ServerMembership(rules.servers, rules.server_replicas, stages=rules.stages)
         self.pipelines = [FailureDomain(index) for index in range(rules.pipelines)]
         self.members: dict[bytes, Member] = {}
-        self.sections: tuple[tuple[int, ...], ...] = ()  # as in `HoldSections`; empty if each stage is one
+        self.sections: tuple[tuple[int, ...], ...] = ()  # as in `HoldSections`; empty if each stage is one section
 
     def of(self, *phases: Phase) -> list[FailureDomain]:
         """Return the pipelines in any of these phases."""
@@ -382,7 +382,7 @@ class Membership:
         return len(others) < self.rules.min_replicas or (bool(current) and all(holder in team for holder in current))
 
     def appoint(self) -> FailureDomain | None:
-        """If no live pipeline has up-to-date weights, choose one to continue with its older ones, and return it."""
+        """If no live pipeline has up-to-date weights, return one that is chosen to continue with its older weights."""
         live = [] if any(self.current) else self.of("live")
         if not live:
             return None
@@ -400,7 +400,7 @@ class Membership:
         return state_source
 
     def _source_key(self, index: int, joiner: FailureDomain, refused: int) -> tuple[bool, int, int]:
-        """Rank a candidate source: prefer the one that serves the fewest, then the next in the ring."""
+        """Rank a candidate source: prefer the one that serves the fewest joiners, then the next in the ring."""
         taken = sum(other.state_source == index for other in self.of("away"))
         return index == refused, taken, (index - joiner.index) % self.rules.pipelines
 
@@ -421,7 +421,7 @@ class Membership:
                 member.last_seen = now
 
     def has_heard_a_pipeline(self, *, since: float) -> bool:
-        """Return whether any pipeline that is not lost has had a sign of life from all its workers since this time."""
+        """Return whether all workers of any pipeline that is not lost have been heard from since this time."""
         return any(
             all(member.gone or member.last_seen >= since for member in pipeline.members.values())
             for pipeline in self.of("coming", "live", "finished")

@@ -6,15 +6,15 @@ waits for a file server. Exits need no timeout: the launcher reports them.
 
 from __future__ import annotations
 
-STARTUP_HEARTBEATS = 20  # heartbeat timeouts; loading libraries and building models hold the GIL for seconds
-STARTUP_SHARE = 0.5  # of the timeout at most, so that the others can still start without the worker
+STARTUP_HEARTBEATS = 20  # start-up limit in heartbeat timeouts; imports and model building hold the GIL for seconds
+STARTUP_SHARE = 0.5  # cap on that limit, as a fraction of the timeout, so the others can start without the worker
 
 
 def silence_limit_s(*, heartbeat_timeout_s: float, timeout_s: float, is_needed: bool, is_starting: bool) -> float:
     """Return the seconds of silence after which a worker's pipeline is declared lost.
 
     Args:
-        is_needed: dropping it would gain nothing, since the job cannot go on without it, or all pipelines are silent.
+        is_needed: dropping the pipeline gains nothing, since the job cannot continue without it, or all are silent.
         is_starting: training has not begun.
 
     >>> silence_limit_s(heartbeat_timeout_s=3, timeout_s=300, is_needed=True, is_starting=False)

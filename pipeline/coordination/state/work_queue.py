@@ -5,13 +5,13 @@ pipeline 0   0     2     4  5     7     9        fast
 pipeline 1      1                 6              slow: the others would finish batch 8 sooner,
 pipeline 2            3              8           so its share ends here
 
-All pipelines wait at a segment's end for the batches that a straggler holds. If rounds run in the background, none is
-therefore granted in advance near the end. A pipeline is then also judged by its latest batch, as long as the job's
+All pipelines wait at a segment's end for the batches that a straggler holds. If rounds run in the background, no batch
+is therefore granted in advance near the end. A pipeline is then also judged by its latest batch, as long as the job's
 slowdowns have tended to last; a pause for garbage collection or a long sequence says nothing about the next batch.
 Under blocking rounds the median always counts, since a batch's time includes the waits for a straggler.
 
-A pipeline that reads ahead gets a forecast of its next batches. That binds nobody: a cut ignores it, and a faster
-pipeline may take those batches over.
+A pipeline that reads ahead gets a forecast of its next batches. The forecast is not binding: a cut ignores it, and a
+faster pipeline may take those batches over.
 
 A pipeline may be lost after the others' shares have ended. They then reopen the segment, and train what it held.
 Replicas in lockstep do so after every fault, which pauses the segment, so that they can heal (`replicas/healing.py`).
@@ -31,13 +31,13 @@ from pipeline.coordination.rpc.messages import NEAR_END, SegmentProgress
 
 HISTORY_SIZE = 8  # batch times kept per pipeline
 MIN_SAMPLES = 4  # batch times needed to trust a speed: two batches reported together seem instant
-MAX_PER_REPORT = 2  # of those times; else one early report of an update's batches would outvote all others
+MAX_PER_REPORT = 2  # most batch times kept per report, or one early report of an update's batches outvotes the rest
 MAX_GRANT = 4  # the most batches granted per request
 SPARE = 8  # batches that must remain, per pipeline, for each one granted in advance
-SCANNED_PER_GRANT = 16  # shares, on average, to find the first unfinished batch
+SCANNED_PER_GRANT = 16  # shares scanned per grant, on average, to find the first unfinished batch
 SLOWDOWN = 2.0  # a batch counts as slow if it takes over this many times its pipeline's median
 MAX_RISE = 3.0  # the largest factor over the median that one slow batch proves; it may have been a long pause
-MAX_EVIDENCE = 4  # slow batches; older ones no longer decide whether slowdowns last
+MAX_EVIDENCE = 4  # slow batches that are remembered; older ones no longer decide whether slowdowns last
 MARGIN = 0.9  # the others count as sooner if they need less than this fraction of the time
 
 
@@ -46,18 +46,18 @@ class _Share:
     """One team's share of the current segment."""
 
     live: bool = True
-    is_waiting: bool = False  # it has joined replicas in lockstep, and gets no batch until they have healed
+    is_waiting: bool = False  # the team has joined replicas in lockstep, and gets no batch until they have healed
     next_k: int = 0
-    first_k: int = 0  # of this segment
-    end: int | None = None  # the k at which its share ends
+    first_k: int = 0  # the team's first k in this segment
+    end: int | None = None  # the k at which the share ends
     batch_indices: dict[int, int] = field(default_factory=dict)  # k -> global batch index, in this segment
-    in_flight: dict[int, int] = field(default_factory=dict)  # the unfinished ones
-    reserved: deque[int] = field(default_factory=deque)  # its batches under even shares
-    prefetched: deque[int] = field(default_factory=deque)  # otherwise, those of its forecast
+    in_flight: dict[int, int] = field(default_factory=dict)  # the entries of `batch_indices` that are unfinished
+    reserved: deque[int] = field(default_factory=deque)  # batches dealt to the team, under even shares
+    prefetched: deque[int] = field(default_factory=deque)  # batches of the team's forecast, without even shares
     recent_s: deque[float] = field(default_factory=lambda: deque(maxlen=HISTORY_SIZE))
     last_done: float | None = None
     batch_s: float | None = None  # typical time from one batch to the next
-    rose_from_s: float | None = None  # the typical time before its latest batch, if that one was slow
+    rose_from_s: float | None = None  # the typical time before the latest batch, if that batch was slow
 
     def learn(self, batches: int, now: float) -> int:
         """Note finished batches. Return 1 if they continue a slowdown, -1 if they end one, and else 0."""
@@ -83,36 +83,36 @@ class WorkQueue:
         even: deal the batches round-robin to the pipelines that are live at the start (batch first + i * P + p), as
             all-reduce would. A lost pipeline's batches go to whoever asks, and one that joins gets an equal part of the
             rest.
-        fixed: with `even`, each pipeline trains only its own share; that of a lost one is skipped until it rejoins.
+        fixed: with `even`, each pipeline trains only its own share; a lost one's share is skipped until it rejoins.
         team: this many neighbouring pipelines get the same batches, split each between them, and are lost together.
         lockstep: the batches per update if all replicas apply the same updates, else 0.
     """
 
     def __init__(self, pipelines: int, *, even: bool, fixed: bool = False, team: int = 1, lockstep: int = 0) -> None:
         self.segment = -1
-        self.skipped: list[int] = []  # in the whole job
+        self.skipped: list[int] = []  # batches skipped in the whole job
         self._even = even
         self._fixed = even and fixed
         self._team = team
         self._shares = [_Share() for _ in range(pipelines // team)]
-        self._open = set(self._shares)  # those that are live and have no end yet
+        self._open = set(self._shares)  # the shares that are live and have no end yet
         # The range of batches not yet assigned or reserved.
         self._next = 0
         self._stop = 0
         self._first = self.end = 0  # the range of the whole segment
-        self._granted = 0  # the batches from this one on have never been granted
-        self._returned: list[int] = []  # a heap
-        self._prefetched = 0  # the number of such batches in all shares
+        self._granted = 0  # the batches from this index on have never been granted
+        self._returned: list[int] = []  # heap of the batches that were handed back
+        self._prefetched = 0  # the number of prefetched batches in all shares
         self._least_s = inf  # the shortest typical batch time seen
         self._done_before = 0
         self._scan_credit = 0
         self._lockstep = lockstep
         self._in_background = False
-        self._lasting = 0  # how many more of the recent slow batches were followed by another than were not
-        self._pause_after: int | None = None  # the batches after which every share ends
+        self._lasting = 0  # recent slow batches that were followed by another slow one, minus those that were not
+        self._pause_after: int | None = None  # number of batches after which every share ends
         self._pauses_next_shares = False
         self._has_ever_paused = False
-        self._progress: SegmentProgress | None = None  # once all have drained
+        self._progress: SegmentProgress | None = None  # set once all pipelines have drained
 
     @property
     def over(self) -> bool:
@@ -163,7 +163,7 @@ class WorkQueue:
             self._pause_after = ceil(granted / self._lockstep) * self._lockstep
 
     def progress(self) -> SegmentProgress:
-        """Return the segment's progress once all have drained; it stays the same until new shares are opened."""
+        """Return the segment's progress once all pipelines have drained; it is fixed until new shares are opened."""
         if self._progress is not None:
             return self._progress
         if self._fixed:
@@ -238,8 +238,8 @@ class WorkQueue:
     def cut(self, stride: int) -> None:
         """End the segment after the fewest multiples of `stride` batches, at least one, that cover those granted.
 
-        It is not ended with less than a stride left. An epoch's last update may have some batches more than a stride,
-        and the step schedule has no position among them.
+        The segment is not cut with less than a stride left. An epoch's last update may have some batches more than a
+        stride, and the step schedule has no position among them.
         """
         strides = max(1, ceil((self._granted - self._first) / stride))
         end = self._first + strides * stride
@@ -295,7 +295,7 @@ class WorkQueue:
         return batch_indices
 
     def forecast(self, pipeline: int, k: int, count: int) -> list[int]:
-        """Return the likely global indices of a pipeline's next `count` batches from `k` on, or of fewer."""
+        """Return the likely global indices of at most `count` next batches of a pipeline, from `k` on."""
         share = self._of(pipeline)
         if not share.first_k <= k <= share.next_k:
             return []
@@ -324,7 +324,7 @@ class WorkQueue:
     def _backlog_s(self, share: _Share, *, more: int = 0) -> float:
         """Return the time for a share's prefetched batches and `more`; an unknown speed counts as the best."""
         batch_s = share.batch_s or self._least_s
-        if batch_s == inf:  # none is known, so any common value will do
+        if batch_s == inf:  # no speed is known, so any common value will do
             batch_s = 1.0
         return (len(share.prefetched) + more) * batch_s
 
@@ -346,7 +346,7 @@ class WorkQueue:
         if self._pause_after is not None and share.next_k - share.first_k >= self._pause_after:
             return None
         if share.reserved and self._returned and self._returned[0] < share.reserved[0]:
-            return heappop(self._returned)  # in order, since the learning rate and a resume go by the position
+            return heappop(self._returned)  # in order, since the learning rate and a resume depend on the position
         if share.reserved:
             return share.reserved.popleft()
         if not self._left() or self._others_are_sooner(share):
@@ -373,19 +373,20 @@ class WorkQueue:
         return len(self._returned) + self._stop - self._next
 
     def _others_are_sooner(self, share: _Share) -> bool:
-        """Return whether the others would finish all remaining batches clearly before this one finished another."""
+        """Return whether other shares would finish all remaining batches clearly before this one finished another."""
         if share.batch_s is None:
             return False
         time_s = MARGIN * (len(share.in_flight) + 1) * self._expected_s(share)
         left = self._left()
         if left > len(self._shares) * ceil(time_s / self._least_s):
-            return False  # not even if all were as fast as the fastest ever
+            return False  # not even if all shares were as fast as the fastest so far
         for other in self._open:
             if len(other.recent_s) < MIN_SAMPLES:
                 continue
             batch_s = self._expected_s(other)
             if time_s / batch_s > len(other.in_flight) + 1:
-                left -= ceil(time_s / batch_s) - 1 - len(other.in_flight)  # strictly before, so never this one
+                # counts only batches that end strictly before `time_s`, so none of this share's
+                left -= ceil(time_s / batch_s) - 1 - len(other.in_flight)
                 if left <= 0:
                     return True
         return False
@@ -409,7 +410,7 @@ class WorkQueue:
             self._least_s = min(self._least_s, share.batch_s or inf)
 
     def skip(self, pipeline: int) -> None:
-        """Give up the batches that a pipeline holds, and add them to `skipped`."""
+        """Discard the batches that a pipeline holds, and add them to `skipped`."""
         share = self._of(pipeline)
         self.skipped += share.in_flight.values()
         share.in_flight = {}
