@@ -388,7 +388,7 @@ def without_replan_flags(command: Sequence[str]) -> tuple[list[str], list[str]]:
             remaining.append(word)
             continue
         replan_flags.append(word)
-        if word in REPLAN_OPTIONS:  # its value is the next word
+        if word in REPLAN_OPTIONS:  # the option's value is the next word
             replan_flags += islice(words, 1)
     return remaining, replan_flags
 

@@ -76,7 +76,7 @@ def differences(comparison: Comparison) -> list[str]:
 def _call_majority_the_others(labels_by_text: dict[str, list[str]]) -> None:
     text = max(labels_by_text, key=lambda text: len(labels_by_text[text]))
     if len(labels_by_text[text]) > MOST_LISTED:
-        del labels_by_text[text]  # so that it comes last
+        del labels_by_text[text]  # so that "the others" comes last
         labels_by_text[text] = ["the others"]
 
 
@@ -163,7 +163,7 @@ def _values_by_label(comparison: Comparison) -> dict[str, dict[str, tuple[str, .
         settings = dict(result.figures.settings)
         if result.trial.hetero:
             settings.pop("hetero", None)
-        if "layout" in settings:  # or an earlier release's wording would seem to be another layout
+        if "layout" in settings:  # an earlier release's wording must not look like a different layout
             settings["layout"] = with_current_plurals(str(settings["layout"]))
         if varies_seed:
             settings.pop("seed", None)

@@ -31,7 +31,7 @@ MAY_CHANGE = (
     "-i",
 )
 DIGEST = re.compile(r"<digest [0-9a-f]{8}>")
-DIGEST_ROUNDS = 200_000  # to make guessing slow
+DIGEST_ROUNDS = 200_000  # many PBKDF2 iterations make guessing slow
 LEAST_SECRET_LENGTH = 8  # a shorter value, such as 1, may appear in a message by coincidence
 
 

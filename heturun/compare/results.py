@@ -52,7 +52,7 @@ COMMAND_FOR_TRIAL = RegistryEntry(
 # Format 2 adds the target and validations, 3 the totals, settings and warnings, 4 the trials that are unfinished,
 # and 5 the gaps in their metrics. A file is written in the lowest format that can hold its content.
 RESULTS_FORMAT = 5
-DIVERGED = "the training has diverged"  # in the message of every `TrainingDiverged`
+DIVERGED = "the training has diverged"  # part of the message of every `TrainingDiverged`
 WINDOWS = 25  # speed lines per run: the resolution of the warm-up's end and of the loss curve
 
 

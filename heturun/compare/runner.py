@@ -33,7 +33,7 @@ from pipeline.errors import UserError
 
 POLL_S = 0.5  # interval for reading the trial's log
 END_S = 30.0  # time for an interrupted trial to stop its job on all hosts
-SAVE_S = 3600.0  # the same for a trial that saves first; its own launcher ends it after --grace
+SAVE_S = 3600.0  # time for a trial that saves first; its own launcher ends it after --grace
 COMPILED = "compiled"  # torch.compile's cache, inside a trial's directory
 SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1)
 
@@ -62,7 +62,7 @@ def run_heturun(argv: Sequence[str], log: Path, *, printed: Callable[[str], obje
             if process.poll() is None:
                 process.send_signal(signal.SIGTERM if saves else signal.SIGINT)
                 if _wait(process, SAVE_S if saves else END_S) is None:
-                    process.kill()  # its agents then stop the workers
+                    process.kill()  # the launcher's agents then stop the workers
                     process.wait()
 
 

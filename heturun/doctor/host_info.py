@@ -36,7 +36,7 @@ class HostInfo:
         gpus, driver, capabilities: a line per GPU, the NVIDIA driver's version, and the compute capabilities.
         shared_bytes: free space in /dev/shm.
         directory: whether the working directory exists.
-        rocm: the version that torch was built for, if the GPUs are AMD's.
+        rocm: the ROCm version that torch was built for, if the GPUs are AMD's.
     """
 
     hostname: str
@@ -76,9 +76,9 @@ class Inventory:
     """What a process that has imported torch finds on a host, in the environment of a worker.
 
     Attributes:
-        gpus: the names of those that torch can use.
+        gpus: the names of the GPUs that torch can use.
         problem: why the host cannot train on all its GPUs, or at all.
-        versions: of the installed libraries, by name.
+        versions: the versions of the installed libraries, by name.
     """
 
     gpus: list[str] = field(default_factory=list)
@@ -124,7 +124,7 @@ def look(*, address: str | None, interface: str | None, connected: str, director
         gpus=gpu_lines,
         driver=gpus[0].driver if gpus else None,
         capabilities=["{}.{}".format(*gpu.capability) for gpu in gpus if gpu.capability],
-        open_files=resource.getrlimit(resource.RLIMIT_NOFILE)[1],  # heturun raises the soft limit to this one
+        open_files=resource.getrlimit(resource.RLIMIT_NOFILE)[1],  # the hard limit; heturun raises the soft limit
         shared_bytes=shutil.disk_usage(SHARED_MEMORY).free if os.path.isdir(SHARED_MEMORY) else None,
         directory=os.path.isdir(directory),
     )

@@ -31,8 +31,8 @@ class NcclReport(NamedTuple):
     """What a host's ranks have found.
 
     Attributes:
-        error: the first one; "" if all have succeeded.
-        network: as `network_in` returns it.
+        error: the first error; "" if all ranks have succeeded.
+        network: NCCL's transport and interfaces, as `network_in` returns them.
         bytes_per_s: the first rank's bus bandwidth in an all-reduce; 0 if it has none.
     """
 
@@ -72,12 +72,12 @@ def _reply(request: dict[str, Any], responder: Responder, token: bytes) -> dict[
 
 def _connected_by_ssh() -> str:
     """Return the address by which ssh reached this host."""
-    fields = os.environ.get("SSH_CONNECTION", "").split()  # their address and port, ours
+    fields = os.environ.get("SSH_CONNECTION", "").split()  # client address and port, server address and port
     return fields[2] if len(fields) == 4 else "127.0.0.1"
 
 
 def take_inventory(*, env: Mapping[str, str | None], directory: str, timeout_s: float) -> dict[str, Any]:
-    """Return the fields of this host's `Inventory`. `env` has a job's variables; None unsets one."""
+    """Return the fields of this host's `Inventory`. `env` has a job's variables; None unsets a variable."""
     variables = {name: value for name, value in {**os.environ, **env}.items() if value is not None}
     try:
         done = subprocess.run(
@@ -107,7 +107,7 @@ def run_ranks(
 
     Args:
         init_method: where the ranks meet, as torch.distributed spells it; None if all of them are on this host.
-        env: variables to add to this process's.
+        env: variables to add to this process's environment.
     """
     with tempfile.TemporaryDirectory(prefix="heturun-") as directory:
         meeting = init_method or f"file://{directory}/store"

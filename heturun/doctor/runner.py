@@ -32,12 +32,12 @@ from pipeline.cluster.tunnel import tunnel_variables
 from pipeline.core.clock_offset import HostClock, estimate_offset
 from pipeline.errors import UserError
 
-CONNECT_S = 5  # for ssh
+CONNECT_S = 5  # ssh's connection timeout
 ANSWER_S = 60.0  # enough for a busy host, and for the echoes of a distant link; a blocked link fails sooner
 CLOCKS = 3
 NCCL_TIMEOUT_S = 120  # includes importing torch once per GPU
 INVENTORY_TIMEOUT_S = 120  # includes importing torch
-NCCL_VARIABLES = ("NCCL_", "TORCH_NCCL_", "LD_LIBRARY_PATH")  # passed on from here, as in a job
+NCCL_VARIABLES = ("NCCL_", "TORCH_NCCL_", "LD_LIBRARY_PATH")  # forwarded from this shell, as in a job
 
 
 class ProbeError(Exception):
@@ -50,9 +50,9 @@ class HostReport:
 
     Attributes:
         facts: None if the host was unreachable; `trouble` then has ssh's error.
-        skew_s, unsure_s: how far its clock is ahead of this machine's, and the uncertainty of that.
-        port: where its link responder listens.
-        inventory: only if it was asked for, and the host has workers.
+        skew_s, unsure_s: how far the host's clock is ahead of this machine's, and that estimate's uncertainty.
+        port: where the host's link responder listens.
+        inventory: what torch finds on the host; set only if it was asked for, and the host has workers.
     """
 
     node: Node
@@ -79,7 +79,7 @@ class NcclResult(NamedTuple):
 
     Attributes:
         error: empty if it succeeded.
-        networks: between hosts, the transport and the interfaces that NCCL took on each; "" where it has not said.
+        networks: between hosts, the transport and the interfaces that NCCL chose on each host; "" if it logged none.
         bytes_per_s: between hosts, the bus bandwidth of an all-reduce.
     """
 
@@ -114,7 +114,7 @@ class Probe:
 
     def _write(self, line: str) -> None:
         assert self._process.stdin is not None
-        with suppress(BrokenPipeError):  # its output explains why
+        with suppress(BrokenPipeError):  # the probe has exited, and its output explains why
             self._process.stdin.write(f"{line}\n")
             self._process.stdin.flush()
 
@@ -145,7 +145,7 @@ class Probe:
 def examine(
     cluster: Cluster, *, identity: Path | None, directory: str, within_s: float, with_inventory: bool = False
 ) -> tuple[list[HostReport], list[LinkResult], list[NcclResult]]:
-    """Probe a cluster's hosts and this machine, then test the links and NCCL between those that replied.
+    """Probe a cluster's hosts and this machine, then test the links and NCCL between the hosts that replied.
 
     Args:
         directory: the job's working directory.
@@ -288,7 +288,7 @@ def _with_inventory(report: HostReport, probes: Mapping[str, Probe], cluster: Cl
     env = common_environment(
         os.environ, cluster=cluster, given=report.node.env, timeout_s=None, own_bin=os.path.dirname(sys.executable)
     )
-    if report.node.gpus == 0:  # the cluster file leaves them out, so it does not matter whether they work
+    if report.node.gpus == 0:  # the cluster file leaves the GPUs out, so it does not matter whether they work
         env |= {"CUDA_VISIBLE_DEVICES": "-1", "HIP_VISIBLE_DEVICES": "-1"}
     request = {"env": env, "directory": directory, "timeout_s": INVENTORY_TIMEOUT_S}
     try:

@@ -1,4 +1,4 @@
-"""Start an empty program on every worker with the launcher itself, whose way differs from that of the probes."""
+"""Start an empty program on every worker through the launcher itself, since the probes are started differently."""
 
 from __future__ import annotations
 

@@ -44,7 +44,7 @@ class AllocatedNode:
 
 @dataclass(frozen=True)
 class Allocation:
-    """A running Slurm job and its nodes. `gpus_by_node`: it did not ask for GPUs by job, task or socket."""
+    """A running Slurm job and its nodes. `gpus_by_node`: the job did not ask for GPUs by job, task or socket."""
 
     job: str
     nodes: tuple[AllocatedNode, ...]
@@ -57,7 +57,7 @@ class Allocation:
         return next(iter(exact or short), None)
 
     def cluster(self, *, servers: int = 0, use_gpus: bool = True) -> Cluster:
-        """Return the nodes as a cluster, with the servers dealt out in turn."""
+        """Return the nodes as a cluster, with the servers assigned round-robin."""
         return Cluster(
             tuple(
                 Node(
@@ -94,7 +94,7 @@ def _scontrol(*arguments: str) -> str:
 
 
 def read_allocation(environ: Mapping[str, str], scontrol: Callable[..., str] = _scontrol) -> Allocation:
-    """Ask Slurm about the job that `environ` names. Its variables describe the GPUs of one node only.
+    """Ask Slurm about the job that `environ` names, since Slurm's variables describe the GPUs of one node only.
 
     Raises:
         UserError: scontrol is missing or fails, or the job has ended.
@@ -114,7 +114,7 @@ def read_allocation(environ: Mapping[str, str], scontrol: Callable[..., str] = _
     by_name = {record["NodeName"]: record for record in records if record}
     # without a requested task count, Slurm reports one task per CPU
     counts = environ.get("SLURM_TASKS_PER_NODE") if {"SLURM_NTASKS", "SLURM_NTASKS_PER_NODE"} & set(environ) else None
-    if environ.get("SLURM_STEP_NODELIST", nodelist) != nodelist:  # the counts are those of a step on fewer nodes
+    if environ.get("SLURM_STEP_NODELIST", nodelist) != nodelist:  # the counts describe a step on fewer nodes
         counts = None
     nodes = [
         AllocatedNode(
@@ -193,7 +193,7 @@ def with_room_for(layout: Placement, cluster: Cluster) -> Cluster:
 
 
 def _node_names(layout: Placement, allocation: Allocation) -> dict[str, str]:
-    """Map the layout's hosts to nodes: those that are nodes to themselves, the others to the remaining ones."""
+    """Map the layout's hosts to nodes: a host that is a node maps to itself, other hosts to the remaining nodes."""
     known = {host: node.name for host in layout.hosts if (node := allocation.find(host)) is not None}
     free = [node.name for node in allocation.nodes if node.name not in known.values()]
     others = [host for host in dict.fromkeys(worker.device.host for worker in layout.workers()) if host not in known]

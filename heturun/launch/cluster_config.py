@@ -56,7 +56,7 @@ def parse_gpus(value: object, key: str) -> tuple[GpuSpec, ...]:
     """Parse `gpus:`, which is a count or a list such as [{name: V100, memory_gb: 16, speed: 1.5}].
 
     Raises:
-        UserError: it is neither.
+        UserError: the value is neither a count nor such a list.
     """
     if isinstance(value, list) and len(value) <= MAX_GPUS:
         return tuple(_gpu(entry, f"{key}[{number}]") for number, entry in enumerate(value))
@@ -93,10 +93,9 @@ class Node:
     user: str | None = None
     port: int | None = None
     cards: tuple[GpuSpec, ...] | None = None
-    tunnel: str | None = None  # if set, also the `interface`
-    env: Mapping[str, str] = field(
-        default_factory=dict, hash=False, repr=False
-    )  # overrides the cluster's; may be secret
+    tunnel: str | None = None  # an encrypted interface; if set, `interface` has the same value
+    # Overrides the cluster's variables; may hold secrets.
+    env: Mapping[str, str] = field(default_factory=dict, hash=False, repr=False)
 
     @property
     def gpus(self) -> int | None:
@@ -110,7 +109,7 @@ class Cluster:
 
     nodes: tuple[Node, ...]
     env: Mapping[str, str] = field(default_factory=dict)
-    from_file: bool = True  # False if it comes from -w and -s
+    from_file: bool = True  # False if the cluster comes from -w and -s
 
     @property
     def limits(self) -> dict[str, HostLimits]:

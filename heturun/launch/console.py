@@ -31,9 +31,9 @@ if TYPE_CHECKING:
     from rich.progress import Progress as Bars
     from rich.progress import TaskID
 
-TAIL_LINES = 500  # of a rank's stderr; a native crash names its cause before several stack traces
-TAIL_S = 60.0  # what a rank has written longer before its exit does not explain that
-WARNINGS = ("warning: ", "WARNING: ")  # how the workers' begin
+TAIL_LINES = 500  # lines kept of a rank's stderr; a native crash names its cause before several stack traces
+TAIL_S = 60.0  # output written longer than this before a rank's exit does not explain the exit
+WARNINGS = ("warning: ", "WARNING: ")  # prefixes of the workers' warnings
 IDLE_S = 30.0  # at exit, stop waiting for a reader that is idle this long
 
 
@@ -50,10 +50,10 @@ class Console:
         self._advised: set[str] = set()
         self._lock = threading.Lock()
         self._processes: dict[int, Process | Helper] = {}
-        self._tails: dict[int, deque[tuple[float, str]]] = {}  # with their times
+        self._tails: dict[int, deque[tuple[float, str]]] = {}  # each rank's last stderr lines, with their times
         self._logs: dict[int, IO[str]] = {}
         self._log_dir = log_dir
-        self._log_names: set[str] = set()  # those that this launcher has opened
+        self._log_names: set[str] = set()  # log files that this launcher has opened
         self.bar: ProgressUpdate | None = None  # the latest update
         self.broken = False
         self.on_broken: Callable[[], None] = lambda: None
@@ -84,7 +84,7 @@ class Console:
             self._err.put(f"heturun: stdout cannot be written ({error.strerror}); the job continues without it")
 
     def add(self, *processes: Process | Helper) -> None:
-        """Register processes whose output will arrive, in place of any earlier ones of their ranks."""
+        """Register processes whose output will arrive, replacing any earlier processes with the same ranks."""
         with self._lock:
             for process in processes:
                 self._processes[process.rank] = process
@@ -132,7 +132,7 @@ class Console:
         self._print_message(*lines)
 
     def advise(self, subject: str, line: str) -> None:
-        """Print a note, unless the job has had one on this subject, in any of its attempts."""
+        """Print a note, unless any attempt of the job has already printed a note on this subject."""
         if subject not in self._advised:
             self._advised.add(subject)
             self.note(line)
@@ -241,7 +241,7 @@ def _close(log: IO[str]) -> None:
 
 
 def _open_logs(processes: Sequence[Process | Helper], log_dir: Path, begun: Collection[str]) -> dict[int, IO[str]]:
-    """Open the logs for appending, and mark where those of an earlier launcher end."""
+    """Open the logs for appending, and mark where an earlier launcher's lines end."""
     try:
         log_dir.mkdir(parents=True, exist_ok=True)
         logs: dict[int, IO[str]] = {}

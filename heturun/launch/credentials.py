@@ -3,7 +3,7 @@
     typed    python3 train.py --hub_token hf_abc wandb.api_key=123 --data https://me:pw@host/set
     shown    python3 train.py --hub_token *** wandb.api_key=*** --data https://***@host/set
 
-A secret is known by the name of its option, or by its form.
+A secret is recognised by the name of its option, or by its form.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from contextlib import suppress
 MASK = "***"
 _VARIABLE_NAME = re.compile(r"TOKEN(?!IZER)|SECRET|PASS(WORD|WD|PHRASE)|CREDENTIAL|AUTH|KEY", re.IGNORECASE)
 _OPTION_NAME = re.compile(r"[-+\w.]*(token|key|secret|pass(word|wd|phrase)|credentials?|auth)", re.IGNORECASE)
-_SPECIAL_TOKEN = re.compile(r"(^|[-_.])(bos|eos|pad|unk|sep|cls|mask)[-_]token$")  # a tokenizer's, such as --eos_token
+_SPECIAL_TOKEN = re.compile(r"(^|[-_.])(bos|eos|pad|unk|sep|cls|mask)[-_]token$")  # a tokenizer's, as in --eos_token
 _SECRET_FORM = re.compile(r"(?<=://)[^/\s]+(?=@)|\bhf_[A-Za-z0-9]{30,}")  # a URL's login, a token of Hugging Face
-_ORDINARY_WORD = re.compile(r".{,7}|[A-Za-z]{,15}")  # may stand in a message by chance, as the value of --text_key does
+_ORDINARY_WORD = re.compile(r".{,7}|[A-Za-z]{,15}")  # may appear in a message by coincidence, like --text_key's value
 
 
 def is_credential(name: str, value: str) -> bool:
@@ -51,7 +51,7 @@ def secrets_in(command: Sequence[str]) -> list[str]:
 
 def hide_secrets(text: str, secrets: Sequence[str]) -> str:
     """Return a message with `MASK` in place of each of these secrets that it quotes."""
-    for secret in sorted(secrets, key=len, reverse=True):  # one may contain another
+    for secret in sorted(secrets, key=len, reverse=True):  # one secret may contain another
         if not _ORDINARY_WORD.fullmatch(secret):
             text = text.replace(secret, MASK)
     return text

@@ -1,4 +1,4 @@
-"""The launcher's check for --require-encryption. The workers repeat it with what only they know."""
+"""The launcher's check for --require-encryption. The workers repeat the check with facts that only they know."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from pipeline.errors import UserError
 
 
 def check_encryption(plan: ProcessPlan, *, relay: bool = False) -> None:
-    """Raise `UserError` if the launcher or the command requires encryption, and tensors or the key would go without."""
-    if relay:  # it encrypts all that leaves a host
+    """Raise `UserError` if the launcher or the command requires encryption, but tensors or the key would lack it."""
+    if relay:  # the relay encrypts all traffic that leaves a host
         return
     if not plan.options.requires_encryption and not is_switched_on(plan.env, REQUIRE_ENCRYPTION):
         return

@@ -18,7 +18,7 @@ REMEDIES = (  # (pattern in the error message, remedy)
     (r"no module named|no such file|not found", "install heturun and its dependencies there, at the same path as here"),
     (r"install openssh", "then try again"),
 )
-# As torch, Accelerate and a script that reads the variable word it.
+# The error of a missing rendezvous variable, as worded by torch, Accelerate or a script that reads the variable.
 NO_RENDEZVOUS = re.compile(r"MASTER_(ADDR|PORT) (expected|env not set)|KeyError: 'MASTER_(ADDR|PORT)'")
 NO_RENDEZVOUS_REMEDY = (
     "the program expects torchrun's variables; give heturun --ddp before the command, or --trainer to let heturun "

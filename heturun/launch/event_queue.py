@@ -29,7 +29,7 @@ class EventQueue(Generic[T]):
     def put(self, event: T) -> None:
         """Add an event without ever blocking."""
         self._events.append(event)
-        with suppress(RuntimeError):  # it is released already
+        with suppress(RuntimeError):  # the lock is already released
             self._wakeup.release()
 
     def get(self, timeout: float | None = None) -> T:

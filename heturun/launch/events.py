@@ -75,7 +75,7 @@ class Lost(NamedTuple):
 
     Attributes:
         message: what is known about the cause.
-        status: the status of their launch command, if a signal killed it and them with it.
+        status: the status of the ranks' launch command, if a signal killed both the command and the ranks.
         explained: no better explanation will arrive, so there is no need to wait for one.
     """
 
@@ -117,10 +117,10 @@ class KeyRequested(NamedTuple):
 
 
 class HangReport(NamedTuple):
-    """The status of every worker after a timeout on `rank`, or, if that is None, while the job makes no step.
+    """The status of every worker after a timeout on `rank` or, if `rank` is None, while the job makes no step.
 
     In `statuses`, None marks a rank that did not reply; ranks that are missing had not started training.
-    `still_s` is set in the one report of such a standstill that is to be printed.
+    `still_s`, the duration of such a stall, is set only in the one report of the stall that is to be printed.
     """
 
     rank: int | None

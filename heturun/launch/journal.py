@@ -4,11 +4,11 @@
     2026-03-02 23:40:31+01:00 save     resnet50/step-00000940
     2026-03-03 03:12:44+01:00 fault    pipeline 1 is lost: rank 5 (w1, stage 1, pipeline 1) was ended by signal 9 ...
 
-The closing line and `heturun top` show its entries. `journal_file.py` says where it lies.
+The closing line and `heturun top` show the journal's entries. `journal_file.py` says where the file is stored.
 
-A new launcher learns from it that the job has trained, with which program, and how far.
+A new launcher learns from the journal that the job has trained, with which program, and how far.
 
-People share it with the checkpoints beside it, so the command's tokens and passwords are masked in every entry.
+People share the journal along with the checkpoints, so the command's tokens and passwords are masked in every entry.
 """
 
 from __future__ import annotations
@@ -30,29 +30,29 @@ from heturun.launch.journal_file import NAME, JournalFile, is_written_on_this_ho
 from pipeline.checkpointing.lock import ENDING
 from pipeline.errors import UserError
 
-RECENT_ENTRIES = 20  # for `heturun top`
+RECENT_ENTRIES = 20  # entries kept for `heturun top`
 OUTPUT_LINES_PER_HOUR = 100  # a script may warn at every step
 LINE = re.compile(r"(\S+ \S+) (\w+) +(.*)")
-INTERRUPTED = re.compile(r"status \d+: ended by SIG(TERM|USR1|HUP|PIPE)")  # the job has saved, and is to go on
+INTERRUPTED = re.compile(r"status \d+: ended by SIG(TERM|USR1|HUP|PIPE)")  # the job has saved, and is meant to continue
 PROGRAM = re.compile(r"\(program (\w+)\)$")
 REACHED = re.compile(r"training had reached step (\d+)$")
 DECLARED_LOST = re.compile(r"coordinator: pipeline (\d+) was declared lost: (.*)")
-TWIN_S = 5.0  # for another launcher of the same command to end
+TWIN_S = 5.0  # time to wait for another launcher of the same command to end
 
 
 class Topic(Enum):
     """What an entry is about."""
 
     COMMAND = "command"
-    START = "start"  # of an attempt
-    TRAINING = "training"  # has begun
+    START = "start"  # an attempt has started
+    TRAINING = "training"  # training has begun
     SAVE = "save"
     RESUME = "resume"
-    REPEAT = "repeat"  # of steps that were not saved
+    REPEAT = "repeat"  # steps that were not saved are trained again
     FAULT = "fault"
-    WAIT = "wait"  # for an obstacle to pass
+    WAIT = "wait"  # the job waits for an obstacle to clear
     RESTART = "restart"
-    TAKEOVER = "takeover"  # by a new coordinator
+    TAKEOVER = "takeover"  # a new coordinator has taken over
     RELAUNCH = "relaunch"
     WARNING = "warning"
     NOTE = "note"
@@ -66,7 +66,7 @@ class Entry(NamedTuple):
     """One line of the journal.
 
     Attributes:
-        time: in seconds since the epoch.
+        time: seconds since the Unix epoch.
         part, cause: what has failed or is restarted, and why, for the closing line. The text has both.
     """
 
@@ -98,7 +98,7 @@ class Journal:
         last_save: the entry of the last checkpoint that was written.
         advice: the warnings that name a checkpoint to go back to.
         trained_program: the digest of the program that has last made a step; "" if it is unknown.
-        known_losses: by pipeline, the cause of a loss that the launcher has told the coordinator, which will repeat it.
+        known_losses: by pipeline, the cause of a loss that the launcher has reported and the coordinator will repeat.
     """
 
     def __init__(self, command: str = "", file: JournalFile | None = None) -> None:
@@ -108,12 +108,12 @@ class Journal:
         self.advice: list[str] = []
         self.trained_program = ""
         self.known_losses: dict[int, str] = {}
-        self._step = 0  # the last one that a worker has reported
+        self._step = 0  # last step that a worker has reported
         self._awaits_first_step = True
         self._saves_before_loss: set[str] | None = None  # the checkpoints that a lost launcher knew, until a resume
         self._lock = threading.RLock()
         self._recent: deque[Entry] = deque(maxlen=RECENT_ENTRIES)
-        self._about_parts: list[Entry] = []  # under this launcher
+        self._about_parts: list[Entry] = []  # this launcher's entries about failed or restarted parts
         self._from_output: deque[Entry] = deque(maxlen=OUTPUT_LINES_PER_HOUR)
         self._secrets = secrets_in(_words(command))
         self._read(self.file.earlier_lines(), _masked(command))
@@ -123,11 +123,11 @@ class Journal:
         last_command = ""
         has_ended = True
         known_saves = set()
-        continued = False  # before another command that has not trained
+        continued = False  # value of `continues` before a different command that has not trained
         for entry in filter(None, map(Entry.from_line, lines)):
             self._remember(entry._replace(text=self._without_secrets(entry.topic, entry.text)))
             if entry.topic is Topic.COMMAND:
-                last_command = _masked(entry.text)  # releases up to 0.9.0 have written it as it was typed
+                last_command = _masked(entry.text)  # releases up to 0.9.0 have written the command unmasked
                 continued = self.continues
             elif entry.topic in (Topic.SAVE, Topic.RESUME):
                 known_saves.add(Path(entry.text).name)
@@ -137,7 +137,8 @@ class Journal:
                 self.continues = True
             if entry.topic is Topic.TRAINING:
                 continued = False
-            elif entry.topic is Topic.END and last_command != command:  # it was refused, and has changed nothing
+            # a different command was refused, and has changed nothing
+            elif entry.topic is Topic.END and last_command != command:
                 self.continues = continued
             has_ended = entry.topic is Topic.END
             reached = REACHED.search(entry.text)
@@ -180,7 +181,7 @@ class Journal:
             self.file.append(entry.to_line())
 
     def add_resume(self, checkpoint: str) -> None:
-        """Record a resume, and before it the save, if the workers made that after they had lost their launcher."""
+        """Record a resume, preceded by its save if the workers saved after they had lost their launcher."""
         with self._lock:
             known_saves = self._saves_before_loss
             self._saves_before_loss = None
@@ -191,13 +192,13 @@ class Journal:
         self.add(Topic.RESUME, checkpoint)
 
     def add_training(self, text: str, *, program: str, part: str = "") -> None:
-        """Record a first step, with the digest of the `program` if there is one."""
+        """Record a first step, with the digest `program` unless that is empty."""
         if program:
             text += f" (program {program})"
         self.add(Topic.TRAINING, text, part=part)
 
     def reach(self, step: int) -> None:
-        """Note that a worker has made this step. An attempt's first one shows which steps it repeats."""
+        """Note that a worker has made this step. An attempt's first step shows which steps the attempt repeats."""
         with self._lock:
             if self._awaits_first_step and step <= self._step:
                 count = self._step - step + 1
@@ -218,7 +219,7 @@ class Journal:
         self.add_output(Topic.NOTE, line, where=where)
 
     def add_output(self, topic: Topic, line: str, *, where: str) -> None:
-        """Record a line of a process, unless it repeats a recent one, or there have been too many."""
+        """Record a process's line, unless it repeats a recent line or the hourly limit has been reached."""
         with self._lock:
             last_hour = [entry for entry in self._from_output if entry.time > time.time() - 3600]
             if len(last_hour) == OUTPUT_LINES_PER_HOUR or any(entry.text == line for entry in last_hour):
@@ -261,7 +262,7 @@ class Journal:
 def check_no_twin(file: JournalFile, checkpoints: Path, command: str) -> None:
     """Raise `UserError` if another launcher of this host runs the same command, and is not about to end.
 
-    Otherwise one of them could hold the journal while the workers of the other hold the directory.
+    Otherwise one launcher could hold the journal while the other launcher's workers hold the checkpoint directory.
     """
     path = checkpoints / NAME
     deadline = time.monotonic() + TWIN_S
@@ -269,10 +270,10 @@ def check_no_twin(file: JournalFile, checkpoints: Path, command: str) -> None:
     while not file.take_over() and is_written_on_this_host(path):
         entries = filter(None, map(Entry.from_line, path.read_text(encoding="utf-8", errors="replace").splitlines()))
         commands = [_masked(entry.text) for entry in entries if entry.topic is Topic.COMMAND]
-        if commands[-1:] != [_masked(command)]:  # such as an evaluation
+        if commands[-1:] != [_masked(command)]:  # a different command, such as an evaluation
             return
         if time.monotonic() > deadline:
-            if _touched_at(checkpoints / ENDING) != ending_at:  # the workers wait for its last checkpoint
+            if _touched_at(checkpoints / ENDING) != ending_at:  # the workers wait for the other job's last checkpoint
                 return
             raise UserError(
                 f"--checkpoint {checkpoints}: another job writes there (heturun runs the same command on this host); "

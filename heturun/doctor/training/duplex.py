@@ -1,4 +1,4 @@
-"""The trial of --nccl-duplex: one scenario again, with that option. No outcome of it is a failure of the check."""
+"""The trial of --nccl-duplex: repeats one scenario with that option. Its outcome never fails the check."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pipeline.core.nccl_kernels import DUPLEX_REMEDY
 from pipeline.selfcheck.scenarios import DUPLEX_SCENARIO, RESULT_MARK, SCENARIOS
 
 LIMIT_S = 180
-MIN_GAIN = 1.03  # less may be noise
+MIN_GAIN = 1.03  # a smaller speed-up may be noise
 SUBJECT = "an NCCL communicator per direction"  # the option itself is named only if it is worth giving
 
 

@@ -1,4 +1,4 @@
-"""Run the training check: one launch for all scenarios, and another for the rest if one of them ends the workers.
+"""Run the training check: one launch for all scenarios, and another for the rest if a scenario ends the workers.
 
 The trial of --nccl-duplex comes last, in processes of its own, since it may hang.
 """
@@ -59,7 +59,7 @@ def check_training(cluster: Cluster, hosts: Sequence[HostReport], *, identity: P
         for name, scenario in SCENARIOS.items():
             if reason := why_not_tried(scenario, devices, inventories):
                 report.add_scenario(NOT_TRIED, name, reason)
-        backend = "nccl"  # unlike auto, it cannot pass by falling back
+        backend = "nccl"  # "auto" could pass by falling back to another backend
         if reason := why_no_nccl(devices, inventories):
             report.add(NOT_TRIED, "training over NCCL", reason)
             backend = "auto"

@@ -34,11 +34,11 @@ class Report:
         self.batch_s: dict[str, float] = {}
         self._devices = devices
         self._counts = Counter[str]()
-        self._peak_bytes = Counter[str]()  # by GPU
-        self._other_contexts: dict[str, list[int] | None] = {}  # by GPU
+        self._peak_bytes = Counter[str]()  # peak memory of each GPU
+        self._other_contexts: dict[str, list[int] | None] = {}  # each GPU's contexts on other GPUs
         self.measurements: list[str] = []
         self._warnings: list[str] = []
-        self._output: list[str] = []  # of the workers, since the last verdict
+        self._output: list[str] = []  # the workers' lines since the last verdict
         self._excerpts: list[str] = []
         self._partial_line = ""
 
@@ -57,7 +57,7 @@ class Report:
         self.add(verdict, SCENARIOS[name].help, detail)
 
     def add_crash(self, status: int) -> None:
-        """Charge the end of a launch to the scenario that was running."""
+        """Attribute the end of a launch to the scenario that was running."""
         error = last_line("\n".join(self._output))
         detail = f"status {status}: {error}"
         if self.pending:

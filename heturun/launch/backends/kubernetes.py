@@ -5,7 +5,7 @@ Service                 headless, so that pods have DNS names: heturun-a1b2c3-0.
 PersistentVolumeClaim   for --checkpoint, unless a --volume holds that directory
 Job                     indexed: pod i runs the workers of host i; if one pod is lost, all fail and are replaced
 
-All have one label, by which they are deleted: a printed object cannot name the Job as its owner, which has no UID yet.
+All objects share a label to delete them by: a printed object cannot name its owner, since the Job has no UID yet.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ from pipeline.errors import UserError
 from pipeline.placement import Device, Placement
 
 IMAGE = "heturun:latest"  # built from the project's Dockerfile
-WORKING_DIRECTORY = "/heturun"  # of that image
+WORKING_DIRECTORY = "/heturun"  # working directory of that image
 LABEL = "app.kubernetes.io/instance"
 PORT = 29400
 RESTARTS = 6
 CHECKPOINT_STORAGE = "50Gi"
-EXIT_S = 5  # what a pod needs to exit after the workers' grace
+EXIT_S = 5  # time that a pod needs to exit after the workers' grace period
 # Cores and GiB requested for each worker.
 CPU_WORKER = (1, 2)
 GPU_WORKER = (4, 8)
@@ -169,7 +169,7 @@ def manifest(plan: ProcessPlan, *, env: Mapping[str, str], key: str, options: Po
 
 
 def with_pod_gpus(placement: Placement) -> Placement:
-    """Renumber each host's GPUs from 0, as a pod sees those that it was given."""
+    """Renumber each host's GPUs from 0, since a pod sees only the GPUs that it was given."""
     used = {device for row in placement.rows for device in row if device.kind == "gpu"}
 
     def renumber(device: Device) -> Device:
@@ -248,12 +248,12 @@ def _pod(
         "env": [{"name": _QuotedText(key), "value": _QuotedText(_unexpanded(value))} for key, value in env.items()],
         "resources": _resources(plan, pods, options),
         "volumeMounts": [
-            {"name": "shm", "mountPath": "/dev/shm"},  # DataLoader workers need it
+            {"name": "shm", "mountPath": "/dev/shm"},  # DataLoader workers need shared memory
             *({"name": claims[mount.claim], "mountPath": _QuotedText(mount.path)} for mount in mounts),
         ],
     }
     if not posixpath.isabs(plan.options.checkpoint or "/"):
-        container["workingDir"] = WORKING_DIRECTORY  # with another, checkpoints would miss their volume
+        container["workingDir"] = WORKING_DIRECTORY  # else checkpoints would miss their volume
     volumes = [
         {"name": volume, "persistentVolumeClaim": {"claimName": _QuotedText(claim)}} for claim, volume in claims.items()
     ]
@@ -261,7 +261,7 @@ def _pod(
         "subdomain": name,
         "restartPolicy": "Never",
         "terminationGracePeriodSeconds": math.ceil(grace_s) + EXIT_S,
-        "enableServiceLinks": False,  # they would add variables named HETURUN_*
+        "enableServiceLinks": False,  # service links would add variables named HETURUN_*
         "containers": [container],
         "volumes": [{"name": "shm", "emptyDir": {"medium": "Memory"}}, *volumes],
     }
@@ -277,7 +277,7 @@ def _on_gpus(plan: ProcessPlan, workers: Sequence[Process]) -> list[Process]:
 
 
 def _gpus(plan: ProcessPlan, workers: Sequence[Process]) -> int:
-    return len({worker.device for worker in _on_gpus(plan, workers)})  # workers may share one
+    return len({worker.device for worker in _on_gpus(plan, workers)})  # workers may share a GPU
 
 
 def _resources(plan: ProcessPlan, pods: Sequence[Sequence[Process]], options: PodOptions) -> dict[str, Any]:
@@ -328,11 +328,12 @@ def _restartable_command(plan: ProcessPlan, options: ScriptOptions) -> tuple[tup
     layout = options.placement
     if layout != plan.options.placement and layout is not None:
         raise UserError(f"--print k8s: placement={layout!r} decides the pods; give --placement {layout} as a flag too")
-    return plan.command, {ADDED_ARGS: shlex.join([*arguments_in(plan.env, ADDED_ARGS), *resume])}  # it may parse argv
+    # The flags go in a variable, since the script may parse argv itself.
+    return plan.command, {ADDED_ARGS: shlex.join([*arguments_in(plan.env, ADDED_ARGS), *resume])}
 
 
 def _check_written_out(checkpoint: str | None) -> None:
-    """Refuse a --checkpoint that a pod would expand to another directory than the one that gets the volume."""
+    """Refuse a --checkpoint that a pod might expand to a directory other than the volume's mount point."""
     if checkpoint is not None and (checkpoint.startswith("~") or unset_variables(checkpoint, {})):
         raise UserError(
             f"--print k8s: --checkpoint {checkpoint} depends on a pod's home or variables, so it might miss its volume",

@@ -47,9 +47,9 @@ class LaunchCommand:
     """A local command (mpirun, ssh, srun or an agent) that starts the agents of `ranks`.
 
     Attributes:
-        key_on_stdin: it reads the job's key from stdin.
-        death_signal: what it gets if the launcher dies. mpirun would follow up SIGTERM with SIGKILL, before the
-            workers have saved; SIGUSR1 it only passes on.
+        key_on_stdin: whether the command reads the job's key from stdin.
+        death_signal: the signal that the command gets if the launcher dies. mpirun would follow up SIGTERM with SIGKILL
+            before the workers have saved, whereas it only forwards SIGUSR1.
     """
 
     name: str
@@ -148,7 +148,7 @@ class LaunchCommands:
         return [self._plain(host, [p for p in pipeline if p.host == host], incarnation) for host in used]
 
     def restore_files(self) -> None:
-        """Write the ssh configuration anew if it is missing, as after a cleaner of /tmp that heeds no lock."""
+        """Rewrite the ssh configuration if it is missing, as after a /tmp cleaner that ignores locks."""
         config = self.routes.ssh_config
         if config is None or (config.exists() and ssh.mpirun_agent(config).exists()):
             return
@@ -254,7 +254,7 @@ def environment(environ: Mapping[str, str], key: str) -> dict[str, str]:
 
 
 def _launcher_address(plan: ProcessPlan, here: frozenset[str], name: str) -> str:
-    """Return this machine's address as seen from `name`: that of its configured interface, else of the route."""
+    """Return this machine's address as seen from `name`: its configured interface's address, else the route's."""
     own_node = next((node for node in plan.nodes if node.host in here), None)
     if own_node is not None and own_node.interface is not None:
         try:
@@ -273,7 +273,7 @@ def _interfaces(plan: ProcessPlan, routes: Routes) -> tuple[str | None, str | No
     return routes.subnet, None
 
 
-MIN_COLUMNS = 40  # of a rank's terminal
+MIN_COLUMNS = 40  # minimum width of a rank's terminal
 StartMessage = Callable[[Sequence[int], int], channel.ControlMessage]
 
 
@@ -338,7 +338,7 @@ class Launched(ABC):
 
     @abstractmethod
     def wait(self) -> int:
-        """Collect its output until it exits; return its status, as from Popen."""
+        """Collect the command's output until it exits; return its status, as from Popen."""
 
     @abstractmethod
     def is_alive(self) -> bool: ...
@@ -350,7 +350,7 @@ class Launched(ABC):
     def kill(self) -> None: ...
 
     def close(self) -> None:  # noqa: B027
-        """Release what it still holds once it has exited."""
+        """Release the command's remaining resources once it has exited."""
 
 
 class LaunchedProcess(Launched):
@@ -381,7 +381,7 @@ class LaunchedProcess(Launched):
     @override
     def close(self) -> None:
         if self.process.stdin is not None:
-            with contextlib.suppress(BrokenPipeError):  # it has not read the key
+            with contextlib.suppress(BrokenPipeError):  # the process has not read the key
                 self.process.stdin.close()
 
     @override
@@ -400,7 +400,7 @@ def _session(leader: int) -> list[int]:
     """Return the pids in a session; empty on systems without Linux's /proc."""
     pids = []
     for entry in Path("/proc").glob("[0-9]*/stat"):
-        with contextlib.suppress(OSError):  # it has just ended
+        with contextlib.suppress(OSError):  # the process has just exited
             fields = entry.read_bytes().rpartition(b")")[2].split()  # state, parent, group, session, ...
             if int(fields[3]) == leader:
                 pids.append(int(entry.parent.name))

@@ -26,7 +26,7 @@ from pipeline.cluster.slurm_env import in_job
 from pipeline.errors import UserError
 
 VERSION_S = 20.0
-KEEPALIVE_EVERY_S = 3  # the agents probe every second, so they miss a dead host well before mpirun's daemons do
+KEEPALIVE_EVERY_S = 3  # the agents probe every second, so they detect a dead host well before mpirun's daemons do
 
 
 class Mpirun(NamedTuple):
@@ -43,9 +43,9 @@ class Network(NamedTuple):
     """
 
     ssh_config: Path | None
-    subnet: str | None  # for MPI's messages, e.g. "10.0.0.0/24", or interfaces "eth0,eth1"
-    interfaces: str | None  # for mpirun's own connections
-    lost_s: int = LOST_S  # the agents give up a silent launcher after this long
+    subnet: str | None  # network for MPI's messages: "10.0.0.0/24", or interfaces such as "eth0,eth1"
+    interfaces: str | None  # network for mpirun's own connections
+    lost_s: int = LOST_S  # the agents treat a silent launcher as lost after this long
     remote_dir: str | None = None
 
 

@@ -34,7 +34,7 @@ def with_job_steps(
     """Return `plan` with the allocation on whose nodes `launcher` starts job steps, and a note on hosts left to ssh.
 
     Args:
-        allocation: the job's, if it has been read already.
+        allocation: the Slurm job's allocation, if it has been read already.
 
     Raises:
         UserError: the launcher is `slurm`, but a host is not a node of the job.

@@ -4,7 +4,7 @@ pre-emption, node failure     Slurm requeues the job, which resumes from its che
 time limit                    Slurm warns the script with SIGUSR1; heturun saves, and the script requeues the job
 
 A job that has saved nothing would reach its time limit for ever, so it is not requeued. Only the workers know where
-they save, and every signal has one exit status. So heturun tells the script, by creating the file that it has named.
+they save, and every signal has one exit status. So heturun reports a save by creating a file that the script names.
 
 Other users can read a command line, so the script exports the variables of --env, and heturun forwards them by name.
 """
@@ -24,12 +24,12 @@ from pipeline.core.config.output import DEFAULT_GRACE_S
 from pipeline.core.extra_arguments import ADDED_ARGS
 from pipeline.errors import UserError
 
-CPUS_PER_GPU = 4  # for a worker and its data loader
+CPUS_PER_GPU = 4  # cores for a worker and its data loader
 WARNING_MARGIN_S = 5  # the warning comes at least this much earlier than the grace period needs
 MAX_WARNING_S = 65535  # sbatch's limit
 JOB_CHECKPOINTS = "checkpoints/slurm-$SLURM_JOB_ID"  # a requeued job keeps its id
 SAVED_MARK = "HETURUN_SAVED_MARK"  # names the file that heturun creates if the job has saved
-# These would change how heturun itself, srun or the shell runs, so they are not exported. None is a secret.
+# These variables would change how heturun itself, srun or the shell runs, so they are not exported. None is a secret.
 LAUNCHERS_VARIABLES = re.compile(
     r"PATH|HOME|TMPDIR|XDG_.*|IFS|E?UID|PPID|BASH.*|SHELLOPTS|PYTHON.*|LD_.*|SLURM_.*|SRUN_.*|.*_VISIBLE_DEVICES"
     r"|HETURUN_.*|marks|pid|status|task"
@@ -105,7 +105,7 @@ def _without_env_values(options: Sequence[str]) -> tuple[list[str], dict[str, st
         words[position] = name
         if equals:
             exported[name] = value
-        else:  # the shell's value overrides an earlier one
+        else:  # the shell's value overrides an earlier --env value
             exported.pop(name, None)
     return words, exported
 
@@ -130,7 +130,7 @@ def _warning_s(plan: ProcessPlan, grace_s: float | None) -> int:
 
 
 def _resources(plan: ProcessPlan) -> list[str]:
-    """Return sbatch's options for the plan's hosts. Every node gets what the fullest one needs."""
+    """Return sbatch's options for the plan's hosts. Every node gets what the most demanding host needs."""
     workers = [len(plan.on(node.host)) for node in plan.nodes]
     gpus = [
         int(process.device.removeprefix("gpu")) + 1 for process in plan.processes if process.device.startswith("gpu")
@@ -150,7 +150,7 @@ def _resources(plan: ProcessPlan) -> list[str]:
 def _resumable(plan: ProcessPlan) -> tuple[str, bool]:
     """Return the command with the flags that a requeue needs, as shell text, and whether it saves.
 
-    Only train_resnet.py and its like get a default directory: others may reject it.
+    Only scripts such as train_resnet.py get a default --checkpoint directory: other programs may reject the flag.
     """
     if plan.is_ddp:
         print("heturun: note: at its time limit the program gets SIGUSR1, and the job ends", file=sys.stderr)
@@ -159,7 +159,7 @@ def _resumable(plan: ProcessPlan) -> tuple[str, bool]:
     if plan.training_script is not None and uses_api(plan.command):
         api_call = plan.training_script.api_call()
     is_trainer = plan.training_script is not None and plan.training_script.uses_trainer
-    command_line = () if is_trainer else plan.command  # a --checkpoint there is the script's own
+    command_line = () if is_trainer else plan.command  # a --checkpoint in a Trainer's command is the script's own
     options = ScriptOptions.parse(command_line, plan.env, call=api_call)
     directory = options.checkpoint
     source = options.resume_from

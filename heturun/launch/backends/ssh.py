@@ -15,8 +15,8 @@ from pipeline.errors import UserError
 
 QUERY_S = 10.0
 ALIVE_S = 10
-# mpirun writes one command for all hosts, in the syntax of the shell that the first reports. Each host may have another
-# login shell, such as tcsh, so this stand-in for ssh asks for Bourne syntax, and has /bin/sh run it.
+# mpirun writes one command for all hosts, in the syntax of the shell that the first host reports. Other hosts may have
+# a different login shell, such as tcsh, so this stand-in for ssh asks for Bourne syntax and runs it with /bin/sh.
 MPIRUN_AGENT = r"""
 host=$1
 shift
@@ -43,7 +43,7 @@ def write_config(path: Path, nodes: Sequence[Node], *, identity: Path | None, lo
     lines += [
         "Host *",
         "  BatchMode yes",
-        "  RemoteCommand none",  # ssh refuses to run our command beside one of the user's
+        "  RemoteCommand none",  # ssh refuses to run our command together with a user's RemoteCommand
         "  RequestTTY no",  # a terminal would echo the job's key
         f"  ServerAliveInterval {ALIVE_S}",
         f"  ServerAliveCountMax {max(3, lost_s // ALIVE_S)}",
