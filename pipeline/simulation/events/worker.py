@@ -59,7 +59,7 @@ from pipeline.stage.protocols import Hooks
 from pipeline.sync.protocol import BaseSynchroniser, is_in_lockstep
 
 WATCHDOG_TIMEOUTS = 2  # as in `pipeline.train.loop.watchdog`
-ASK_EVERY_S = 0.02  # between the requests to end a segment early
+ASK_EVERY_S = 0.02  # interval between the requests to end a segment early
 
 Watched = Callable[[Place, Handlers], Handlers]
 
@@ -95,7 +95,7 @@ class _Leaving(NamedTuple):
 
 
 class _Left(Exception):
-    """Ends a worker whose pipeline has left the job, and restarts after `args[0]` seconds."""
+    """Ends a worker whose pipeline has left the job; the pipeline restarts after `args[0]` seconds."""
 
 
 class VirtualClock:
@@ -164,7 +164,7 @@ class VirtualEarlyGradients:
 
 
 class VirtualState:
-    """The `ReplicaState` of a worker's sections, which are given by number.
+    """The `ReplicaState` of a worker's sections, which are keyed by section number.
 
     Attributes:
         earlier_changes: by section, the changes on the servers that the synchroniser had counted when it was loaded.
@@ -229,12 +229,12 @@ class VirtualWorker:
 
     Attributes:
         sections, syncs: the weights and the synchroniser of each of its sections, by number.
-        numbers: the weights of the first, which also stand in for the stage.
+        numbers: the weights of the first section, which also stand in for the stage.
     """
 
     executor_class = Executor
     replicas: Replicas
-    segments: Segments  # its own, since each worker learns of early ends for itself
+    segments: Segments  # this worker's own copy, since each worker learns of early ends for itself
     mixer: Mixer | SectionMixer | NullMixer
 
     def __init__(self, run: Simulation, place: Place, pipe: Pipe, incarnation: int) -> None:
@@ -250,15 +250,15 @@ class VirtualWorker:
         self.replica_state = VirtualState(self.sections, self.syncs)
         self.pipe = pipe
         self.transport = (OrderedPipeEnd if run.job.ordered else PipeEnd)(pipe, place.stage)
-        self.ended = ""  # how it ended; empty while it runs
+        self.ended = ""  # how the worker ended; empty while it runs
         self.position = "saying hello"
-        self.faults: list[Fault] = []  # that strike at its next update
-        self._interrupt: Fault | None = None  # until the next vote
+        self.faults: list[Fault] = []  # faults that strike at the worker's next update
+        self._interrupt: Fault | None = None  # pending request to end the segment early, until the next vote
         self._elastic: ElasticReplicas | None = None
         self.ends: dict[int, int | None] = {}  # segment -> the first batch after it
         self.counted = 0  # the batches that its updates have covered
-        self.has_trained = False  # as a live member, since it last joined
-        self.has_seen_loss = False  # when it last drained
+        self.has_trained = False  # whether it has updated as a live member since it last joined
+        self.has_seen_loss = False  # whether a pipeline had been lost when this worker last drained
         self.emergency_offer: EmergencyOffer | None = None
         self._connect()
         run.engine.spawn(self.machine, self.live)
@@ -424,7 +424,7 @@ class VirtualWorker:
         )
 
     def _min_overlapped_bytes(self) -> float:
-        """The stand-in weights count as large if they are sliced, or if passes can run beside a round."""
+        """Return the least size for overlap: the size of a slice, or 0 if passes can run during a round."""
         job = self.job
         if schedule_of(job.schedule).delayed:
             return 0
@@ -548,7 +548,7 @@ class VirtualWorker:
         self.ends[segment] = self._elastic.k
         self.run.stopped(self, segment)
         if self.place.stage == self.spec.last_worker:
-            # the next batch request ends the work of all stages alike
+            # These errors can wait: the next batch request ends the work of all stages alike.
             with suppress(Fenced, CoordinatorLost, TooFewReplicas):
                 self.elastic_group.agree(Sums({"loss": 1.0}), scope="stage")
         live, _ = self.replicas.size_and_index()
@@ -585,7 +585,7 @@ class VirtualWorker:
         engine.spawn(self.machine, ask)
 
     def _vote_and_checkpoint(self, replicas: ElasticReplicas, live: int) -> None:
-        """Signalled teams leave after the checkpoint, unless no other would remain."""
+        """Vote and write the checkpoint. Signalled teams then leave, unless no other team would remain."""
         fault = self._interrupt
         self._interrupt = None
         team = self.place.pipeline // self.job.team
@@ -593,7 +593,7 @@ class VirtualWorker:
         if fault and fault.kind == "signalled":
             vote = _Leaving({team: fault.seconds})
         leaving = {}
-        with suppress(*DEFERRED_ERRORS):  # all stages meet them again in the next segment
+        with suppress(*DEFERRED_ERRORS):  # all stages meet these errors again in the next segment
             leaving = self.elastic_group.agree(vote).seconds_by_team
         batches = self.segments.end(replicas.segment)
 

@@ -9,11 +9,11 @@ from pipeline.simulation.events.job import JobRun
 from pipeline.simulation.events.spec import COORDINATOR, Fault, VirtualJob
 
 GRACE_S = 6.0
-POWER_CUT_S = 15.0  # to give the coordinator up and to save; less than the timeout of a round
+POWER_CUT_S = 15.0  # time to abandon the coordinator and to save; less than the timeout of a round
 
 
 def ending_faults(job: VirtualJob) -> tuple[Fault, ...]:
-    """Return a random end of this job, after those of its faults that strike whole pipelines or make one diverge."""
+    """Return this job's earlier kills, brief freezes, divergences and checkpoints, then a random end of the job."""
     at, span, kind = (draw(job.seed, 40, what) for what in range(3))
     within_s = (0.03, 0.1, 0.8)[span % 3] + 40 * job.delay_s
     ending = Fault(at % 1000 / 1000 * within_s, "terminated", 0, 0, GRACE_S)

@@ -58,7 +58,7 @@ class StalenessCase:
 
     @property
     def updates(self) -> list[int]:
-        """The updates of each pipeline; its last may have fewer batches."""
+        """The updates of each pipeline; a pipeline's last update may have fewer batches."""
         return [ceil(count / self.waves.accumulate) for count in self.counts]
 
 
@@ -88,7 +88,7 @@ def random_staleness_case(seed: int) -> StalenessCase:
 def max_staleness(job: StalenessCase, make: Callable[..., HetPipe] = HetPipe) -> int:
     """Return the most updates, among another pipeline's first u - 1, that any forward of update u lacks.
 
-    A pipeline with fewer updates counts only those that it has. The paper's bound is `job.waves.bound`.
+    A pipeline with fewer updates counts only the updates that it has. The paper's bound is `job.waves.bound`.
 
     Raises:
         RuntimeError: a deadlock, a violation of the local staleness bound, or an update missing on a server.
@@ -119,7 +119,7 @@ def _interleave(workers: dict[tuple[int, int], Iterator[bool]], job: StalenessCa
         if advanced is False:
             waiting[place] = workers.pop(place)
             continue
-        if advanced is None:  # it has finished
+        if advanced is None:  # the worker has finished
             del workers[place]
         workers |= waiting
         waiting.clear()
@@ -235,7 +235,7 @@ class _StalenessRun:
                 weights.x = weights.x.clone()
                 step = step + 1
                 weights.x[pipeline] += update_size
-            # otherwise the reply is still in flight
+            # A pending reply has arrived half of the time; otherwise it is still in flight.
             elif op is Op.MIX and (weights.complete or self._chance.random() < 0.5):
                 weights.adopt()
                 if sync.scope(step) is not None:
@@ -263,7 +263,7 @@ class _StalenessRun:
             answer = context if isinstance(request, Locate) else self._clock.time
 
     def _check_forward(self, x: Tensor, pipeline: int, before: int) -> None:
-        """Check the weights of a forward whose update follows `before` others of this pipeline."""
+        """Check the weights of a forward whose update follows `before` earlier updates of this pipeline."""
         there = _counts(x)
         if before - there[pipeline] > self._job.waves.local:
             raise RuntimeError(f"seed {self._job.seed}: update {before} of pipeline {pipeline} has {there} updates")

@@ -6,19 +6,19 @@
 
 The invariants:
 - Every live worker finishes.
-- A live pipeline trains every batch, but for those that a diverged one held; only once, unless a pipeline was lost.
+- A live pipeline trains every batch, except those that a diverged pipeline held; only once, unless a pipeline was lost.
 - The stages of a pipeline end each segment at the same batch.
 - All workers agree on where a segment has ended early, and the last checkpoint is written.
 - Replicas are equal after a final average, and their mean equals the mean of all updates.
-- An average gives all members the same bits, of the mean of their vectors; a broken one changes no slice of them.
-- A round in the background sends only finite, current parts. Each that returns is corrected exactly once, and without
-  losses a replica averages all its weights equally often.
+- An average gives all members the mean of their vectors, bit for bit the same; a broken average changes no slice.
+- A round in the background sends only finite, current parts. Each part that returns is corrected exactly once, and
+  without losses a replica averages all its weights equally often.
 - Replicas that share gradients do not drift apart. A few updates after a fault, and at every later sync point, they
   have the same weights, optimiser state, shared state of the synchroniser and learning rate again.
 - If the first host loses power, or a signal comes while no round can finish, a whole replica saves (`endings.py`).
 - Every parameter server has applied each acknowledged change exactly once, also after a loss and return.
 - Killing or freezing the coordinator costs no pipeline and no batch, and round numbers never repeat.
-- A pipeline that hangs is dropped before any other times out, and one that diverges spoils no other.
+- A pipeline that hangs is dropped before any other times out, and a pipeline that diverges spoils no other.
 - No freeze within the timeout ends a job, even if it strikes all pipelines.
 - A job is deterministic.
 
@@ -85,12 +85,12 @@ from pipeline.sync.parameter_server.hetpipe import HetPipe
 from pipeline.sync.protocol import BaseSynchroniser
 
 RERUN_EVERY = 10  # every tenth job is run a second time
-FEW_UPDATES = 8  # for which a fault may leave replicas apart: those in flight, and those granted in advance
+FEW_UPDATES = 8  # a fault may leave replicas apart for this many updates: the ones in flight or granted in advance
 STUCK_TIMEOUT_S = 6.0  # --timeout of jobs with stuck pipelines
 STALL_TIMEOUT_S = 12.0  # --timeout of jobs whose pipelines all freeze
 ONE_ELEMENT = 8  # bytes: half of the jobs average their weights in slices of this size, and on a thread
 HOST_PATTERNS = ("a", "ab", "aab", "abb", "aabb", "aaab", "aabc", "abcab")
-SERVERS = 3  # in jobs with replicated shards
+SERVERS = 3  # parameter servers in jobs with replicated shards
 LONGEST_S = 300.0  # virtual seconds; far more than any of these jobs needs
 HETPIPES: Mapping[str, Callable[..., BaseSynchroniser]] = {
     "hetpipe": lambda **job: HetPipe(ParameterServerClient(), checks=True, **job),
@@ -135,7 +135,7 @@ STREAMING_SYNCS: Mapping[str, Callable[[], BaseSynchroniser]] = {
 ALL_SYNCS = {**STREAMING_SYNCS, **SYNCS, **GOSSIPS, **GRADIENT_SYNCS, "allreduce": AllReduce}
 SECTIONED_SYNCS = (*("allreduce", "preduce") * 2, *(name for name in SYNCS if "adpsgd" not in name), *STREAMING_SYNCS)
 PAIRING_SYNCS = tuple(name for name in SYNCS if "adpsgd" in name)
-BLOCKS = 6  # of the model of unequal pipelines
+BLOCKS = 6  # blocks in the model of unequal pipelines
 HIERARCHICAL_SYNCS = (
     "local-sgd",
     "local-sgd by hosts",
@@ -178,7 +178,7 @@ class Case:
 
     @classmethod
     def of(cls, **values: Any) -> Case:
-        """Build a case from `VirtualJob` fields; the others come from `DEFAULTS`."""
+        """Build a case from `VirtualJob` fields; the other fields come from `DEFAULTS`."""
         chosen = {**DEFAULTS, **values}
         sync = NamedSync(chosen["sync"], chosen.get("team", 1), chosen.get("accumulate", 1))
         named: dict[str, Any] = {"sync": sync, "hetero": parse_profile(chosen["hetero"])}
@@ -225,7 +225,7 @@ def random_case(seed: int, *, unequal: bool = False) -> Case:
     case = case.but(prefetch=(0, 0, 5, 49)[draw(seed, 32) % 4])
     case = case.but(host_pattern=HOST_PATTERNS[draw(seed, 21) % len(HOST_PATTERNS)])
     if case.job.schedule == "1f1b" and case.sync in SYNCS and not unequal and draw(seed, 22) % 2:
-        case = case.but(schedule="2bw", microbatches=4)  # whole batches run beside a blocking round
+        case = case.but(schedule="2bw", microbatches=4)  # whole batches run during a blocking round
     if case.job.checkpoint_every is not None:
         case = case.but(interruptible=True)
         faults += tuple(_interrupt(case.job, number) for number in range(draw(seed, 12) % 4))
@@ -241,7 +241,7 @@ def random_case(seed: int, *, unequal: bool = False) -> Case:
 
 
 def with_ending(case: Case) -> Case:
-    """Return the job as one with checkpoints that is ended from outside."""
+    """Return a variant of the job that has checkpoints and is ended from outside."""
     return case.but(faults=ending_faults(case.job), interruptible=True, timeout_s=VirtualJob.timeout_s)
 
 
@@ -390,7 +390,7 @@ def _harmful_faults(job: VirtualJob) -> list[Fault]:
 
 
 def _may_stay_diverged(job: VirtualJob) -> bool:
-    """Return whether other faults may leave a pipeline that has diverged without a healthy one to copy."""
+    """Return whether other faults may leave a pipeline that has diverged without a healthy pipeline to copy."""
     return job.has_fault("diverged") and len(_harmful_faults(job)) > 1
 
 
@@ -419,7 +419,7 @@ def _violations(case: Case, run: JobRun) -> Iterator[str]:
     batch_indices = run.segments.batch_indices(len(run.segments.sync_points) - 1)[1]
     trained = run.done - run.discarded
     missing = sorted(set(range(batch_indices)) - trained.keys() - run.coordinator.state_machine.skipped_batches)
-    if missing and any(worker.ended for worker in workers):  # else all were killed for good
+    if missing and any(worker.ended for worker in workers):  # else all workers were killed for good
         yield f"batches were not trained: {missing}"
     twice = [batch_index for batch_index, times in run.done.items() if times > case.job.team]
     if twice and not losses:
@@ -536,11 +536,11 @@ def _server_violations(run: JobRun, worker: VirtualWorker, section: int) -> Iter
     for piece in worker.syncs[section].slices:
         for number in ring.live_copies(piece.server):
             store = run.servers.alive.get(worker.elastic_group.live_servers[server(number)])
-            if store is not None:  # otherwise it was killed after the last request
+            if store is not None:  # otherwise the server was killed after the last request
                 ledger = store.shards[section, piece.start].made
                 generation = worker.client.generation
                 made = {ledger.get((whose, generation), LedgerEntry()).changes}
-                if (whose, generation) not in ledger:  # it may have been lost after its last change
+                if (whose, generation) not in ledger:  # the pipeline may have been lost after its last change
                     made.add(ledger.get((whose, generation - 1), LedgerEntry()).changes)
                 if changes not in made:
                     yield f"server {number} made {max(made)} changes for {worker.machine.name}, not {changes}"

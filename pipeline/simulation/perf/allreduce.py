@@ -34,8 +34,8 @@ from pipeline.stage.protocols import NoReducer, Reducer
 class TimedAllReduce:
     """A section's all-reduces. Each starts when all replicas have begun their last backward.
 
-    A bucket leaves when it is full on all replicas, and the one before it has arrived. When that is becomes known only
-    at the backward's end, so all buckets but the last take their place on the shared links at its start.
+    A bucket leaves when it is full on all replicas, and the previous bucket has arrived. That time is known only at the
+    backward's end, so all buckets but the last take their place on the shared links at the backward's start.
 
     Attributes:
         launch_s: the time in which a GPU's host launches the codec's kernels for one update.
@@ -54,7 +54,7 @@ class TimedAllReduce:
         self._last_bytes = 0 if job.early else self._buckets.pop().nbytes
         self._first_bytes = sum(bucket.nbytes for bucket in self._buckets)
         self.launch_s = nbytes * self._cost.launch_s
-        self._backward_began = 0.0  # both on the last replica to get there
+        self._backward_began = 0.0  # this time and the next are the slowest replica's
         self._backward_ended = 0.0
         self._come = defaultdict[tuple[str, int], int](int)
         self._due: dict[int, float] = {}
@@ -79,7 +79,7 @@ class TimedAllReduce:
                 self._end(update)
 
     def ended(self, update: int, backward_ended: float) -> None:
-        """Record that a replica has all its gradients; a tied one may arrive after its backward has ended."""
+        """Record that a replica has all its gradients; a tied gradient may arrive after the backward has ended."""
         self._backward_ended = max(self._backward_ended, backward_ended)
         if self._last_bytes and self._all("have ended", update):
             others_due = max(self._due[update], self._earliest_end_of_buckets())
@@ -167,7 +167,7 @@ class AllReduceReplicas(StaticReplicas):
         self._given = reducer
         world = SimpleNamespace(num_pipelines=plan.pipelines, pipeline=plan.pipeline, stage=0)
         collectives: Any = SimpleNamespace(world=world)
-        stage: Any = None  # without sections, nothing is asked of it
+        stage: Any = None  # the stage is not used without sections
         super().__init__(collectives, stage, plan, segments, sections=Sections(), late=frozenset())
 
     @override
@@ -254,7 +254,7 @@ class AllReduceWorker(TimedWorker):
     @property
     @override
     def rounds(self) -> float:
-        return 0.0  # it shares gradients
+        return 0.0  # all-reduce shares gradients, so it has no rounds of averaging
 
     @property
     @override

@@ -1,7 +1,7 @@
 """An NCCL communicator between two simulated GPUs: its kernels, their transfers, and the SMs that they hold.
 
 GPU 0    [ F5 ][      B3      ]
-              [ waits | sends ]        a kernel starts when its GPU has reached it, and the one before it has ended
+              [ waits | sends ]        a kernel starts when its GPU has reached it, and the previous kernel has ended
 GPU 1    [     F4     ][   B4   ]
                       [receives]       the transfer begins when the kernels of both ends have started
 """
@@ -24,7 +24,7 @@ class Parcel(NamedTuple):
 
 
 class SharedSms:
-    """The SMs of one GPU. What a transfer has taken from computations is added to the next one that ends."""
+    """The SMs of one GPU. The time that a transfer takes from computations is added to the next computation to end."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -88,7 +88,7 @@ class TransferKernel:
         communicator.kernels[worker].append(self)
 
     def release(self, parcels: Sequence[Parcel]) -> None:
-        """Let it start, as far as the GPU's computations are concerned, and give it the messages to send."""
+        """Note that the GPU's computations no longer hold the kernel back, and give it the messages to send."""
         self.parcels = parcels
         self._is_released = True
         self._communicator.advance()
@@ -111,8 +111,8 @@ class Communicator:
     """Runs the kernels of both ends in the order of their launch, one pair at a time.
 
     Attributes:
-        gpu_share: of a GPU's SMs that one kernel holds.
-        kernels: by worker, those that have not ended.
+        gpu_share: the fraction of a GPU's SMs that one kernel holds.
+        kernels: by worker, the kernels that have not ended.
     """
 
     def __init__(self, engine: Engine, *, gpu_share: float) -> None:

@@ -4,7 +4,7 @@
     device      [ F4 ][  B1  ][ F5 ]  [  B2  ]     an action ends no sooner than its launch
 
 The host runs at most `MAX_QUEUED_FORWARDS` ahead. While it waits for a result of its device, it launches no receive, so
-its neighbours' transfers stand still. A computation takes longer by the share of SMs that transfers hold beside it.
+its neighbours' transfers stand still. A computation takes longer by the share of SMs that transfers hold meanwhile.
 
 Without a host, sends would be free, and the simulation would hide stalls and blocking rounds that NCCL does not.
 """
@@ -38,11 +38,11 @@ class _Transfer(NamedTuple):
 
 
 class GpuHost:
-    """The training thread of one worker, as a task beside that of its device.
+    """The training thread of one worker, as a task next to its device's task.
 
     Args:
         blocking: the operations for whose end the host waits.
-        codec_s: its time to launch the kernels of all-reduce's codec for one update.
+        codec_s: the host's time to launch the kernels of all-reduce's codec for one update.
 
     Attributes:
         busy_s: the time spent on launching so far.
@@ -69,10 +69,11 @@ class GpuHost:
         self._blocking = blocking
         self._codec_s = codec_s
         self._is_slowed = job.hetero.slows(place)
-        self._queue = deque[tuple[Action | _Transfer | None, float]]()  # each with the end of its launch
+        # The work queued for the device, each item with the time at which its launch ends.
+        self._queue = deque[tuple[Action | _Transfer | None, float]]()
         self._queued_forwards = 0
         self._sms = SharedSms(self._engine)
-        # A receive that overtakes such a pass may hang the job, which leaves nothing to predict.
+        # Under --nccl-duplex, a receive that overtakes a pass that needs all SMs may hang the job: nothing to predict.
         self._needs_all_sms = job.waits_for_transfers and not job.nccl_duplex
         self._last_kernel: TransferKernel | None = None
         self._launched = VirtualCondition(self._engine)
@@ -171,7 +172,7 @@ class GpuHost:
             self._enqueue(_Transfer(self._kernel(outgoing), outgoing), self._costs.message_s)
 
     def _kernel(self, lane: Lane) -> TransferKernel:
-        """Launch a kernel on a lane's communicator. Under --nccl-duplex, a GPU's kernels start in that order."""
+        """Launch a kernel on a lane's communicator. Under --nccl-duplex, a GPU's kernels start in launch order."""
         kernel = TransferKernel(lane.communicator, self._place.stage, self._sms, after=self._last_kernel)
         if self._job.nccl_duplex:
             self._last_kernel = kernel

@@ -1,4 +1,4 @@
-"""The description of a timed job: the costs of its computation and messages. Only --hetero causes losses."""
+"""The description of a timed job: the costs of its computation and messages. Only --hetero causes lost pipelines."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from pipeline.simulation.events.spec import VirtualJob
 from pipeline.simulation.perf.network import LinkSpeed
 from pipeline.sync.compression.rounded_weights import WeightRounding
 
-NO_TIMEOUT_S = 1e12  # never reached, nor is a heartbeat, which would cancel the group requests of a `TimedClient`
+NO_TIMEOUT_S = 1e12  # never reached; nor is a heartbeat due, which would cancel a `TimedClient`'s group requests
 AT_ONCE = LinkSpeed(0.0, float("inf"))
 
 
@@ -51,28 +51,28 @@ class TimedJob(VirtualJob):
         seconds: host -> for each model stage, the time of each operation on a micro-batch, and of an update.
         seconds_by_worker: the same by (pipeline, worker), for a device that differs from the others of its host. A
             sequence gives the times of successive micro-batches, and repeats.
-        activation_bytes: of each stage's output for one micro-batch.
-        remote_activation_bytes: the same between two hosts, where it may be compressed; empty if it is not.
-        weight_bytes: of each section's weights. Equal pipelines have one section per worker.
+        activation_bytes: the size of each stage's output for one micro-batch.
+        remote_activation_bytes: that size between two hosts, where the output may be compressed; empty if it is not.
+        weight_bytes: the size of each section's weights. Equal pipelines have one section per worker.
         exchange_s: for each section, the recorded time of an exchange among replicas; else the links decide it.
-        gradients: those of each section's blocks; by default, a section is one block.
-        backend: that of a static all-reduce.
+        gradients: the gradient sizes of each section's blocks; by default, a section is one block.
+        backend: the backend of a static all-reduce.
         codec: how all-reduce rounds gradients between hosts, or elastic replicas their weights.
         compression_s: for each section, the time in which a synchroniser compresses an update's gradients.
-        link_bytes: of the tied parameters that one worker sends to another.
+        link_bytes: the size of the tied parameters that one worker sends to another.
         batch_shares: each pipeline's batch size as a fraction of `batch_size`, which scales its forwards, backwards
             and samples; empty if all have `batch_size`.
         vectors: how many weight-sized vectors are mixed at once.
-        hosts: [section][pipeline].
+        hosts: the host of each section in each pipeline, as [section][pipeline].
         by_pipeline: each pipeline's own costs, if their partitions or numbers of micro-batches differ.
         server_hosts: the hosts of the parameter servers and of the coordinator.
         server_balance: how the weights are sharded over the servers, as --server-balance says.
-        pace: (from, to) -> the speed of the link between two hosts.
+        speed_between: (from, to) -> the speed of the link between two hosts.
         extra_in_flight, in_flight, predicts_weights, waits_for_transfers: as in `PipelineSpec`.
         launch_costs: given if the workers are GPUs that send over NCCL, and so run the ordered program.
         nccl_duplex: whether each direction between two such GPUs has its own communicator.
         launch_s: for each model stage, the host's time to launch the kernels of a micro-batch.
-        gpu_peak_bytes: by rank, if the workers are GPUs; corrections beyond a share of it are uploaded at an update.
+        gpu_peak_bytes: each rank's peak GPU memory, if any; corrections beyond a share of it are uploaded at an update.
         shares_counts: whether a static all-reduce of the loss normalisers begins every update.
         recompute: whether a backward reruns its forward.
         cores: host -> the slowdown of workers that share its cores.
@@ -190,7 +190,7 @@ class TimedJob(VirtualJob):
         return exact_share_in_rounds([block for blocks in self.gradients for block in blocks], self.codec)
 
     def vector_bytes(self, section: int) -> int:
-        """Return the size of a section's weights as elastic replicas exchange them: 16-bit ones as float32."""
+        """Return the size of a section's weights as elastic replicas exchange them: 16-bit weights as float32."""
         blocks = self.gradients[section] if self.gradients else ()
         return round(self.weight_bytes[section] * widening_of(blocks))
 

@@ -95,9 +95,9 @@ class HostLinks:
         """Return when an average of `nbytes` among elastic replicas on these hosts ends.
 
         Args:
-            followed: it is a part of a vector, and the result is when the next part may follow it.
+            followed: whether these bytes are a part of a vector; the result is then when the next part may follow.
             combines: whether the replicas sum within their hosts first.
-            codec: rounds all but `exact_share` of the bytes between hosts.
+            codec: the codec that rounds all but `exact_share` of the bytes between hosts.
         """
         now = self._engine.now
         members = Counter(hosts)
@@ -123,7 +123,7 @@ class HostLinks:
         for host, count in members.items():
             if count > 1:
                 self.sent[host, host] += count * ring_bytes(nbytes, count)
-        if followed:  # its latency passes while two further parts are sent
+        if followed:  # this part's latency passes while two further parts are sent
             return max(carried - latency_s, now + path_s, now + latency_s / 2)
         if has_two_phases:
             carried += latency_s
@@ -142,7 +142,7 @@ class HostLinks:
         return max(self._all_due(counts, nbytes), self._engine.now + max(path_s, reading_s))
 
     def all_reduce_due(self, cost: AllReduceCost, nbytes: float) -> float:
-        """Return when an all-reduce of `nbytes` that starts now ends, but for its latency."""
+        """Return when an all-reduce of `nbytes` that starts now ends, not counting its latency."""
         ends = [self._engine.now + nbytes * cost.inside_s]
         for link, share in cost.between.items():
             ends.append(self.due(*link, nbytes * share) - self._latency_s(*link))

@@ -86,7 +86,7 @@ class _Exchange:
     due: dict[Peer, Mapping[str, float]] = field(default_factory=dict)
     missing: dict[Peer, int] = field(default_factory=dict)
     waiting: dict[Peer, Future[None]] = field(default_factory=dict)
-    over: int = 0  # replicas that have finished it
+    over: int = 0  # number of replicas that have finished the exchange
 
 
 class Exchanges:
@@ -183,7 +183,7 @@ class TimedAveragingCommunicator(VirtualCommunicator):
     @override
     def lost(self, pipeline: int, generation: int | None = None) -> None:
         super().lost(pipeline, generation)
-        self._run.meetings.leave(pipeline)  # it may be alive, and lost with its team
+        self._run.meetings.leave(pipeline)  # the pipeline may be alive, and lost with its team
 
     @override
     def average(

@@ -38,8 +38,8 @@ class WorkerPrediction:
     waited: float
     batches: int
     memory_bytes: int
-    updates_per_round: float | None = None  # from one average with other replicas to the next, if it makes any
-    launching: float | None = None  # the fraction in which a GPU's host launches its work
+    updates_per_round: float | None = None  # updates from one average with replicas to the next; None without any
+    launching: float | None = None  # fraction of the time in which a GPU's host launches its work
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -47,7 +47,7 @@ class Prediction:
     """A run from its first forward to its last average. Bubbles are fractions; `links` has (from, to, bytes).
 
     Attributes:
-        updates_per_round: from one average to the next, in the fastest pipeline and on average over its stages.
+        updates_per_round: the updates from one average to the next, in the fastest pipeline, averaged over its stages.
         correction_age: the mean updates from reading weights for an average in the background to correcting them.
     """
 
@@ -86,7 +86,7 @@ def predict_job(
     memory_bytes: Sequence[int],
     run: Callable[[TimedJob], TimedRun] = lambda job: TimedRun(job).run(),
 ) -> Prediction:
-    """Simulate a job on these devices; `memory_bytes` is the estimate for each rank, or for those of one pipeline.
+    """Simulate a job on these devices; `memory_bytes` is the estimate for each rank, or for one pipeline's ranks.
 
     Raises:
         RuntimeError: the simulated job deadlocks.
@@ -151,7 +151,7 @@ def _trained_samples(run: TimedRun) -> float:
     if job.hetero.leaving:  # a lost pipeline's batches may be skipped or repeated
         trained = run.done - run.discarded
         samples = job.batch_size * sum(shares[batch_index % len(shares)] for batch_index in trained)
-    return samples * job.team  # each mate has samples of its own in every batch
+    return samples * job.team  # each team member has its own samples in every batch
 
 
 def _updates_per_round(worker: TimedWorker) -> float | None:

@@ -21,7 +21,7 @@ class CachedProgram:
         self._first = first
         self._actions: list[Action] = []
         self._asked: list[int] = []  # how many actions were written when the next micro-batch was asked for
-        self._endings: dict[int, list[Action]] = {}  # by the number of micro-batches
+        self._endings: dict[int, list[Action]] = {}  # number of micro-batches -> the program's last actions
         self._rest = write(self)
 
     def __iter__(self) -> Iterator[int]:

@@ -1,4 +1,4 @@
-"""The links of `--hetero link:between=replicas` on the virtual clock, on top of those between the hosts."""
+"""The links of `--hetero link:between=replicas` on the virtual clock, on top of the links between the hosts."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class ReplicaLinks(HostLinks):
         arrival = super().due(self._job.real_host(source), self._job.real_host(to), nbytes)
         if source in self._links:
             queue = self._links[source].outgoing
-        elif to in self._links:  # from a server
+        elif to in self._links:  # the message comes from a server
             queue = self._links[to].incoming
         else:
             return arrival

@@ -146,14 +146,14 @@ class TimedRun(JobRun):
         sync = job.sync()
         self.gossips = sync.gossips  # in gossip, only some replicas may have all others as neighbours
         self.streams = sync.timing == "delayed"
-        # shared by workers with the same program
+        # The cached programs, shared by workers with the same program.
         self.programs: dict[tuple[int, int, PipelineSpec], CachedProgram] = {}
         self.memo: dict[CollectiveKey, int] = {}  # see `MemoizedSynchroniser`
         if job.hetero.leaving:
             self.client_class = VirtualClient
         super().__init__(job, GroupScheduler, watched)
         disturbed = job.hetero.leaving or sync.timing != "blocking" or sync.uses_servers or sync.serves
-        # Running ahead is safe only if nothing can affect a worker while it computes, as a GPU's host does.
+        # Running ahead is safe only if nothing can affect a worker while it computes; a GPU's host can.
         self.engine.allows_run_ahead = not disturbed and job.launch_costs is None
 
     @override
