@@ -42,7 +42,7 @@ def forget_peak_memory(device: str) -> None:
 
         torch.cuda.reset_peak_memory_stats(device)
         return
-    with suppress(AttributeError, OSError):  # without glibc
+    with suppress(AttributeError, OSError):  # only glibc has malloc_trim
         ctypes.CDLL(None).malloc_trim(0)
     with suppress(OSError):
         Path("/proc/self/clear_refs").write_text(RESET_PEAK, encoding="ascii")

@@ -159,8 +159,8 @@ class _Run:
 class _BlockingRun(_Run):
     """A simulation in which a message stays with its sender until both ends reach an exchange."""
 
-    specs: Mapping[int, PipelineSpec] = field(kw_only=True)  # by pipeline
-    unsent: dict[tuple[WorkerId, int], list[Action]] = field(default_factory=dict)  # by sender and peer
+    specs: Mapping[int, PipelineSpec] = field(kw_only=True)  # pipeline -> its spec
+    unsent: dict[tuple[WorkerId, int], list[Action]] = field(default_factory=dict)  # (sender, peer) -> its sends
     released: dict[WorkerId, float] = field(default_factory=dict)  # worker -> time of its completed exchange
 
     @override
@@ -169,7 +169,8 @@ class _BlockingRun(_Run):
             return self.released.pop(worker.place) if worker.place in self.released else self._exchange(worker, action)
         if self.sections is not None:
             worker.opened += action.op is Op.OPEN_REDUCE
-            if action.op.traits.ends_graph and worker.opened > worker.reductions:  # its gradients have arrived by now
+            # the backward's gradients have arrived by now
+            if action.op.traits.ends_graph and worker.opened > worker.reductions:
                 return self._join_sections(worker, Op.OPEN_REDUCE, self.sections)
         elif action.op is Op.OPEN_REDUCE:
             arrived = self.collectives.setdefault((action.op, worker.place[1], action.microbatch), {})

@@ -13,7 +13,7 @@ LENGTH = 16
 PAD_TOKEN = 0
 IGNORED_LABEL = -100
 
-hf: Any = transformers  # its annotations are partial
+hf: Any = transformers  # transformers is only partly annotated
 
 
 def language_model(num_stages: int, *, intermediate_size: int = 128) -> Any:

@@ -204,7 +204,7 @@ class JobRun:
         self.segments = Segments(
             step_schedule=step_schedule, pipelines=apart, global_batches_per_epoch=self.plan.batches_per_epoch
         )
-        self._averages: defaultdict[int, Averages] = defaultdict(dict)  # by section
+        self._averages: defaultdict[int, Averages] = defaultdict(dict)  # section -> its averages
         self.links = self._make_links()
         self.nccl = VirtualNccl(self.engine, self._delay_s, [])
         self.coordinator = self._make_coordinator()

@@ -198,7 +198,7 @@ class TimedAveragingCommunicator(VirtualCommunicator):
         if len(members) > 1:
             self._check_members(members, generations)
             self._wait_for_mean(x, members, round, part)
-        return x  # as in a group of one
+        return x  # all replicas have the same weights, so x is their mean
 
     @override
     def average_slices(
