@@ -138,7 +138,7 @@ class Int8Exchange:
         """Fill `message` with the sum of both hosts' messages.
 
         Both hosts get the same bits, since both encode on CPUs or on one vendor's GPUs. Passing both messages on
-        would spare a rounding, but double the last phase, which is slow over PCIe.
+        instead would spare a rounding, but double the last phase, which is slow over PCIe.
         """
         both = self._rows[-2 * len(shard) :].view(2, -1, ROW_BYTES)
         encode(shard, both[self._host], self._scratch, divisor=divisor)

@@ -5,7 +5,7 @@
     thread                                     [ Gloo ]           [ Gloo ]
 
 Gloo's collective follows the wait, so all replicas get a bucket when the slowest link has carried it. Under int8, a
-bucket takes the link only when the one before it is decoded, as it does between real hosts.
+bucket takes the link only when the previous bucket is decoded, as it does between real hosts.
 """
 
 from __future__ import annotations

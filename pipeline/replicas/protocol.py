@@ -44,7 +44,7 @@ class ReplicaState(Protocol):
         """Return a consistent copy of the whole state, as tensors and JSON values; safe to call from any thread."""
 
     def frozen(self) -> dict[str, Tensor]:
-        """Return those tensors of `state_dict` that training does not change, without copying them."""
+        """Return the tensors of `state_dict` that training does not change, without copying them."""
 
     def statistics(self) -> Collection[str]:
         """Return the names that the running statistics of norm layers have in `state_dict`."""
@@ -60,7 +60,7 @@ class ReplicaState(Protocol):
 
 
 class Participants(NamedTuple):
-    """The pipelines that are live, and the members of the group with which this one last synchronised."""
+    """The pipelines that are live, and the members of the group with which this pipeline last synchronised."""
 
     live: tuple[int, ...]
     last_group: tuple[int, ...]
@@ -114,7 +114,7 @@ class Replicas(Protocol):
         """Record the optimiser step that ended with `microbatch`."""
 
     def share_buffers(self) -> None:
-        """Give the replicas that average all their gradients the first one's buffers; `after_update` includes it."""
+        """Give replicas that average all their gradients the first replica's buffers; `after_update` includes this."""
 
     def final_sync(self) -> None:
         """Give all replicas the same weights, buffers and extra state at the end of a segment."""
@@ -135,7 +135,7 @@ class Replicas(Protocol):
         """Return the number of pipelines at this sync point, and this pipeline's index among them.
 
         Raises:
-            Fenced: it is not among them.
+            Fenced: this pipeline is not among them.
         """
 
     def run_on_writer(self, write: Callable[[], None], *, last: bool) -> None:

@@ -3,8 +3,8 @@
 Such a weight never moves, although Adam would move it as fast as any other. One replica samples each matrix before
 and after the exchange. Over a window of updates, a sampled weight is
 
-    active     if its own gradient was not zero in at least a quarter of them
-    frozen     if it is active, and the mean was zero in all of them
+    active     if its local gradient was not zero in at least a quarter of the updates
+    frozen     if it is active, and the mean was zero in all of the updates
 
 A bucket costs two kernels per update. On a GPU the counts are read once they have arrived, so the host never waits.
 """
@@ -21,15 +21,15 @@ from pipeline.core.log import get_logger
 
 logger = get_logger(__name__)
 
-SAMPLES = 256  # of each matrix
-WINDOW = 16  # updates
-MIN_FROZEN = 16  # samples; fewer say too little about a matrix
-MAX_FROZEN_SHARE = 0.2  # of the active samples. docs/benchmarks.md has the shares of healthy models
-MAX_NAMES = 3  # in one warning
+SAMPLES = 256  # weights sampled from each matrix
+WINDOW = 16  # updates per window
+MIN_FROZEN = 16  # fewer frozen samples say too little about a matrix
+MAX_FROZEN_SHARE = 0.2  # warn above this share of frozen among active samples; healthy models: docs/benchmarks.md
+MAX_NAMES = 3  # most matrices named in one warning
 
 
 class Matrix(NamedTuple):
-    """A parameter's name, and where its gradient lies in a bucket."""
+    """A parameter's name, and the position of its gradient in a bucket."""
 
     name: str
     offset: int
@@ -40,7 +40,7 @@ class RoundingWatch:
     """Watches the matrices of one bucket. Call `before` and `after` once per update, on one stream.
 
     Attributes:
-        frozen_shares: name -> its frozen samples over its active ones, in the last window that was read.
+        frozen_shares: matrix name -> frozen samples / active samples, in the last window that was read.
     """
 
     def __init__(self, matrices: Sequence[Matrix], dtype: torch.dtype, device: torch.device) -> None:
@@ -57,7 +57,7 @@ class RoundingWatch:
         self._own, self._means = torch.empty(2, WINDOW, len(on_host), dtype=dtype, device=device)
         self._counts = torch.empty(2, len(matrices), dtype=torch.int64, device="cpu", pin_memory=on_gpu)
         self._copied: torch.cuda.Event | None = None
-        self._update = 0  # in the window
+        self._update = 0  # index of the current update within the window
         self._reported: set[str] = set()
         self.frozen_shares: dict[str, float] = {}
 
@@ -66,7 +66,7 @@ class RoundingWatch:
         torch.index_select(bucket, 0, self._positions, out=self._own[self._update])
 
     def after(self, bucket: Tensor) -> None:
-        """Sample their mean, and warn if a window that has ended gives reason to."""
+        """Sample the averaged gradients, and warn if a finished window has too many frozen weights."""
         torch.index_select(bucket, 0, self._positions, out=self._means[self._update])
         self._update = (self._update + 1) % WINDOW
         if self._copied is not None:

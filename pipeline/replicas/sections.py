@@ -4,9 +4,9 @@
     a thread for each                            ├─ section 1: ...                          ┤
     further section                              └─ section 2: ...                          ┘
 
-One thread could deadlock: partial reduce may hold a worker back at one section until a pipeline arrives that is waiting
-for the same worker at another. NCCL needs one order of launches on all ranks instead, so there the sections take turns,
-last first, and each asks for its group only when its turn has come.
+A single thread could deadlock: partial reduce may hold a worker back at one section until a pipeline arrives that is
+waiting for the same worker at another section. NCCL needs one order of launches on all ranks instead, so there the
+sections take turns, last first, and each asks for its group only when its turn has come.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ T = TypeVar("T")
 
 
 class SectionThreads:
-    """Runs a function for all sections of a worker at once; `runners` has one for each section but the first."""
+    """Runs a function for all sections of a worker at once; each section but the first needs one of the `runners`."""
 
     def __init__(self, runners: Sequence[BackgroundRunner] = ()) -> None:
         self._runners = runners
@@ -71,9 +71,9 @@ class UntimedStats:
 
 
 class SectionReducer:
-    """The `Reducer` of a worker with several sections, given theirs."""
+    """The `Reducer` of a worker with several sections, given each section's reducer."""
 
-    bytes_sent = 0  # the endpoints count them
+    bytes_sent = 0  # the endpoints count the bytes
 
     def __init__(
         self, reducers: Sequence[Reducer], threads: SectionThreads, *, stats: MixStats, now: Callable[[], float]
@@ -161,11 +161,11 @@ class SectionMixer:
             mixer.updated()
 
     def wait(self) -> None:
-        """Do nothing: each section waits for its group in `mix`, so that one that has none holds up no other."""
+        """Do nothing: each section waits for its group in `mix`, so that a section without a group delays no other."""
 
     def mix(self) -> None:
         started = self._now()
-        if self._in_turn or self._sync.timing != "blocking":  # whose rounds have their own threads
+        if self._in_turn or self._sync.timing != "blocking":  # non-blocking rounds have their own threads
             waits = [self._mix(mixer) for mixer in self._last_first]
         else:
             waits = self._threads.map(self._mix, self._mixers)

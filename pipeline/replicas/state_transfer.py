@@ -19,8 +19,8 @@ class PulledState(NamedTuple):
     """Another pipeline's `state_dict` for all sections of a worker.
 
     Attributes:
-        descriptions: what the source has said of each section.
-        asked_at: when each was requested.
+        descriptions: the JSON values that the source has sent with each section.
+        asked_at: when each section was requested.
     """
 
     tensors: dict[str, Tensor]
@@ -46,7 +46,7 @@ def pull_state(group: ElasticGroup, source: int, address: str, now: Callable[[],
             return f"pipeline {source} went away"
         except PeerLost as error:
             return str(error)
-        # What several sections have, such as a tied weight, is taken from the first.
+        # An entry that several sections have, such as a tied weight, is taken from the first section.
         tensors = section_tensors | tensors
         values = description["states"] | values
         descriptions.append(description)
@@ -60,7 +60,7 @@ def state_checksum(tensors: Mapping[str, Tensor], values: Mapping[str, Any]) -> 
 
 
 def without_sync_keys(tensors: Mapping[str, Tensor], keys: Collection[str]) -> dict[str, Tensor]:
-    """Return a state's tensors, without those that the synchroniser keeps under these keys."""
+    """Return a state's tensors, without the tensors that the synchroniser keeps under these keys."""
     others = {}
     for name, tensor in tensors.items():
         numbered_key = name.rpartition(".")[2]

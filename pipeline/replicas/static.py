@@ -41,17 +41,17 @@ logger = get_logger(__name__, rank_zero_only=True)
 
 
 class StaticReplicas:
-    """`Replicas` over torch.distributed; the job fails if one is lost.
+    """`Replicas` over torch.distributed; the job fails if a replica is lost.
 
     Args:
         plan: the sampler of this pipeline; None with `OpenSegments`.
-        sections: those of the whole job.
+        sections: all sections of the job.
         late: names of the (tied) parameters that receive more gradient after the backward.
         shared_memory: whether replicas on the CPUs of one host may all-reduce through shared memory.
-        codec: that of the all-reduce.
-        matrices: the whole model's, as `exact_limit` takes them.
+        codec: the all-reduce's codec.
+        matrices: the whole model's matrices, as `exact_limit` takes them.
         has_shares: whether the pipelines differ in their numbers of micro-batches, which norm layers count.
-        batch_sizes: those of all pipelines, by which their running statistics are weighted.
+        batch_sizes: each pipeline's batch size, by which its running statistics are weighted.
 
     Attributes:
         gate: gives the batches of the current segment, which may end early.
@@ -118,7 +118,7 @@ class StaticReplicas:
         by_number = {part.section.number: part for part in self._sections}
         rendezvous = HostRendezvous.of(world, stage=-1, enabled=self._shared_memory)
         host_of_rank = rendezvous.gather(rendezvous.host)
-        hosts = []  # of each section's replicas
+        hosts = []  # for each section, the hosts of its replicas
         for section in self._all_sections:
             hosts.append([host_of_rank[world.rank_of(*place)] for place in enumerate(section.workers)])
         if codec is not None:
@@ -129,7 +129,7 @@ class StaticReplicas:
 
         reduced = []
         numbers = list(by_number) if is_by_stage else range(len(self._all_sections))
-        for number in numbers:  # each is a rendezvous of all ranks
+        for number in numbers:  # each section takes a rendezvous of all ranks
             local = by_number.get(number)
             reduced.append(
                 ReducedSection(
@@ -159,7 +159,7 @@ class StaticReplicas:
         return group
 
     def attach_weight_average(self, average: WeightAverage) -> None:
-        """Keep it, to average its buffers; its weights are the same on all replicas."""
+        """Keep the moving average, to average its buffers; its weights are the same on all replicas."""
         self._weight_average = average
 
     def attach_log(self, log: TrainingLog) -> None:
@@ -250,7 +250,7 @@ class StaticReplicas:
         if keeps_own:
             self.unaveraged |= self._gather_statistics(flat, buffers, group)
         total_weight = self._pipelines
-        if len(set(self._batch_sizes)) > 1:  # in float64, which leaves frozen statistics exactly as they are
+        if len(set(self._batch_sizes)) > 1:  # float64 leaves frozen statistics exactly as they are
             flat = flat.double() * self._batch_sizes[self._collectives.world.pipeline]
             total_weight = sum(self._batch_sizes)
         with self._waiting_for(group):

@@ -48,7 +48,7 @@ from pipeline.sync.compression.rounded_weights import WeightRounding
 from pipeline.sync.parameter_server.client import fan_out
 
 T = TypeVar("T")
-# Ignored in the middle of a step: the training loop meets them again where all stages can act on them together.
+# Errors ignored in the middle of a step: the training loop meets them again where all stages can act together.
 DEFERRED_ERRORS = (Fenced, CoordinatorLost, TooFewReplicas)
 
 UNGUARDED = nullcontext()
@@ -163,7 +163,7 @@ class CommContext:
         min_slice_bytes: a vector up to this size is averaged whole; the same on all replicas.
         overwrites: an average may put the mean into its input's memory, and leaves garbage there if it fails.
         prefetched: a vector that this round may average, and that is on its way to the host already.
-        rounding: what an average of the weights rounds between hosts. Only a mixer's context has one.
+        rounding: what an average of the weights rounds between hosts. Only a mixer's context sets it.
     """
 
     groups: Groups
@@ -331,7 +331,7 @@ def drive_generator(
         except StopIteration as end:
             result: T = end.value
             return result
-        except (GroupBroken, *DEFERRED_ERRORS):  # the generator has not handled it
+        except (GroupBroken, *DEFERRED_ERRORS):  # the generator has not handled the fault
             return None
         try:
             with profiler_range(type(request).__name__):

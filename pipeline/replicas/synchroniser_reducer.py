@@ -29,9 +29,7 @@ OVERFLOWS = "overflows"  # the stream on which replicas say whether their gradie
 
 
 def averages_gradients(sync: BaseSynchroniser) -> bool:
-    """Return whether every update uses the mean of the replicas' gradients, compressed or not; a majority vote does
-    not.
-    """
+    """Return whether every update uses the mean of the replicas' gradients, compressed or not, rather than a vote."""
     return sync.acts_on == {"gradients"} and not sync.one_vote_each
 
 
@@ -53,7 +51,7 @@ class SynchroniserReducer:
         uneven: whether batches of equal size may have different normalisers (`Criterion.uneven`).
         ends_epoch: whether an update, from 1, is the last of an epoch, whose batches may differ in size.
         health: checks the gradient before other replicas get it.
-        scaler: that of float16 training, if the synchroniser must see neither its scale nor an overflow.
+        scaler: float16 training's loss scaler, if the synchroniser must see neither its scale nor an overflow.
     """
 
     def __init__(
@@ -86,9 +84,9 @@ class SynchroniserReducer:
         self._early = None if early is None else early(self._send_early)
         self._background_runner = background_runner
         self._now = now
-        self._group: Group | None = None  # of the current update
-        self._combined: Group | None = None  # of the last one
-        self.bytes_sent = 0  # the peer-to-peer transport counts them
+        self._group: Group | None = None  # group of the current update
+        self._combined: Group | None = None  # group that combined the last update's gradients
+        self.bytes_sent = 0  # the peer-to-peer transport counts the bytes
 
     @property
     def _step(self) -> int:
@@ -105,8 +103,8 @@ class SynchroniserReducer:
     def share(self, counts: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
         """Average the loss normalisers (scalars) over the group that will combine the next update's gradients.
 
-        The plain mean of the gradients then weights each by its samples. Equal batches need no exchange; they can
-        differ at the end of an epoch, and in any update once a pipeline has been lost.
+        The plain mean of the gradients then weights each replica by its samples. Equal batches need no exchange; but
+        batches can differ at the end of an epoch, and in any update once a pipeline has been lost.
         """
         if not averages_gradients(self._sync):
             return self._share_in_team(counts)
@@ -129,7 +127,7 @@ class SynchroniserReducer:
             return counts
 
     def _share_in_team(self, counts: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
-        """Where replicas mix weights or vote, only the members of a team average gradients."""
+        """Average the normalisers within the team: if replicas mix weights or vote, only a team averages gradients."""
         if not self._uneven:
             return counts
         mean = drive_generator(self._sync.mean_of_counts(torch.stack(counts)), self._comm_context)
@@ -147,11 +145,11 @@ class SynchroniserReducer:
             self._comm_context.stats.add_time(waiting_s=self._now() - started)
 
     def finish(self, decay_only: Collection[str] = ()) -> None:
-        """Leave the combined gradients in `weights.gradients`. Those in `decay_only` hold only weight decay here."""
+        """Put the combined gradients in `weights.gradients`. Locally, `decay_only` parameters got only weight decay."""
         group = self._group
         self._group = None
         if self._sync.requests_own_group:
-            group = None  # it joins a group itself, after its push
+            group = None  # the synchroniser joins a group itself, after its push
         elif group is None:
             group = self._join()
         started = self._now()
@@ -212,7 +210,7 @@ class SynchroniserReducer:
             weights.gradients[number] = None if slot.name in unused else parts[slot.name].to(slot.dtype)
 
     def _combine(self, flat: Tensor, group: Group | None, unused: list[Part]) -> tuple[Tensor | None, list[Part]]:
-        """Return the combined gradient, and those of the locally `unused` parameters that no replica used."""
+        """Return the combined gradient, and the subset of the locally `unused` parameters that no replica used."""
         sync = self._sync
         if sync.reports_unused and unused:
             return drive_generator(sync.combine_without(flat, self._step, unused), self._comm_context) or (None, unused)
@@ -233,9 +231,7 @@ class SynchroniserReducer:
     def _combine_in_background(
         self, generator: CommGenerator[Tensor], flat: Tensor, background_runner: BackgroundRunner
     ) -> Tensor:
-        """Return the gradient once its first elements have arrived; the rest overwrite the local ones in the
-        background.
-        """
+        """Return the gradient once its first elements have arrived; the rest is overwritten in the background."""
         arriving = IncomingVector(flat)
         arriving.fill_with(lambda: drive_generator(generator, self._comm_context, arriving), background_runner)
         arriving.wait(1)
@@ -250,7 +246,7 @@ class SynchroniserReducer:
             return None
         try:
             group = self._comm_context.record_group(self._comm_context.groups.ready(step, scope))
-        except DEFERRED_ERRORS as error:  # the other stages of this pipeline need this one to continue
+        except DEFERRED_ERRORS as error:  # the other stages of this pipeline need this stage to continue
             group = Group(-1, (self._comm_context.pipeline,), str(error))
         self._comm_context.stats.add_time(waiting_s=self._now() - started)
         return group

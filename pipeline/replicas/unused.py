@@ -24,7 +24,7 @@ class UnusedParameters:
 
     Args:
         parts: all parameters of the stage, in the same order on every replica.
-        names: those that have no gradient on this replica.
+        names: the names of the parameters that have no gradient on this replica.
     """
 
     def __init__(self, parts: Sequence[Part], names: Collection[str]) -> None:
@@ -60,7 +60,7 @@ class UnusedParameters:
         return (yield request)
 
     def _average(self, request: Average) -> CommGenerator[Tensor]:
-        """Appends 1 for each used parameter and 0 for each other: the mean is 0 only where nobody used it."""
+        """Append a flag per parameter, 1 if used and 0 if not: its mean is 0 only if no replica used the parameter."""
         count = request.x.numel()
         used = request.x.new_ones(len(self._parts))
         if self._unused:
@@ -72,7 +72,7 @@ class UnusedParameters:
         return mean[:count]
 
     def _exchange(self, request: Exchange) -> CommGenerator[Mapping[int, Any]]:
-        """Appends the indices of the unused parameters, which are usually none."""
+        """Append the indices of the unused parameters; usually there are none."""
         unused_here = torch.tensor(sorted(self._unused), dtype=torch.int32)
         answers = yield request._replace(
             payloads={peer: (*payload, unused_here) for peer, payload in request.payloads.items()}
@@ -88,7 +88,7 @@ class UnusedParameters:
             self._saved = {(key, part): _slice_of(state[key], part).clone() for key in state for part in self.parts}
 
     def restore_state(self, sync: BaseSynchroniser) -> None:
-        """Restore that state for the parameters that no replica used, so that `sync` skips them like the optimiser."""
+        """Restore the saved state of parameters that no replica used, so that `sync` skips them like the optimiser."""
         if not self._unused:
             return
         state = sync.state()
@@ -99,11 +99,11 @@ class UnusedParameters:
             if not torch.equal(now, before):
                 now.copy_(before)
                 changed.add(key)
-        if any(sync.state()[key] is not state[key] for key in changed):  # it gave copies, not its live tensors
+        if any(sync.state()[key] is not state[key] for key in changed):  # `state()` returned copies, not live tensors
             sync.load_state(state)
 
     def keep_zeros_of(self, gradient: Tensor) -> None:
-        """Counts a parameter as used if the combined gradient, (weights,), has a value for it."""
+        """Count a parameter as used if the combined gradient, (weights,), has a non-zero value for it."""
         self._unused = {index for index in self._unused if not _slice_of(gradient, self._parts[index]).any()}
 
 

@@ -23,7 +23,7 @@ class DivergenceCheck:
     def __init__(self, policy: str, recover: Callable[[], bool] = lambda: False) -> None:
         self._policy = policy
         self._recover = recover
-        self._first = 0.0  # the update of the first of them
+        self._first = 0.0  # update at which the current run of non-finite losses began
         self._bad = 0  # consecutive non-finite losses
 
     def reset(self) -> None:

@@ -1,4 +1,4 @@
-"""Tell how long a run will take, and warn if hours of it would be lost with the job."""
+"""Estimate how long a run will take, and warn if a failure of the job would lose hours of training."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from time import perf_counter
 from pipeline.core.config.output import CheckpointConfig
 from pipeline.loading.epochs import StepSchedule
 
-MEASURED_S = 20.0  # of training, after the first update, which includes warming up
+MEASURED_S = 20.0  # how long training is timed, after the first update, which includes warming up
 WORTH_TELLING_S = 60.0
-LONG_S = 3600.0  # of work that is not saved
+LONG_S = 3600.0  # seconds of unsaved work that merit a warning
 
 
 def steps_line(schedule: StepSchedule) -> str:
@@ -23,7 +23,7 @@ def steps_line(schedule: StepSchedule) -> str:
 
 
 def human_duration(seconds: float) -> str:
-    """Format a duration in the largest unit of which it has two, or in minutes.
+    """Format a duration in the largest unit of which it has at least two, or else in minutes.
 
     >>> human_duration(70), human_duration(9000), human_duration(1e6), human_duration(1e8)
     ('1.2 minutes', '2.5 hours', '12 days', '3.2 years')

@@ -5,8 +5,8 @@
     {"event": "update", "time": 1754.25, "k": 40, "ticket": 113, "mixed": 37}       "ticket" is the global batch index
     {"event": "round", "time": 1754.31, "step": 41, "members": [0, 2], "applied": 43}
 
-An update also lists the indices of all its "batches". That round averaged the weights after update 41, and its result
-was applied after update 43. `selfcheck/replay.py` repeats a run from these two kinds of event.
+An update also lists the indices of all its "batches". The round above averaged the weights after update 41, and its
+result was applied after update 43. `selfcheck/replay.py` repeats a run from these two kinds of event.
 
 Overlapped partial reduce has such an event for each part of a round. It adds the number of the "round", the
 "part" as [start, stop] in the stage's padded vector, its "weights" as [parameter, start, stop], and the "age".
@@ -31,7 +31,7 @@ VARIABLE = "HETURUN_EVENT_LOG"
 
 
 class EventLog:
-    """Appends events to a file; `open` is False if there is none, so that callers can skip expensive values."""
+    """Appends events to a file; `open` is False if there is no file, so that callers can skip expensive values."""
 
     def __init__(self, path: Path | None) -> None:
         self.open = path is not None
@@ -44,8 +44,8 @@ class EventLog:
 
     @classmethod
     def named(cls, name: str) -> EventLog:
-        """Open the log of any process by name, in that directory."""
-        directory = os.environ.get(VARIABLE) or os.environ.get("HETURUN_DIARY")  # its name in earlier releases
+        """Open the log of any process by name, in the directory that the environment names."""
+        directory = os.environ.get(VARIABLE) or os.environ.get("HETURUN_DIARY")  # HETURUN_DIARY is the legacy name
         if not directory:
             return cls(None)
         Path(directory).mkdir(parents=True, exist_ok=True)

@@ -5,7 +5,7 @@
     trained_s            0          40                40            90
 
 Every last stage counts for itself, since any of them may become the logging rank. A resumed run continues from the
-totals in its checkpoint, and a pipeline that joins from those of the replica whose weights it copies.
+totals in its checkpoint, and a pipeline that joins continues from the totals of the replica whose weights it copies.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ from typing import Any, NamedTuple
 
 from pipeline.core.io.safe_parse import parse_json
 
-TAIL_BYTES = 1 << 16  # of a metrics file; they hold its last whole record
+TAIL_BYTES = 1 << 16  # bytes read from the end of a metrics file; enough for its last whole record
 
 
 class Totals(NamedTuple):
     """The training behind the job's current weights.
 
     Attributes:
-        trained_s: without start-up, validations and checkpoints.
-        trained_samples: of all pipelines, lost ones included. Between two sync points of an elastic job, batches that
-            slower pipelines have under way count too.
+        trained_s: seconds of training, without start-up, validations and checkpoints.
+        trained_samples: samples of all pipelines, lost pipelines included. Between two sync points of an elastic job,
+            batches that slower pipelines have under way count too.
         attempt: 1, and one more after every resume, restart or relaunch of the whole job.
     """
 
@@ -40,7 +40,7 @@ class JobTotals:
     """Counts a job's `Totals`. It begins paused.
 
     Args:
-        length: returns the samples of a global batch.
+        length: returns the number of samples in the global batch with the given index.
         clock: the clock, in seconds.
     """
 
@@ -48,8 +48,8 @@ class JobTotals:
         self._length = length
         self._clock = clock
         self.attempt = 1
-        # These two are replaced whole, because another thread reads them for a pipeline that joins.
-        self._time: tuple[float, float | None] = (0.0, None)  # the seconds so far, and since when more are counted
+        # The next two tuples are replaced whole, because another thread reads them for a pipeline that joins.
+        self._time: tuple[float, float | None] = (0.0, None)  # (seconds so far, when counting resumed or None)
         self._batches = (0, 0)  # the next global batch index, and the samples before it
         self._epoch_start = Totals()
 
@@ -75,7 +75,7 @@ class JobTotals:
         self._time = (self.now().trained_s, None)
 
     def resume(self) -> None:
-        """Count time again, unless that is being done."""
+        """Resume counting time; does nothing if time is being counted already."""
         trained_s, since = self._time
         if since is None:
             self._time = (trained_s, self._clock())
@@ -113,7 +113,7 @@ class JobTotals:
 
 
 def last_attempt_in(metrics: Path) -> int:
-    """Return the attempt that wrote the end of a metrics file, or 0. It may have saved no checkpoint."""
+    """Return the attempt that wrote the end of a metrics file, or 0. That attempt may have saved no checkpoint."""
     lines: list[bytes] = []
     with suppress(OSError):
         if metrics.is_file():

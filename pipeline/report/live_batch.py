@@ -1,7 +1,7 @@
-"""The global batch of the pipelines that are live, and the updates that a smaller one adds.
+"""The global batch of the pipelines that are live, and the updates that a smaller global batch adds.
 
 A step of the schedule always stands for the planned global batch. If half of the pipelines take over the batches of the
-others, it takes two updates:
+others, a step takes two updates:
 
     step            1     2     3     4
     pipeline 0      u     u     u u   u u
@@ -32,7 +32,7 @@ class LiveBatch:
         self._schedule = schedule
         self._sizes = sizes
         self._planned = planned
-        self._samples: int | None = planned  # per update; None while this pipeline does not know the job's
+        self._samples: int | None = planned  # samples per update; None while this pipeline does not know them
         self._step = schedule.made
         self.extra_updates = 0.0
 
@@ -51,7 +51,7 @@ class LiveBatch:
         before = self._samples
         samples = self._schedule.accumulate * sum(self._sizes[pipeline] for pipeline in live)
         self.reach(step)
-        if samples in (0, before):  # a pipeline that was declared lost may know of none
+        if samples in (0, before):  # a pipeline that was declared lost may know of no live pipeline
             return ""
         self._samples = samples
         pipelines = f"{len(live)} of {len(self._sizes)} pipelines"
@@ -60,7 +60,7 @@ class LiveBatch:
         change = f"the global batch is now {samples:,}, with {pipelines}, at the same learning rate"
         if self.skips:
             return f"{change}; the samples of the other pipelines are skipped"
-        steps_left = self._schedule.total_updates - self._step  # `step` may be that of a lost pipeline's old batch
+        steps_left = self._schedule.total_updates - self._step  # `step` may belong to a lost pipeline's old batch
         updates_left = round(steps_left * self._planned / samples)
         return (
             f"{change}; a step still counts {self._planned:,} samples, so the {steps_left:,} steps left take about "
@@ -68,7 +68,7 @@ class LiveBatch:
         )
 
     def closing_line(self) -> str:
-        """Return the true count of a run's updates if it differs from that of its steps, else ""."""
+        """Return a line with the true number of updates if it differs from the number of steps, else ""."""
         extra = round(self.extra_updates)
         if not extra:
             return ""

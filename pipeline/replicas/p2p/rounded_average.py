@@ -4,8 +4,8 @@
     to a reducer   the host's mean, rounded                    the host's sum
     back from it   that host's correction, rounded             the group's mean
 
-Two hosts swap, so nothing travels back. The routes, the work inside a host and the handling of faults are those of the
-exact average. The members of a host get the same bits. Those of different hosts end about a rounding step apart.
+Two hosts swap, so nothing travels back. The routes, the work inside a host and the handling of faults are as in the
+exact average. The members of a host get the same bits. Results on different hosts differ by about one rounding step.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class RoundedAverage(GroupAverage):
         self._rounding = vector.rounding
         self._members = [len(host) for host in hosts]
         self._own_host = next(number for number, host in enumerate(hosts) if tcp.pipeline in host)
-        self._runs: dict[int, dict[tuple[int, int], list[Run]]] = {}  # by a slice's part, and a span of its share
+        self._runs: dict[int, dict[tuple[int, int], list[Run]]] = {}  # a slice's part -> span of its share -> runs
 
     @override
     def _offer(self, current: SliceUnderWay) -> None:

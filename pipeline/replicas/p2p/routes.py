@@ -7,7 +7,7 @@ for it. With three members on host a and one on host b:
     host b    |              3              |
     pieces    |  0, 3   |  1, 3   |  2, 3   |      the members that have the hosts' sums of these elements
 
-Two hosts swap their sums, and both compute the mean. More hosts divide each piece again, so that one of them reduces a
+Two hosts swap their sums, and both compute the mean. With more hosts, each piece is divided again: one host reduces a
 part and returns its mean. Either way, 2 (hosts - 1) / hosts of the vector leaves a host, however many members it has.
 
 With a share each, all members' cores encrypt, and no leader has to be chosen. The routes follow from the group and the
@@ -30,19 +30,19 @@ Hosts = tuple[tuple[int, ...], ...]  # the members of a group by host, in ascend
 
 
 class Piece(NamedTuple):
-    """Elements of a member's share, and the member of each host that has its host's sum of them."""
+    """A span of a member's share, and for each host the member that holds that host's sum of the span."""
 
     span: slice
     senders: tuple[int, ...]
 
 
 class Routes(NamedTuple):
-    """One member's part in the average of one slice. All spans but those of `shares` count from its share's start.
+    """One member's part in the average of one slice. Except in `shares`, spans count from the member's share's start.
 
     Attributes:
         shares: the members of its host, in order, with the elements that each of them sums.
-        sent: a member of another host -> the spans of the host's sum that it gets.
-        received: such a member -> the spans of its host's sum that it sends.
+        sent: member of another host -> the spans of this host's sum that are sent to it.
+        received: member of another host -> the spans of its host's sum that it sends to this member.
         reduced: the pieces whose mean this member computes.
         returns_means: whether means travel back the way that the sums came.
     """
@@ -93,7 +93,7 @@ def plan_routes(hosts: Hosts, pipeline: int, numel: int, *, two_phases: bool) ->
     received: dict[int, list[slice]] = {}
     reduced = []
     for span, senders in _pieces(shares[pipeline], shares_by_host):
-        spans = dict.fromkeys(senders, span)  # what each of them reduces
+        spans = dict.fromkeys(senders, span)  # the span that each sender reduces
         if two_phases:
             spans = dict(zip(senders, _divide(span.start, span.stop, len(senders)), strict=True))
         reduced.append(Piece(spans[pipeline], senders))

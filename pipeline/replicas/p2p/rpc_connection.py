@@ -24,7 +24,7 @@ from pipeline.replicas.p2p.communicator import Pieces
 from pipeline.replicas.p2p.frames import Header, SentBytes
 from pipeline.replicas.p2p.wire import Wire
 
-MIN_REQUESTS = 3  # always allowed, whatever their size: one in transit, one being served, one whose reply is in transit
+MIN_REQUESTS = 3  # requests allowed at any size: one in transit, one being served, one whose reply is in transit
 MIN_WINDOW_BYTES = 256 << 10
 MAX_BYTES_PER_S = 1.25e9  # 10 Gbit/s: links up to this speed stay busy at any latency
 
@@ -38,7 +38,7 @@ MAX_BYTES_PER_S = 1.25e9  # 10 Gbit/s: links up to this speed stay busy at any l
 
 
 class Credit:
-    """The send window of one connection, shared by the thread that sends requests and the one that reads replies.
+    """The send window of one connection, shared by the threads that send requests and read replies.
 
     Args:
         round_trip_s: the idle connection's round-trip time; inf (unknown) disables the limit.
@@ -46,7 +46,7 @@ class Credit:
 
     def __init__(self, round_trip_s: float) -> None:
         self._left = MIN_WINDOW_BYTES + round_trip_s * MAX_BYTES_PER_S
-        self._unanswered: deque[int] = deque()  # their bytes
+        self._unanswered: deque[int] = deque()  # bytes of each unanswered request
         self._changed = Condition()
         self._closed = False
 
@@ -97,7 +97,7 @@ class SocketRpcConnection:
         self._blaming = blaming
         self._count = count
         self._credit = Credit(frames.round_trip_s(wire.sock))
-        self._failure: Exception | None = None  # from the sender thread
+        self._failure: Exception | None = None  # error of the sender thread
         self._replies: SimpleQueue[tuple[int, Any] | Exception] | None = None  # filled by the reader thread
 
     def ask(self, header: Header, requests: Iterable[Pieces], *, in_background: bool) -> None:

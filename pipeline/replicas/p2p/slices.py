@@ -24,12 +24,12 @@ from pipeline.replicas.p2p.host_copies import MAX_PINNED_BYTES, Download, HostCo
 from pipeline.sync.compression.rounded_weights import WeightRounding
 from pipeline.transport.buffer_pool import BufferPool
 
-NUM_SLICES = 16  # of a vector, unless they would be smaller or larger than this:
+NUM_SLICES = 16  # slices per vector, unless that would put their size outside the next two limits
 MIN_SLICE_BYTES = 4 << 20
 MAX_SLICE_BYTES = 64 << 20
-FINE_SLICES = 8  # per smallest slice, for a round that asks for more; smaller parts would take the cores from training
-PARTS_PER_SLICE = 1 << 8  # the numbers of `Average.part` that a slice keeps apart
-HEAD_SHARE = 1 / 4  # of the slices; sending them takes longer than copying the others
+FINE_SLICES = 8  # a round may cut a smallest slice into this many parts; smaller parts would take cores from training
+PARTS_PER_SLICE = 1 << 8  # distinct values of `Average.part` per slice
+HEAD_SHARE = 1 / 4  # fraction of the slices in the head; sending them takes longer than copying the rest
 
 
 def count_slices(nbytes: float, min_slice_bytes: int = MIN_SLICE_BYTES) -> int:
@@ -43,7 +43,7 @@ def count_slices(nbytes: float, min_slice_bytes: int = MIN_SLICE_BYTES) -> int:
 
 
 def count_parts(nbytes: float, proposed: int, min_slice_bytes: int = MIN_SLICE_BYTES) -> int:
-    """Return the number of slices for a round in the background, whose group has `proposed` some.
+    """Return the number of slices for a round in the background; `proposed` is the number that its group asks for.
 
     >>> count_parts(5e5, 64), count_parts(3e6, 64), count_parts(73e6, 64), count_parts(73e6, 1)
     (1, 6, 64, 16)
@@ -105,7 +105,7 @@ class SlicedVector:
         return self.inputs[number].contiguous()
 
     def buffer(self, number: int) -> Tensor:
-        """Return host memory for a slice's mean. It is no part of x, since a broken round may write to it late."""
+        """Return host memory for a slice's mean. It is separate from x, since a broken round may write to it late."""
         if self.overwrites:
             return self._memory.like(self.inputs[number])
         return self.outputs[number]
@@ -138,7 +138,7 @@ class SlicedGpuVector(SlicedVector):
     @override
     def _new_result(self) -> Tensor:
         result = torch.empty_like(self.x)
-        self._to_gpu.wait_stream(self._compute)  # its memory may be in use until then
+        self._to_gpu.wait_stream(self._compute)  # queued kernels may still use the result's memory
         return result
 
     @override
@@ -169,7 +169,7 @@ class SlicedGpuVector(SlicedVector):
 
     @override
     def close(self) -> None:
-        """Make the computation wait for the last copies; the host does not."""
+        """Make the compute stream wait for the last copies; the host does not wait."""
         self._compute.wait_stream(self._to_host)
         self._compute.wait_stream(self._to_gpu)
 

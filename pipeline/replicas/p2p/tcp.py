@@ -52,7 +52,7 @@ class TcpCommunicator(Communicator):
         pin_memory: receive into pinned buffers, for a replica on a GPU.
         parallel_sends: `send_all` uses a thread per peer. That needs idle cores, which a replica on CPUs lacks.
         waiter: waits for copies from and to a GPU.
-        slow_link: the emulated link that all its frames take, and the servers' replies.
+        slow_link: the emulated link that this endpoint's frames and the servers' replies take.
     """
 
     def __init__(
@@ -113,7 +113,7 @@ class TcpCommunicator(Communicator):
         """End all waits for this pipeline (all waits, if it is ours) until `set_peers` lists it again.
 
         Args:
-            generation: its new generation, if known; then the order of this call and `set_peers` does not matter.
+            generation: the pipeline's new generation, if known; then this call and `set_peers` may come in any order.
         """
         self._mailbox.lose(pipeline, before=generation)
         with self._lock:
@@ -165,7 +165,7 @@ class TcpCommunicator(Communicator):
                 reply_link = self._from_servers if is_server(peer) else None
                 connection = SocketRpcConnection(wire, blaming, self._count, reply_link)
                 yield using.enter_context(contextlib.closing(connection))
-        except Exception:  # the rest of an unread reply would be taken for the next one
+        except Exception:  # the rest of an unread reply would be mistaken for the next reply
             self._drop(peer, purpose, link)
             raise
 
@@ -215,7 +215,7 @@ class TcpCommunicator(Communicator):
             for peer in [*(peer for peer in payloads if peer not in large), large[0]]:
                 self.send(peer, header, *payloads[peer])
         finally:
-            futures.wait(sends)  # they read the caller's memory; their sockets have the deadline
+            futures.wait(sends)  # the sends read the caller's memory; their sockets have the deadline
         for send in sends:
             send.result()
 
@@ -305,7 +305,7 @@ class TcpCommunicator(Communicator):
                         self._take(header, wire, replies)
                 caller.closed_cleanly = True
         except RecordRejected:
-            if hello is not None and caller.sender < 0:  # its first header, which a round may be waiting for
+            if hello is not None and caller.sender < 0:  # the first header was rejected, and a round may wait for it
                 caller.sender = hello.sender
                 caller.generation = hello.generation
         except (OSError, EOFError):

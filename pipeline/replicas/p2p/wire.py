@@ -1,4 +1,4 @@
-"""The bytes of a p2p connection: as they are inside a host, and encrypted between hosts.
+"""The bytes of a p2p connection: plain inside a host, and encrypted between hosts.
 
     handshake of `pipeline.cluster.secure.channel` ──► `Hello` and its acknowledgement, both encrypted ──► messages
 
@@ -25,7 +25,7 @@ from pipeline.cluster.secure.noise import SessionKeys
 from pipeline.core.log import get_logger
 from pipeline.core.replica_link import LinkQueue
 
-MAX_PIECES = 512  # per sendmsg call; Linux allows 1024
+MAX_PIECES = 512  # most buffers per sendmsg call; Linux allows 1024
 RECORD_BYTES = 1 << 20  # smaller records cost more in system calls and thread switches than they gain in the cache
 
 View = memoryview
@@ -55,7 +55,7 @@ class Wire:
     raises `TimeoutError` if the peer makes no progress in that time, and `OSError` if the connection is broken.
 
     Attributes:
-        slow_link: the emulated link that its frames take, if any.
+        slow_link: the emulated link that this connection's frames take, if any.
     """
 
     def __init__(self, sock: socket.socket) -> None:
@@ -90,7 +90,7 @@ class Wire:
 
 
 class _RecordBuffer:
-    """The memory of one record at a time; it grows to the largest so far."""
+    """The memory of one record at a time; it grows to the size of the largest record so far."""
 
     def __init__(self) -> None:
         self._memory = View(bytearray())
@@ -115,7 +115,7 @@ class EncryptedWire(Wire):
 
     @override
     def send(self, head: bytes, payload: Sequence[View | bytes]) -> int:
-        unsent = self._sends.encrypt(head)  # it leaves together with the first record
+        unsent = self._sends.encrypt(head)  # the header is sent together with the first record
         total = 0
         for plaintext in _records(payload):
             record = self._outgoing.for_plaintext(len(plaintext))

@@ -34,9 +34,9 @@ class ShardOptimizer:
     """Applies gradients to one slice of a stage's flat weights.
 
     Args:
-        rules: "optimizer" (arguments of `make_optimizer`), "keys" (of its state), "async" (one of the rules above),
-            "parts" ([start, *shape] of every parameter), "spares_norms" (no weight decay on 1-D parameters), and
-            "whole" (the optimiser needs whole parameters, for their norms).
+        rules: "optimizer" (arguments of `make_optimizer`), "keys" (the optimiser's state keys), "async" (one of the
+            rules above), "parts" ([start, *shape] of every parameter), "spares_norms" (no weight decay on 1-D
+            parameters), and "whole" (the optimiser needs whole parameters, for their norms).
         state: one vector per key, or empty.
         start: the slice's offset in the flat weights.
     """
@@ -64,7 +64,7 @@ class ShardOptimizer:
 
     @torch.no_grad()
     def update(self, peer: Peer, x: Tensor, gradient: Tensor, *, rate: float, unused: Collection[int] = ()) -> Tensor:
-        """Return the updated weights as a new tensor. x: the current ones. Parameters that start at `unused` stay."""
+        """Return the weights `x` after an update, as a new tensor; parameters that start at `unused` are skipped."""
         last, pulled_at = self._pulled.get(peer, (x, self._updates))
         if self._kind.startswith("dc-asgd"):
             gradient = gradient + self._compensation(gradient) * gradient * gradient * (x - last)

@@ -67,7 +67,7 @@ class ServerRecovery:
 
 
 def fill(number: int, slices: Sequence[Slice], comm_context: CommContext) -> bool:
-    """Copy this stage's slices that belong on the server to it, and return whether all succeeded."""
+    """Copy the slices of this stage that belong on server `number` to it, and return whether all copies succeeded."""
     to_copy = [piece for piece in slices if number in comm_context.ring.places(piece.server)]
     try:
         return bool(slices) and all(_copy_slice(piece, number, comm_context) for piece in to_copy)
@@ -76,7 +76,7 @@ def fill(number: int, slices: Sequence[Slice], comm_context: CommContext) -> boo
 
 
 def _copy_slice(slice: Slice, number: int, comm_context: CommContext) -> bool:
-    """Copy one slice from a live server to this one. Returns False if the servers have fenced this pipeline."""
+    """Copy one slice from a live server to server `number`. Returns False if the servers have fenced this pipeline."""
     context = comm_context.replica_context
     source = comm_context.ring.live_copies(slice.server)[0]
     generation = context.generations.get(context.pipeline, 0)

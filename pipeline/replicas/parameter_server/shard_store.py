@@ -52,7 +52,7 @@ class Shard:
 
     Attributes:
         made: the ledger of applied writes, by (pipeline, generation).
-        lent: a reply that has not been sent yet may refer to x, which must therefore be replaced instead of changed.
+        lent: whether an unsent reply may refer to x, which must then be replaced instead of changed in place.
     """
 
     def __init__(self, config: Tensor, x: Tensor, *state: Tensor, start: int) -> None:
@@ -65,19 +65,18 @@ class Shard:
         self._compressor = None if spec is None else make_compressor(spec, SyncConfig())
         self._optimizer = ShardOptimizer(rules, self.x, state, start=start) if "optimizer" in rules else None
         self.made: dict[tuple[Peer, int], LedgerEntry] = {}
-        self._scales_by_staleness = (
-            rules.get("async") == "staleness-lr"
-        )  # pushed deltas include the learning rate, so scale them
+        # Pushed deltas include the learning rate, so staleness-lr scales the deltas.
+        self._scales_by_staleness = rules.get("async") == "staleness-lr"
         self._added = 0
         self._seen: dict[Peer, int] = {}  # `_added` at each pipeline's last pull
         self._generations: dict[Peer, int] = {}
         self._offered: dict[Peer, Tensor] = {}
-        self._waves: dict[Peer, tuple[int, int, int]] = {}  # life, segment, wave
+        self._waves: dict[Peer, tuple[int, int, int]] = {}  # pipeline -> (generation, segment, wave)
         self._unused: dict[Peer, frozenset[int]] = {}  # offsets of the parameters without a gradient in each offer
-        self._means: dict[int, tuple[Tensor, frozenset[int]]] = {}  # by round, with what all members left unused
+        self._means: dict[int, tuple[Tensor, frozenset[int]]] = {}  # round -> (mean, offsets that no member used)
 
     def is_outdated(self, peer: Peer, generation: int) -> bool:
-        """Record the pipeline's generation, and return whether a newer one is known."""
+        """Record the pipeline's generation, and return whether a newer generation is known."""
         self._generations[peer] = max(generation, self._generations.get(peer, 0))
         return generation < self._generations[peer]
 
@@ -111,7 +110,7 @@ class Shard:
         return () if self._optimizer is None else tuple(self._optimizer.state_vectors())
 
     def copy(self, peer: Peer, heading: SliceHeading) -> Payload:
-        """Export the shard. Valid only while all pipelines have its current weights and none writes."""
+        """Export the shard. Valid only while all pipelines have its current weights and no pipeline writes."""
         ledger = [[*whose, *made] for whose, made in self.made.items()]
         return (
             torch.tensor(ledger, dtype=torch.int64).view(-1, 4),
@@ -160,7 +159,7 @@ class Shard:
         return ()
 
     def mean(self, peer: Peer, heading: SliceHeading, numbers: Tensor) -> Payload:
-        """Return a group's mean. Members offer before they join the group, and not again until they have it."""
+        """Return a group's mean. Members offer before they join the group, and not again until they have the mean."""
         return (self._combined(numbers)[0],)
 
     def unused(self, peer: Peer, heading: SliceHeading, numbers: Tensor) -> Payload:
@@ -181,7 +180,7 @@ class Shard:
 
     def note(self, peer: Peer, heading: SliceHeading, numbers: Tensor) -> Payload:
         """Record this pipeline's segment and wave, which other pipelines read through `waves`."""
-        # otherwise it is a delayed, obsolete message
+        # A lower sequence number marks a delayed, obsolete message.
         if heading.number >= self.made.get((peer, heading.generation), LedgerEntry()).last:
             segment, wave = numbers.tolist()
             self._waves[peer] = (heading.generation, segment, wave)
@@ -194,9 +193,8 @@ class Shard:
     def _decoded(self, payload: Payload) -> Tensor:
         if self._compressor is None:
             return payload[0]
-        return self._compressor.decode(
-            tuple(tensor.clone() for tensor in payload), self.x
-        )  # it may be read-only memory
+        # The payload may be in read-only memory, so it is cloned.
+        return self._compressor.decode(tuple(tensor.clone() for tensor in payload), self.x)
 
 
 def _starts(numbers: Tensor) -> frozenset[int]:
@@ -223,7 +221,7 @@ class ShardStore:
     """All shards of a server. Thread-safe.
 
     Attributes:
-        shards: by (stage, offset of the slice).
+        shards: (stage, offset of the slice) -> shard.
     """
 
     streams = (*STREAMS, "fill")
@@ -252,7 +250,7 @@ class ShardStore:
             with self._lock:
                 if place not in self.shards:
                     self.shards[place] = Shard(*payload[1:], start=heading.start)
-        if stream == "offer" and in_place is not None:  # the shard keeps it
+        if stream == "offer" and in_place is not None:  # the shard keeps an offered vector
             payload = tuple(tensor.clone() for tensor in payload)
         shard = self.shards.get(place)
         if shard is None:

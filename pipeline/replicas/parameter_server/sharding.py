@@ -2,7 +2,7 @@
 
 even     equal fractions
 mixed    BytePS (Jiang et al., OSDI 2020), section 4: n hosts have workers and a server, k <= n have only a server.
-         The latter hold 2 (n - 1) / (n^2 + k n - 2 k) each, the former (n - k) / (n^2 + k n - 2 k).
+         Server-only hosts hold 2 (n - 1) / (n^2 + k n - 2 k) each, the others (n - k) / (n^2 + k n - 2 k).
 local    HetPipe's ED-local: a stage whose replicas share a host is kept on that host's servers.
 """
 

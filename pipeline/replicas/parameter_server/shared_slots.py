@@ -35,7 +35,7 @@ from pipeline.transport import shared_memory
 from pipeline.transport.shared_memory import Handle, Segment, SharedMemoryUnavailable
 
 STREAM = "shared slots"
-SLOTS = 3  # one is filled, one is served, one's reply is read
+SLOTS = 3  # one slot is being filled, one served, and one has its reply read
 MAX_SLOT_BYTES = 9 << 20  # larger slices, which hold whole parameters, would cost more memory than over TCP
 PAGE_BYTES = 4096
 
@@ -45,7 +45,7 @@ class Notice(NamedTuple):
 
     Attributes:
         handle: the sender's segment; None if the server cannot share memory.
-        text: in a request its stream, or "" for a probe; in a reply without a handle, the reason.
+        text: in a request, its stream, or "" for a probe; in a reply without a handle, why memory cannot be shared.
     """
 
     handle: Handle | None
@@ -167,7 +167,7 @@ class _Tunnel:
 
 
 class _SlotConnection:
-    """An `RpcConnection` whose payloads lie in slots. A reply is valid until the next call of `answer`.
+    """An `RpcConnection` whose payloads are stored in slots. A reply is valid until the next call of `answer`.
 
     It needs no threads, since announcements are too small to block.
     """
@@ -178,7 +178,7 @@ class _SlotConnection:
         self._stream = stream
         self._header: Header
         self._unsent: Iterator[tuple[int, Pieces]] = iter(())
-        self._unanswered: deque[int] = deque()  # their slots
+        self._unanswered: deque[int] = deque()  # slots of the unanswered requests
 
     def ask(self, header: Header, requests: Iterable[Pieces], *, in_background: bool) -> None:
         self._header = header._replace(stream=stream_id(STREAM), part=0)
@@ -222,7 +222,7 @@ class LocalServers:
         self._report = report
         self._asking = threading.Lock()
         self._addresses: Mapping[Peer, str] = {}
-        self._idle: dict[str, _Tunnel] = {}  # by address; a tunnel returns here only after a success
+        self._idle: dict[str, _Tunnel] = {}  # server address -> its tunnel, put back only after a success
         self._unavailable: set[str] = set()
 
     def set_addresses(self, addresses: Mapping[Peer, str]) -> None:
@@ -260,7 +260,7 @@ class LocalServers:
             self._asking.release()
 
     def _take(self, peer: Peer, address: str, slot_bytes: int) -> _Tunnel | None:
-        """Take a server's tunnel out of the idle ones, or make one; None if memory cannot be shared with it."""
+        """Take a server's idle tunnel, or make a new tunnel; None if memory cannot be shared with the server."""
         tunnel = self._idle.pop(address, None)
         if tunnel is not None and tunnel.requests.slot_bytes >= slot_bytes:
             return tunnel

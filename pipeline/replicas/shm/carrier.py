@@ -34,8 +34,8 @@ from pipeline.replicas.shm.round import Reader, SharedRound, wait_for_readers
 from pipeline.sync.comm_ops import Payload
 
 SMALL_ON_HOST_BYTES = 4 << 20  # up to this size, reading every member's whole tensor is faster than two phases
-WINDOW_BYTES = LOOPBACK_BUFFER_BYTES  # the memory of the socket buffer that it replaces
-_TOTAL = struct.Struct("=Q")  # the length of an exchanged payload, in front of it
+WINDOW_BYTES = LOOPBACK_BUFFER_BYTES  # same size as the socket buffer that a window replaces
+_TOTAL = struct.Struct("=Q")  # length prefix of an exchanged payload
 
 
 class SharedMemoryCarrier:
@@ -134,7 +134,7 @@ class SharedMemoryCarrier:
         return len(self._peers.local.intersection(members)) == len(members) - 1
 
     def _in_one_phase(self, x: Tensor, members: Sequence[int]) -> bool:
-        """Whether every member reads all of x; all members decide alike."""
+        """Whether every member reads all of x; all members reach the same answer."""
         return self._are_local(members) and (len(members) == 2 or x.nbytes <= SMALL_ON_HOST_BYTES)
 
     def _swap_whole(self, active: SharedRound, x: Tensor, part: int) -> list[Tensor]:
@@ -157,7 +157,7 @@ class SharedMemoryCarrier:
         part: int = 0,
         generations: Mapping[int, int] | None = None,
     ) -> Tensor:
-        """Over TCP: it happens once in a run, and the root must not wait for its receivers."""
+        """Broadcast over TCP: it happens once in a run, and the root must not wait for its receivers."""
         return self._p2p.broadcast_from(x, members, round, root, part=part, generations=generations)
 
     def exchange(
@@ -168,7 +168,7 @@ class SharedMemoryCarrier:
         *,
         generations: Mapping[int, int] | None = None,
     ) -> Mapping[Peer, Payload | None]:
-        """Each pair chooses for itself. Requests, which have no `number`, go over TCP."""
+        """Exchange payloads; each pair chooses shared memory or TCP. Requests, which have no `number`, go over TCP."""
         if number is None or self._peers.local.isdisjoint(payloads):
             return self._p2p.exchange(payloads, stream, number, generations=generations)
         packed = self._p2p.pack_all(payloads)
@@ -209,12 +209,12 @@ class SharedMemoryCarrier:
         self._readers.pop(peer, None)
 
     def release(self) -> None:
-        """Free the memory for payloads until the next round, once the peers have read the last one."""
+        """Free the memory for payloads until the next round, once the peers have read the last payload."""
         wait_for_readers(self._p2p, self._readers, self._p2p.now() + self._p2p.timeout_s)
         self._peers.release()
 
     def close(self) -> None:
-        """Give up all segments."""
+        """Release all segments."""
         self._peers.close()
         self._readers.clear()
 
@@ -234,7 +234,7 @@ class SharedMemoryCarrier:
                 active.withdraw()
                 raise
             finally:
-                for peer in filter(self._p2p.is_gone, linked):  # lost during the round, which may have noted it again
+                for peer in filter(self._p2p.is_gone, linked):  # the round may have recorded a lost peer again
                     self.forget(peer)
 
     def _note(self, problem: str) -> None:

@@ -55,7 +55,7 @@ Pieces = Sequence[View | bytes]
 
 @cache
 def _syscall(*, blocks: bool) -> Any:
-    """Return libc's `syscall`. One that never blocks keeps the GIL, which may take long to get back."""
+    """Return libc's `syscall`. The non-blocking variant keeps the GIL, since reacquiring the GIL may take long."""
     function = (ctypes.CDLL if blocks else ctypes.PyDLL)(None).syscall
     function.argtypes = (ctypes.c_long, ctypes.c_void_p, ctypes.c_long, ctypes.c_ulong, ctypes.c_char_p)
     return function
@@ -95,7 +95,7 @@ class Futex:
         _syscall(blocks=True)(self._number, self._address, _WAIT, value, timeout)
 
     def _fence(self) -> None:
-        """Act as a memory barrier, which Python lacks: on these processors a release followed by an acquire is one."""
+        """Act as a memory barrier, which Python lacks: on these processors a lock release plus an acquire is one."""
         with self._private:
             pass
         with self._private:
@@ -103,7 +103,7 @@ class Futex:
 
 
 class Label(NamedTuple):
-    """Identifies what an outbox holds; `generation` is its writer's."""
+    """Identifies what an outbox holds; `generation` is the writer's generation."""
 
     stream: int
     round: int
@@ -135,7 +135,7 @@ class Outbox:
     """The writer's side, for one thread at a time.
 
     Args:
-        peers: the most peers that it may have.
+        peers: the largest number of peers that the outbox may have.
         report: is called with the reason if there is no room for a data segment.
 
     Raises:
@@ -150,11 +150,11 @@ class Outbox:
         self._memory = self._control.view()
         self._sequence = 0
         self._data: Segment | None = None
-        self._bytes = torch.empty(0, dtype=torch.uint8)  # of the data segment
+        self._bytes = torch.empty(0, dtype=torch.uint8)  # the data segment's bytes
         self._no_room_for = float("inf")
 
     def post(self, label: Label, payloads: Mapping[int, Pieces]) -> Notice:
-        """Replace the content with a payload for each peer; one that several peers get is stored once."""
+        """Replace the content with a payload for each peer; a payload that several peers get is stored once."""
         self.withdraw(wake=False)
         places = {}
         end = 0
@@ -203,7 +203,7 @@ class Outbox:
             return self._data
         if nbytes >= self._no_room_for:
             return None
-        self._data = None  # first, so that two are never held
+        self._data = None  # free the old segment first, so that two are never held
         self._bytes = torch.empty(0, dtype=torch.uint8)
         try:
             self._data = shared_memory.create(nbytes)
@@ -241,14 +241,14 @@ class PeerOutbox:
         return Posting(notice, state) if notice.label == label else None
 
     def stands(self, state: int) -> bool:
-        """Whether the content is still that of `state`."""
+        """Whether the content is unchanged since the outbox had `state`."""
         return self.state.load() // PHASES == state // PHASES
 
     def payload(self, notice: Notice, peer: int) -> Tensor:
         """Return a read-only view of what a notice with a data segment holds for `peer`, as (bytes,) uint8.
 
         Raises:
-            SharedMemoryUnavailable: the writer has died or has given the segment up.
+            SharedMemoryUnavailable: the writer has died or has released the segment.
         """
         assert notice.data is not None
         if self._data is None or self._data[0] != notice.data:

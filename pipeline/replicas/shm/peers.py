@@ -41,7 +41,8 @@ class LocalPeers:
         self._report = report
         self._lock = threading.Lock()  # guards the tables
         self._mapped: dict[int, tuple[Handle, PeerOutbox | str]] = {}  # the outbox, or why it cannot be mapped
-        self._links: dict[int, tuple[tuple[int, int], PeerOutbox | None]] = {}  # with (its, our) generation
+        # peer -> ((its, our) generation, outbox)
+        self._links: dict[int, tuple[tuple[int, int], PeerOutbox | None]] = {}
         self.outbox: Outbox | None = None
         self._unusable = ""
         try:
@@ -55,7 +56,7 @@ class LocalPeers:
 
         Raises:
             GroupBroken: the peer is lost.
-            PeerLost: it did not answer before the deadline.
+            PeerLost: the peer did not answer before the deadline.
         """
         if peer not in self.local:
             return None
@@ -79,7 +80,7 @@ class LocalPeers:
             self._links.pop(peer, None)
 
     def release(self) -> None:
-        """Free this member's data segment, and unmap those of its peers."""
+        """Free this member's data segment, and unmap its peers' data segments."""
         if self.outbox is not None:
             self.outbox.release()
         with self._lock:
@@ -88,7 +89,7 @@ class LocalPeers:
                     outbox.release()
 
     def close(self) -> None:
-        """Give up all segments."""
+        """Release all segments."""
         with self._lock:
             self.outbox = None
             self._unusable = ""

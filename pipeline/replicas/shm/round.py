@@ -4,8 +4,8 @@
     (the caller reads the views)
     confirm    are the postings and their writers' generations unchanged? If not, the round is broken
 
-A member waits only for live peers. One that was declared lost while it was frozen may wake up to read an outbox that is
-being overwritten, and then fails to confirm.
+A member waits only for live peers. A peer that was declared lost while it was frozen may wake up to read an outbox that
+is being overwritten, and then fails to confirm.
 """
 
 from __future__ import annotations
@@ -56,9 +56,9 @@ class SharedRound:
 
     Args:
         tcp: the same round on TCP, which also knows of lost members.
-        outbox: this member's; None only if no peer is linked.
-        linked: the outboxes of the members that share memory with this one.
-        readers: the peers that may be reading `outbox`; it is kept from round to round.
+        outbox: this member's outbox; None only if no peer is linked.
+        linked: the outboxes of the members that share memory with this member.
+        readers: the peers that may be reading `outbox`; this dict is kept from round to round.
     """
 
     def __init__(
@@ -74,7 +74,7 @@ class SharedRound:
         self._p2p = p2p
         self._outbox = outbox
         self._readers = readers
-        self._posted: Notice | None = None  # by the latest swap
+        self._posted: Notice | None = None  # notice of what the latest swap has posted
         self._postings: dict[int, Posting] = {}
 
     def swap(self, payloads: Mapping[int, Pieces], part: int, *, counted: float = 1.0) -> dict[int, Tensor]:
@@ -156,7 +156,7 @@ class SharedRound:
                 self._postings[peer] = posting
                 try:
                     return None if posting.notice.data is None else outbox.payload(posting.notice, self._p2p.pipeline)
-                except SharedMemoryUnavailable as error:  # the peer has died or given up, as the check will find
+                except SharedMemoryUnavailable as error:  # the check below finds that the peer died or aborted
                     problem = f": {error}"
             self.tcp.check([peer])
             if self._p2p.now() >= self.tcp.renewed_deadline():
