@@ -68,13 +68,13 @@ _EXAMPLES = {
       --data DIR --pipeline pipedream --preduce --checkpoint checkpoints --resume""",
 }
 _NEGATIONS = "--no-NAME turns off the switch --NAME, and --plots turns off --no-plots."
-_MOST_LISTED_NAMES = 12  # in a cell of the manual's table
+_MOST_LISTED_NAMES = 12  # most names listed in a cell of the manual's table
 _COMMON_MODELS = {"resnet": "resnet50, resnet20, torchvision:NAME", "bert": "bert-base, bert-large, lstm-2-200"}
 _SHORT_HELP = {
     "sync": "the synchroniser: allreduce (default), preduce, adpsgd, local_sgd, hetpipe, another of --help-all",
     "compressor": "compress what replicas send, for a slow link: int8, bf16, another of --help-all",
 }
-LAYOUT_GROUPS = (  # of the flags that the launcher takes from the command line of a Trainer script
+LAYOUT_GROUPS = (  # groups of the flags that the launcher takes from the command line of a Trainer script
     *("placement and partition", "pipeline schedule", "replica synchronisation", "model averaging"),
     *("gossip", "compression", "parameter servers"),
 )
@@ -187,7 +187,7 @@ def _rows(flag: Flag, data_sets: Mapping[str, Collection[str]], page: str | None
 
 
 def _names(flag: Flag, task: str, data_sets: Collection[str]) -> Collection[str]:
-    """Return the valid names of a flag; those of --dataset come from the script."""
+    """Return the names that a flag accepts; for --dataset, the script supplies them."""
     return data_sets if flag.field == "dataset" else flag.choices_for(task)
 
 
@@ -233,7 +233,7 @@ class GivenOptionsParser(Parser):
             action.default = SUPPRESS
 
     def given(self, argv: Sequence[str], *, note: str = "") -> dict[str, Any]:
-        """Return field -> value of the options in `argv`; the error for an unknown one ends in `note`."""
+        """Return field -> value of the options in `argv`; the error for an unknown option ends in `note`."""
         parsed, unknown = self.parse_known_args(list(argv))
         if unknown:
             self.error(self._unknown(unknown) + (f" ({note})" if note else ""))
@@ -277,7 +277,7 @@ def split_layout_flags(words: Sequence[str], own: Collection[str] = ()) -> tuple
 
 
 def only_rank_zero_warns() -> AbstractContextManager[None]:
-    """Return a context for parsing options: every rank parses the same ones, and one warns about them."""
+    """Return a context for parsing options: every rank parses the same options, and only rank 0 warns."""
     rank = next((os.environ[name] for name in _RANK_VARIABLES if name in os.environ), "0")
     return nullcontext() if rank == "0" else muted()
 
@@ -332,13 +332,13 @@ def _parse(argv: Sequence[str], parser: OneLineParser, *, task: str) -> Settings
 
 
 def _default_schedule(given: Mapping[str, Any], usual: str) -> str:
-    """Return the schedule of a script without --pipeline: 1F1B for shares, and if unequal pipelines all-reduce."""
+    """Return a script's default schedule: 1F1B for micro-batch shares, and if unequal pipelines all-reduce."""
     if isinstance(given["microbatches"], tuple):
         return "1f1b"
     if chosen(given.get) != ALLREDUCE:
         return usual
     depths: Sequence[int] = ()
-    with suppress(UserError):  # joining the job reports it
+    with suppress(UserError):  # joining the job reports the error
         if started := os.environ.get("HETURUN_PLACEMENT"):
             depths = Placement.from_json(started).depths
         elif given["placement"] != "auto" and (given["placement"] or any(map(os.environ.get, _RANK_VARIABLES))):
@@ -362,7 +362,7 @@ def _argument(flag: Flag, names: Collection[str], default: Any) -> dict[str, Any
 
 
 def _converter(convert: Convert) -> Convert:
-    """Wrap `convert` to raise ArgumentTypeError, whose message argparse shows, unlike that of a ValueError."""
+    """Wrap `convert` to raise ArgumentTypeError: argparse shows its message, but not a ValueError's."""
 
     def converted(text: str) -> Any:
         try:

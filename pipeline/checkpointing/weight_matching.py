@@ -1,7 +1,7 @@
 """Find the stored counterpart of each of a model's tensors, by names and shapes alone.
 
-Names are those of the unsplit model, so every stage picks its own, whatever the partition. A file may hold a tied
-parameter under any of its names, or under several.
+Names are those of the unsplit model, so every stage picks its own tensors, whatever the partition. A file may hold a
+tied parameter under any of its names, or under several.
 
 One matcher serves every model. It gives each tensor a reader, which applies transformers' own conversion to that tensor
 alone.
@@ -31,7 +31,7 @@ from pipeline.models.replay.units import named_state
 from pipeline.stage.state_dict import EXTRA_STATE, find_homes
 
 DERIVED = (".position_ids", ".token_type_ids")  # buffers of some versions that follow from the configuration
-OPTIONAL = (".num_batches_tracked",)  # that early versions of torch did not have
+OPTIONAL = (".num_batches_tracked",)  # buffers that early versions of torch did not have
 _PEFT_PREFIX = re.compile(r"^base_model\.(model\.)?")
 _LAYER_WRAPPER = re.compile(r"(?<=\.)(base_layer|original_module|token_adapter|_orig_mod|_checkpoint_wrapped_module)\.")
 _SAVED_COPY = re.compile(r"\.modules_to_save\.[^.]+\.")
@@ -43,10 +43,10 @@ class ModelState:
 
     Attributes:
         module: the whole model, unless it consists of hand-written blocks.
-        blocks: the block of each tensor and of each of `flexible`.
+        blocks: the block index of each name in `tensors` and `flexible`.
         flexible: the extra state, and the buffers that take whatever shape is stored.
         quantised: the layer of each of bitsandbytes' weights.
-        ties: the names of each tensor that has several.
+        ties: for each tensor with several names, the list of its names.
     """
 
     name: str
@@ -79,7 +79,7 @@ class ModelState:
         return state
 
     def _add_block(self, index: int, prefix: str, module: nn.Module, entries: Mapping[str, object]) -> None:
-        scales: set[str] = set()  # they are read with their weight
+        scales: set[str] = set()  # scales are read with their weight
         for path, layer in quantised_layers(module):
             self.quantised[f"{prefix}{path}weight"] = layer
             scales.update(scale_names(f"{path}weight", entries).values())
@@ -107,9 +107,9 @@ class Match(NamedTuple):
     """What a source has for a model, by the model's names.
 
     Attributes:
-        found: what can be read. Nothing is taken of a layer that has a tensor of another size.
-        missing: what the source lacks, except what the model may keep, such as new adapters.
-        other_size: a phrase with both shapes.
+        found: readers for the usable tensors. A layer that has a tensor of another size is skipped entirely.
+        missing: the names that the source lacks, except those that the model may keep, such as new adapters.
+        other_size: name -> a phrase with both shapes, for each tensor whose stored shape differs.
         left_out: `missing`, and the layers of `other_size`.
         superfluous: the source's names that have no counterpart.
     """
@@ -165,7 +165,7 @@ def _layer(name: str) -> str:
 
 
 def _best_pairing(state: ModelState, source: Source) -> Paired:
-    """Pair names as they are, without peft's and transformers' prefixes, or by its conversion: whichever finds most."""
+    """Pair names as they are, without library prefixes, or by transformers' conversion: whichever finds most."""
     names = list(state.blocks)
     if state.module is None:
         return Paired(source, pair_names(names, source.shapes))
@@ -231,7 +231,7 @@ def _converting_class(state: ModelState, files: Source, converted: Source) -> st
 
 
 def _origin(state: ModelState, name: str, source: Source, stored: str, class_name: str) -> tuple[Origin, torch.Size]:
-    """Return how a tensor of the model is made from the source's `stored`, and the shape which that must have."""
+    """Return how a tensor of the model is made from the source's `stored`, and the shape that `stored` must have."""
     if name not in state.tensors:  # extra state, or a buffer of None
         return Origin("", {VALUE: stored}, dtype=""), source.shapes[stored]
     scales = scale_names(stored, source.shapes)

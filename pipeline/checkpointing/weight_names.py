@@ -55,8 +55,8 @@ def _common_prefix(names: Collection[str]) -> str:
 def _by_canonical_name(names: Collection[str], *, prefix: str) -> dict[str, list[str]]:
     """Group names by their canonical name.
 
-    A model may itself have a submodule called `module`, so several names can share one. They are sorted in an order
-    that wrapping the model does not change.
+    A model may itself have a submodule called `module`, so several names can share a canonical name. They are sorted
+    in an order that wrapping the model does not change.
     """
     plain = {name: _unwrapped(name).removeprefix(prefix) for name in names}
     is_resnet = any(_RESNET_STEM.fullmatch(name) for name in plain.values())
@@ -88,7 +88,7 @@ def _wrapper_depths(name: str) -> list[int]:
 
 
 def _from_other_berts(name: str) -> str:
-    """Translate the names of Google's first BERTs and of NVIDIA's."""
+    """Translate the tensor names of Google's first BERTs and of NVIDIA's BERT."""
     for old, new in _OLD_LAYER_NORM.items():
         if name.endswith(old):
             return name.removesuffix(old) + new

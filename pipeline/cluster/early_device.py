@@ -42,8 +42,8 @@ class ExpectedDevice(NamedTuple):
     """What a worker knows of its device at its start.
 
     Attributes:
-        gpu: the one that it uses if it uses any; None if it has none, or cannot tell.
-        trains_on_cpu: the flags put it on the CPU, which `device="cuda"` in the script may still change.
+        gpu: index of the GPU that the worker uses if it uses any; None if it has none, or cannot tell.
+        trains_on_cpu: the flags put the worker on the CPU, which `device="cuda"` in the script may still change.
     """
 
     gpu: int | None = None
@@ -152,7 +152,7 @@ def _adapt_training_arguments(module: Any) -> None:
         if device.type != "cuda":
             return device
         state = args.distributed_state
-        if state is None or state.distributed_type != "NO":  # it has a GPU for each rank, as under torchrun
+        if state is None or state.distributed_type != "NO":  # Accelerate has a GPU for each rank, as under torchrun
             torch.cuda.set_device(device)
             return device
         if _expected_here().trains_on_cpu:

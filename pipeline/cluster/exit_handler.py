@@ -48,11 +48,11 @@ def control_channel() -> LauncherConnection | None:
 
 
 _channels: dict[tuple[int, str], LauncherClient | None] = {}
-_rescues: list[Callable[[], str | None]] = []  # at most one
+_rescues: list[Callable[[], str | None]] = []  # holds at most one function
 
 
 def before_refusal(rescue: Callable[[], str | None]) -> None:
-    """Call `rescue`, in place of any earlier one, if a `UserError` ends the script. Its result joins the message."""
+    """Register `rescue`, replacing any earlier one, to run if a `UserError` ends the script and extend its message."""
     _rescues[:] = [rescue]
 
 
@@ -130,7 +130,7 @@ def _exit(printed: str, *, status: int) -> None:
 
 
 def _notify(control: LauncherConnection | None, send: Callable[[LauncherConnection], None]) -> bool:
-    """Call `send` with the launcher's connection; return whether that worked, and warn if it is unreachable."""
+    """Call `send` with the launcher's connection; return whether that worked; warn if the launcher is unreachable."""
     try:
         channel = control if control is not None else control_channel()
         if channel is not None:
@@ -151,5 +151,5 @@ def abort_mpi(status: int) -> None:
         sys.stdout.flush()
         sys.stderr.flush()
         if any(client is not None and client.has_lost_launcher for client in _channels.values()):
-            os._exit(status)  # the agents end the others, and may have suspended the daemon that `Abort` waits for
+            os._exit(status)  # the agents end the other ranks, and may have suspended the daemon that `Abort` needs
         MPI.COMM_WORLD.Abort(status)

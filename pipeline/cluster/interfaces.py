@@ -11,8 +11,8 @@ from pipeline.errors import UserError
 
 LOCAL_ADDRESS = "127.0.0.1"
 NCCL_INTERFACES = "NCCL_SOCKET_IFNAME"
-_INFINIBAND = "ib"  # NCCL prefers the interfaces whose names begin so
-# The same for those that are no wired network card. NCCL itself knows only the first three.
+_INFINIBAND = "ib"  # NCCL prefers the interfaces whose names have this prefix
+# Name prefixes of the interfaces that are not wired network cards. NCCL itself knows only the first three.
 _NO_CARDS = (
     *("lo", "docker", "virbr"),
     *("br-", "veth", "podman", "lxcbr", "lxdbr", "vmnet", "vboxnet"),  # containers and virtual machines
@@ -164,7 +164,7 @@ def nccl_interfaces(meeting: str, here: Collection[str]) -> list[str]:
     """Return the interfaces for NCCL, if the ranks meet on the interface `meeting`; none if NCCL is to choose.
 
     By itself, NCCL takes InfiniBand's interfaces, or else nearly all, and hangs if other hosts cannot reach one of
-    them, such as a container's bridge. So only those are withheld.
+    them, such as a container's bridge. So only the interfaces that are not wired cards are withheld.
 
     >>> here = ["lo", "eth0", "eth1", "br-5d1e", "wg0"]
     >>> nccl_interfaces("eth1", here), nccl_interfaces("wg0", here), nccl_interfaces("lo", here)

@@ -22,7 +22,7 @@ from torch import Tensor
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.errors import UntrustedMessage, UserError, one_line
 
-MAX_BYTES = 64 << 20  # per value
+MAX_BYTES = 64 << 20  # largest encoded value
 SHORT_BYTES = 4096  # a value up to this size, such as a vote, travels with its length
 _HEAD = struct.Struct(f"<q{SHORT_BYTES}s")
 _CPU = torch.device("cpu")
@@ -72,7 +72,7 @@ def reduce_values(value: Any, group: dist.ProcessGroup | None, reduce: Callable[
     """Return `reduce(gather_values(value, group))`, which must be a JSON value. Collective, on the host.
 
     The first rank reduces for all, so that N ranks send 2 (N - 1) messages, where Gloo's all-gather sends N (N - 1).
-    If a value is long or anything fails, they do gather all values, and so each raises the error itself.
+    If a value is long or anything fails, the ranks do gather all values, and so each raises the error itself.
     """
     if group is None:
         return reduce(gather_values(value, None))

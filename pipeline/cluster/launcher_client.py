@@ -32,12 +32,12 @@ STEP_EVERY_S = 0.25
 CLOCK_SAMPLES = 8  # the sample with the shortest round trip is used
 
 STOPPED = "stopped"  # key: why the job must stop (too few pipelines are left)
-EMERGENCY_SAVE = "emergency save"  # key: a pipeline begins one; the seconds that it allows its disk
-FIRST_STEP = "first step"  # key: this process has made one, so its start has succeeded
+EMERGENCY_SAVE = "emergency save"  # key: a pipeline begins such a save; the seconds that it allows its disk
+FIRST_STEP = "first step"  # key: this process has made its first step, so its start has succeeded
 VALIDATES = "validates"  # key: before its first step, this process begins the validation that its checkpoint lacks
 STEP = "step"  # key: the step of the job that a pipeline has just made
 OWN_LOOP = "own loop"  # key: the program has a loop of its own, so heturun cannot tell whether steps remain
-FINISHED = "finished"  # key: a rank of an elastic job has trained to the end; its script may go on for any time
+FINISHED = "finished"  # key: a rank of an elastic job has trained to the end; its script may continue for any time
 SERVER_LOST = "server lost"  # key: a parameter server whose shards other servers took over
 SERVER_RETURNED = "server returned"  # key: a parameter server that has recovered its shards
 COORDINATOR = "coordinator"  # key: the address of the newest coordinator
@@ -45,15 +45,15 @@ COORDINATOR_SILENT = "coordinator silent"  # key: the number of a coordinator th
 COORDINATOR_ALIVE = "coordinator alive"  # key: the answer to the launcher's probe
 COORDINATOR_SERVING = "coordinator serving"  # key: a replacement has taken over the workers
 IDENTITY = "identity"  # key: the model, data and options that a joining host must have
-EARLIER_IDENTITY = "earlier identity"  # key: the same, as the launcher knows it from an earlier attempt
-DIFFERS = "differs"  # key: why this worker's host no longer agrees with that
-FIRST_START = "first start "  # before a rank and the number of a run: what a restarted worker compares itself with
+EARLIER_IDENTITY = "earlier identity"  # key: `IDENTITY`, as the launcher knows it from an earlier attempt
+DIFFERS = "differs"  # key: why this worker no longer matches the job's identity or its first start
+FIRST_START = "first start "  # key prefix, before a rank and a run number: what a restarted worker compares itself with
 EXPORT_WANTED = "export wanted"  # key: a host has joined with --export
 EXPORTED = "exported"  # key: this worker has written the final weights into its host's `export_folder`
-FINDING = "finding "  # before a digest: the result of a trial at start-up
-EARLIER_FINDING = "earlier finding "  # the same, from an earlier attempt
+FINDING = "finding "  # key prefix, before a digest: the result of a trial at start-up
+EARLIER_FINDING = "earlier finding "  # key prefix: a `FINDING` from an earlier attempt
 SPLIT_PROGRAM = "split program"  # key: the address at which the program awaits its stages; "" once it has ended
-NO_SUCCESSOR = "none: "  # before the reason why the workers must do without a coordinator that still runs
+NO_SUCCESSOR = "none: "  # value prefix, before the reason why the workers must do without a coordinator that still runs
 JOURNAL_VARIABLE = "HETURUN_JOURNAL"  # the directory of the coordinator's journal
 
 
@@ -110,8 +110,8 @@ class LauncherClient:
         self.has_lost_launcher = False
         self._gone = False
         self._status_providers: list[Callable[[], dict[str, Any]]] = []
-        self._updated_at: dict[str, float] = {}  # by the type of the message
-        self._unacked_updates: dict[str, int] = {}  # likewise; the launcher may be suspended
+        self._updated_at: dict[str, float] = {}  # message type -> when it was last sent
+        self._unacked_updates: dict[str, int] = {}  # message type -> request number; the launcher may be suspended
         threading.Thread(target=self._listen, name="control", daemon=True).start()
 
     @classmethod
@@ -139,7 +139,7 @@ class LauncherClient:
         """Return the value of `key`, waiting until it is published.
 
         Raises:
-            TimeoutError: it was not published in time.
+            TimeoutError: the key was not published in time.
         """
         try:
             return str(self._request({"type": "lookup", "key": key}, timeout_s)["value"])
@@ -220,7 +220,7 @@ class LauncherClient:
     def add_status_provider(self, provider: Callable[[], dict[str, Any]]) -> None:
         """Register a function that returns a worker's status as JSON values, for `heturun top` and hang reports.
 
-        It is called on the receiver thread, and only when the launcher asks.
+        The function is called on the receiver thread, and only when the launcher asks.
         """
         self._status_providers.append(provider)
         atexit.register(self._status_providers.clear)  # what that thread holds at exit is never finalised
@@ -266,7 +266,7 @@ class LauncherClient:
                 self._dispatch(message)
         finally:
             with self._lock:
-                self.has_lost_launcher = self.open  # and not closed by this process
+                self.has_lost_launcher = self.open  # still open, so this process did not close the connection
                 self.open = False
                 self._gone = True
                 for waiting in self._replies.values():

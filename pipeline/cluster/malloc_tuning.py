@@ -20,7 +20,7 @@ SMALLEST = 64 << 10  # when memory is scarce, blocks from this size on are unmap
 FRAGMENTATION_HEADROOM = 2  # memory, as a multiple of the tensors' size, that also covers fragmentation
 _MAX_INT = (1 << 31) - 1
 _DEFAULT_MAPPINGS = 1 << 16  # glibc's limit of blocks with a mapping of their own
-_thresholds: dict[int, int] = {}  # those that were last set
+_thresholds: dict[int, int] = {}  # mallopt parameter -> the value that was last set
 
 
 def keep_freed_memory() -> bool:
@@ -29,7 +29,7 @@ def keep_freed_memory() -> bool:
 
 
 def keep_large_blocks() -> bool:
-    """While `keep_freed_memory` holds, extend it to blocks of any size, and return whether it does.
+    """If `keep_freed_memory` is in effect, extend it to blocks of any size; return whether it was extended.
 
     A language model's logits and embedding gradients are such blocks, and mapping them anew takes a sixth of a step.
     This suits training, which repeats its allocations, and not the start-up.

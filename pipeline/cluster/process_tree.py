@@ -1,4 +1,4 @@
-"""Linux's means to keep processes from outliving their parents. Elsewhere they do nothing."""
+"""Linux's means to keep processes from outliving their parents. On other systems these functions do nothing."""
 
 from __future__ import annotations
 

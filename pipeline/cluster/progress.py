@@ -1,4 +1,4 @@
-"""The job's store as a board for progress (`pipeline.core.progress`), and the waits of start-up that follow it."""
+"""Share progress (`pipeline.core.progress`) through the job's store, and wait at start-up while ranks make progress."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class StoreValues:
         self.store.set(f"heturun/{key}", value)
 
     def publish_once(self, key: str, value: str) -> str:
-        """Publish a value unless the key has one, and return the key's."""
+        """Publish a value unless the key has one already, and return the key's value."""
         return str(self.store.compare_set(f"heturun/{key}", "", value).decode(errors="replace"))
 
     def peek(self, keys: Sequence[str]) -> list[str]:

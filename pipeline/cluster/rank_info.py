@@ -27,7 +27,7 @@ from pipeline.errors import UserError
 from pipeline.placement import Placement
 
 MPI_VARIABLES = ("OMPI_COMM_WORLD_SIZE", "PMIX_RANK", "PMI_RANK")
-# Under --trainer, a program reads the number of pipelines in the former, and the latter count the processes.
+# Under --trainer, each key's variable gives the program the number of pipelines; the value's variable counts processes.
 TRUE_SIZES = {"WORLD_SIZE": "HETURUN_WORLD_SIZE", "LOCAL_WORLD_SIZE": "HETURUN_LOCAL_WORLD_SIZE"}
 _LOOPBACK = ("localhost", "127.0.0.1", "::1")
 # Below the ephemeral port range.
@@ -94,7 +94,7 @@ def identify(environment: Mapping[str, str], *, hostname: str) -> RankInfo:
 def identify_quietly(environment: Mapping[str, str]) -> RankInfo:
     """Return this process's ranks and sizes, without starting MPI unless only MPI knows them.
 
-    One process of a rank can start MPI, and that may be a child of this one.
+    Only one process of a rank can start MPI, and that may have to be a child of this process.
     """
     if "WORLD_SIZE" in environment:
         environment = {name: value for name, value in environment.items() if name not in MPI_VARIABLES}

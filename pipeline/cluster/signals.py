@@ -28,8 +28,8 @@ from pipeline.core.deadlines import time_to_average_s
 from pipeline.errors import Preempted
 
 PREEMPTION_SIGNALS = (signal.SIGTERM, signal.SIGUSR1)
-AFTER_FAILURE_S = 1.0  # the rest of the grace period once a peer has failed
-TRAINING_SHARE = 0.5  # of the grace period, for the updates under way; the rest is for saving
+AFTER_FAILURE_S = 1.0  # what is left of the grace period once a peer has failed
+TRAINING_SHARE = 0.5  # fraction of the grace period for the updates under way; the rest is for saving
 SAVES_VARIABLE = "HETURUN_SAVES"  # set for a helper that a worker starts: the job saves on a signal
 
 # Keys that are published to the launcher.
@@ -38,13 +38,13 @@ PREEMPTED = "preempted"  # the signal on which the whole job has stopped
 SIGNALLED = "signalled"  # the signal that the rank's agent has received
 
 # Types of the launcher's messages.
-HOLD = "hold"  # to agents and helpers: whether ("on") to sit out these signals
-PREEMPT = "preempt"  # save and stop as on the signal "signal"; "whole_job": all pipelines do; "drain_s": see below
+HOLD = "hold"  # to agents and helpers: whether ("on") to ignore the pre-emption signals
+PREEMPT = "preempt"  # save and stop as on "signal"; "whole_job": all pipelines do; "drain_s": see `SignalWatch`
 END = "end"  # exit now, although the SIGTERM that follows would be caught
 
 
 class SignalWatch:
-    """Whether this process has been asked to save and stop. One that is never installed reports no signal.
+    """Tracks whether this process has been asked to save and stop. A watch that is not installed reports no signal.
 
     Attributes:
         number: the first signal that arrived; 0 if none has.
@@ -61,11 +61,11 @@ class SignalWatch:
         self._signalled_at = self._failed_at = inf
         self.is_training = self._closed = False
         self._wake: Callable[[], object] = lambda: None
-        self._handlers: dict[int, Any] = {}  # those that were replaced
-        self._wakeup_fd: int | None = None  # likewise
+        self._handlers: dict[int, Any] = {}  # the signal handlers that `installed` replaced
+        self._wakeup_fd: int | None = None  # the wake-up descriptor that `installed` replaced
 
     def begin_training(self) -> None:
-        """Grant a signal the grace period from now on. Until then it ends the process, which has nothing to save."""
+        """Grant the grace period from now on. Until then a signal ends the process, which has nothing to save."""
         self.is_training = True
         self.publish(SAVES, f"{self._grace_s:g}")
 
@@ -130,7 +130,8 @@ class SignalWatch:
                 undo.callback(self.restore_handlers)
                 self._wakeup_fd = signal.set_wakeup_fd(writer.fileno(), warn_on_full_buffer=False)
                 for number in PREEMPTION_SIGNALS:
-                    if signal.getsignal(number) not in (signal.SIG_IGN, None):  # None: it could not be restored
+                    # None: a handler that could not be restored
+                    if signal.getsignal(number) not in (signal.SIG_IGN, None):
                         self._handlers[number] = signal.signal(number, lambda number, frame: self.request(number))
             yield
 
@@ -167,7 +168,7 @@ class SignalWatch:
                 for number in reader.recv(64):
                     if number in self._handlers:
                         self.request(number)
-                    elif number and self._wakeup_fd is not None:  # an event loop of the user waits for it
+                    elif number and self._wakeup_fd is not None:  # an event loop of the user waits for this signal
                         _write(self._wakeup_fd, bytes([number]))
 
     def _deadline(self) -> tuple[float, str]:
@@ -182,7 +183,7 @@ class SignalWatch:
         )
 
 
-_watches: list[SignalWatch] = []  # those that are installed
+_watches: list[SignalWatch] = []  # the installed watches
 _forks_shielded: list[bool] = []  # not empty once the fork hook is registered
 
 
@@ -235,12 +236,12 @@ def _ignore_repeats() -> None:
 def _shield_fork() -> None:
     """Make a process forked during training, such as a data loader, heed these signals only from its parent.
 
-    It cannot simply ignore them, because multiprocessing ends its children with SIGTERM and then waits for them.
+    The fork cannot simply ignore them, because multiprocessing ends its children with SIGTERM and then waits for them.
     """
     if not _watches:
         return
     _watches[-1].restore_handlers()
-    _watches[:] = [SignalWatch()]  # its own forks inherit the blocked signals, and so need this hook as well
+    _watches[:] = [SignalWatch()]  # the fork's own forks inherit the blocked signals, and so need this hook as well
     if hasattr(signal, "sigwaitinfo"):  # macOS does not tell the sender
         signal.pthread_sigmask(signal.SIG_BLOCK, PREEMPTION_SIGNALS)
         threading.Thread(target=_exit_on_parents_signal, name="signals", daemon=True).start()
@@ -268,7 +269,7 @@ class HelperSignals:
             signal.signal(number, self._handle)
 
     def on_push(self, message: ControlMessage) -> None:
-        """Follow the launcher's messages; others are ignored."""
+        """Obey the launcher's `HOLD` and `END` messages; other messages are ignored."""
         if message.get("type") == HOLD:
             self._held = bool(message["on"])
         elif _is_end(message):
@@ -289,5 +290,5 @@ def _is_end(message: ControlMessage) -> bool:
 
 
 def _write(descriptor: int, data: bytes) -> None:
-    with suppress(OSError):  # it is full or closed, so nobody waits for more
+    with suppress(OSError):  # the descriptor is full or closed, so nobody waits for more
         os.write(descriptor, data)

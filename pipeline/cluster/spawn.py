@@ -20,7 +20,7 @@ def spawn(module: str, what: str, key: bytes, address: str) -> tuple[subprocess.
     The process gets the job's key in its environment and exits when its stdin closes. `what` names it in errors.
 
     Raises:
-        PeerLost: it exited or did not print its address in time.
+        PeerLost: the process exited or did not print its address in time.
     """
     here = str(Path(__file__).resolve().parents[2])
     path = os.pathsep.join(filter(None, (here, os.environ.get("PYTHONPATH"))))
@@ -32,7 +32,7 @@ def spawn(module: str, what: str, key: bytes, address: str) -> tuple[subprocess.
         stdout=subprocess.PIPE,
     )
     assert process.stdin is not None and process.stdout is not None
-    os.register_at_fork(after_in_child=process.stdin.close)  # else a fork that outlives this process keeps it open
+    os.register_at_fork(after_in_child=process.stdin.close)  # else a fork that outlives this process holds the pipe
     ready, _, _ = select.select([process.stdout], [], [], START_S)
     fields = process.stdout.readline().split() if ready else []
     if len(fields) != 2:

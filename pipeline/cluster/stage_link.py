@@ -35,11 +35,11 @@ class StageLink:
         world.barrier(CONNECTING)
         store = AuthenticatedStore(world.store_of_pipeline("link"), world.job_key or b"")
         self._groups: list[Any] = [world.standalone_group(store, self.rank, self.size)]
-        store.detach()  # the next run of this process may need its port
+        store.detach()  # the next run of this process may need the store's port
         weakref.finalize(self, self._groups.clear)  # also at exit, where MPI would wait for a peer that waits here
 
     def gather(self, numbers: Sequence[int], *, timeout_s: float | None = None) -> list[list[int]]:
-        """Return every worker's integers, of which all give equally many; `timeout_s` replaces the job's timeout."""
+        """Return every worker's integers; all must pass equally many. `timeout_s` replaces the job's timeout."""
         options = allgather_options()
         if timeout_s is not None:
             options.timeout = timedelta(seconds=timeout_s)
@@ -48,7 +48,7 @@ class StageLink:
         return rows.tolist()
 
     def broadcast(self, data: Tensor | int, source: int) -> Tensor:
-        """Return the flat uint8 tensor of worker `source`; the others give its length."""
+        """Return the flat uint8 tensor of worker `source`; the other workers pass its length as `data`."""
         data = torch.empty(data, dtype=torch.uint8, device="cpu") if isinstance(data, int) else data
         options = dist.BroadcastOptions()
         options.rootRank = source

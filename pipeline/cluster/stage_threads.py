@@ -22,7 +22,7 @@ class StageThreads:
         """Return the value of every stage, not copied. All stages call it.
 
         Raises:
-            UserError: a stage has passed it as its value.
+            UserError: a stage has passed this error as its value.
             PeerLost: a stage has not called in time.
         """
         self._values[stage] = value

@@ -7,8 +7,8 @@
     auto         GPUs if every worker gets its own, else CPUs  as written
 
 Each host decides for its own workers. GPUs that torch cannot use are an error, except that `auto` warns and takes CPUs.
-On a host without GPUs, workers that ask for one run on CPUs after a warning. A worker to which srun has given
-a GPU of its own (--gpus-per-task) takes that one, whatever index the layout names.
+On a host without GPUs, workers that ask for a GPU run on CPUs after a warning. A worker to which srun has given
+a GPU of its own (--gpus-per-task) takes that GPU, whatever index the layout names.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ def cuda_problem(indices: range) -> str:
 
 
 def _init_error() -> str:
-    """Return why CUDA does not start: its own error if torch quotes one, else the first sentence of torch's."""
+    """Return why CUDA does not start: CUDA's own error if torch quotes one, else the first sentence of torch's."""
     try:
         torch.cuda.init()  # type: ignore[no-untyped-call]
     except (RuntimeError, AssertionError) as error:
@@ -111,7 +111,7 @@ def choose_device(option: str | None, placement: Placement, me: RankInfo) -> Dev
     """Return the device of worker `me` under `--device option`.
 
     Raises:
-        UserError: a GPU is asked for that this host lacks although it has others, or that torch cannot use.
+        UserError: the requested GPU is not among this host's GPUs, or torch cannot use it.
     """
     if option == "cpu":
         return _reported(me, info=f"--device cpu: {plural(me.local_size, 'worker')} on the CPUs of {me.host}")

@@ -1,4 +1,4 @@
-"""Count this host's GPUs of either vendor, and tell which one torch was built for, without importing torch."""
+"""Count this host's GPUs of either vendor, and tell which vendor torch was built for, without importing torch."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def installed_torch() -> TorchBuild:
 
 
 def count_rocm_gpus(environ: Mapping[str, str], devices: Path = Path("/dev")) -> int:
-    """Return the number of AMD GPUs if torch was built for ROCm, else 0: many CPUs have one for the display."""
+    """Return the number of AMD GPUs if torch was built for ROCm, else 0: many CPUs have an integrated AMD GPU."""
     count = amd.count_gpus(environ, devices)
     if count and installed_torch().hip is None:
         return 0

@@ -13,12 +13,12 @@ from typing import NamedTuple
 
 Capability = tuple[int, int]  # compute capability, such as (7, 0) for a V100
 
-NVIDIA_SMI_TIMEOUT_S = 3.0  # it is slow where the persistence daemon does not run
+NVIDIA_SMI_TIMEOUT_S = 3.0  # nvidia-smi is slow where the persistence daemon does not run
 WSL_NVIDIA_SMI = "/usr/lib/wsl/lib/nvidia-smi"  # not on the PATH of an ssh session
 MIN_DRIVER = {12: 525, 13: 580}  # CUDA major version -> the oldest driver that runs it
 OLDEST_FOR_CUDA_13 = (7, 5)  # no later CUDA compiles for an older GPU either
 WHEEL_INDEX = "https://download.pytorch.org/whl"
-INIT_REMEDIES = {  # by the number of CUDA's error
+INIT_REMEDIES = {  # CUDA's error number -> remedy
     802: "on a host with NVSwitch, install nvidia-fabricmanager in the driver's version, and run "
     "`systemctl start nvidia-fabricmanager`",
     803: "the loaded driver and libcuda have different versions; reboot if the driver was upgraded, and take other "
@@ -40,7 +40,7 @@ class Wheel(NamedTuple):
         return self.oldest <= capability <= self.newest
 
 
-WHEELS = (  # those that a remedy names, in order of preference
+WHEELS = (  # the wheels that a remedy names, in order of preference
     Wheel("cu130", (13, 0), OLDEST_FOR_CUDA_13),
     Wheel("cu126", (12, 6), (5, 0), (9, 0)),  # its index ends with torch 2.14
 )
@@ -59,7 +59,7 @@ class GpuInfo(NamedTuple):
 def count_gpus(environ: Mapping[str, str], devices: Path = Path("/dev")) -> int:
     """Return the number of NVIDIA GPUs that this process may use, from the device files and CUDA_VISIBLE_DEVICES.
 
-    Device files that it may not open do not count: Slurm hides the GPUs of other jobs that way.
+    Device files that the process may not open do not count: Slurm hides the GPUs of other jobs that way.
     """
     files = [path for path in devices.glob("nvidia*") if path.name.removeprefix("nvidia").isdigit()]
     if not files and (devices / "dxg").exists():  # WSL2 has this one file for any number of GPUs of any vendor
@@ -79,7 +79,7 @@ def visible_devices(environ: Mapping[str, str], variable: str = "CUDA_VISIBLE_DE
 
 
 def query_gpus(environ: Mapping[str, str]) -> list[GpuInfo]:
-    """Ask nvidia-smi about the visible GPUs; the list is empty if it is missing or does not answer."""
+    """Ask nvidia-smi about the visible GPUs; the list is empty if nvidia-smi is missing or does not answer."""
     fields = "uuid,name,memory.free,memory.total,driver_version"
     rows = _nvidia_smi(f"{fields},compute_cap") or [[*row, ""] for row in _nvidia_smi(fields)]
     visible = visible_devices(environ)
@@ -135,13 +135,13 @@ def wheel_problem(
     """Return why a torch built for this CUDA version cannot use these GPUs, or "" if no reason is known.
 
     Args:
-        architectures: those of the build. Without them, the official wheel of that CUDA version is assumed.
+        architectures: the build's architectures. If None, the official wheel of that CUDA version is assumed.
     """
     version = parse_version(cuda)
     driver_version = parse_version(driver)
     if version is None:
         return "torch was built without CUDA"
-    needed = MIN_DRIVER.get(min(version[0], max(MIN_DRIVER)), 0)  # a later CUDA needs at least the last one
+    needed = MIN_DRIVER.get(min(version[0], max(MIN_DRIVER)), 0)  # a later CUDA needs at least the newest listed driver
     if driver_version is not None and driver_version[0] < needed:
         return f"torch was built for CUDA {cuda}, which needs driver {needed} or newer, but the driver is {driver}"
     official = [wheel for wheel in KNOWN_WHEELS if wheel.cuda == version]

@@ -2,7 +2,7 @@
 
     expose(address)   ──► the name under which other hosts reach a local listener
     connect(name)     ──► a connected socket, for heturun's own protocols
-    stand_in(name)    ──► a local address that leads there, for libraries that dial by themselves
+    stand_in(name)    ──► a local address that leads to the listener, for libraries that dial by themselves
 
 Without --relay the functions of this module leave addresses as they are. With it they never dial another host directly.
 """
@@ -25,7 +25,7 @@ from pipeline.cluster.relay.protocol import (
 from pipeline.cluster.secure import channel as wire
 from pipeline.core.extra_arguments import ATTEMPT, RELAY_GATEWAY
 
-REPLY_S = 4 * OPEN_S  # the gateway's own deadlines come first, and say more
+REPLY_S = 4 * OPEN_S  # the gateway's own deadlines expire first, and give clearer errors
 
 
 @dataclass(frozen=True)
@@ -102,7 +102,7 @@ def expose(address: str) -> Lease:
 
 
 def stand_in(published: str) -> Lease:
-    """Return the "host:port" at which this process reaches a listener that another has published."""
+    """Return the "host:port" at which this process reaches a listener that another process has published."""
     gateway = local_gateway()
     if gateway is None:
         return Lease(published)

@@ -5,7 +5,7 @@ Each rank of a group writes its listener's address to the store, and reads the o
     set:  127.77.0.2:40001 ──► expose ──► the service's name, and the value ──► signed store
     get:  127.77.0.2:51234 ◄── a stand-in for that name replaces the port  ◄──
 
-Every rank has a loopback address of its own, which stays as it is: Gloo compares two addresses to decide which side
+Every rank has a loopback address of its own, which is not translated: Gloo compares two addresses to decide which side
 dials, and both sides must come to the same result.
 """
 
@@ -64,7 +64,7 @@ def find_address(value: bytes) -> GlooAddress:
 
 
 class TranslatingStore(AuthenticatedStore):
-    """The store of one Gloo group while it connects. What it takes from the gateway is added to `leases`."""
+    """The store of one Gloo group while it connects. The leases that it takes from the gateway join `leases`."""
 
     def __init__(self, inner: Any, key: bytes, gateway: GatewayClient, leases: ExitStack) -> None:
         super().__init__(inner, key)
@@ -92,7 +92,7 @@ class TranslatingStore(AuthenticatedStore):
 
 
 def connect_group(store: Any, rank: int, size: int, timeout: timedelta, *, gateway: GatewayClient, key: bytes) -> Any:
-    """Return a `ProcessGroupGloo` that has connected through `gateway`. No port of it stays open to other hosts.
+    """Return a `ProcessGroupGloo` that has connected through `gateway`, and leaves no port open to other hosts.
 
     Raises:
         UserError: this version of torch cannot be relayed.
@@ -124,7 +124,7 @@ def register_backend() -> str:
 
 
 def check_translation() -> None:
-    """Raise `UserError` unless this host's Gloo can be relayed. It contacts no other process."""
+    """Raise `UserError` unless this host's Gloo can be relayed. The check contacts no other process."""
     store = _CheckingStore(dist.HashStore(), b"")  # type: ignore[attr-defined]
     _gloo_group(store, 0, 1, CHECK_TIMEOUT)
     if not store.num_keys():

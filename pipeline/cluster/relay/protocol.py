@@ -12,8 +12,8 @@ from typing_extensions import override
 
 from pipeline.cluster.secure.channel import ControlMessage
 
-HOST_SERVICE = 0  # the number of a member's resident service; all others belong to one attempt
-OPEN_S = 30.0  # for each step of opening a stream; longer than it takes to notice a lost host
+HOST_SERVICE = 0  # number of a member's resident service; all other services belong to one attempt
+OPEN_S = 30.0  # timeout for each step of opening a stream; longer than it takes to notice a lost host
 MAX_LOCAL_MESSAGE_BYTES = 4096
 
 _NAME = re.compile(r"(\w{1,64})\.relay:(\d{1,9})", re.ASCII)
@@ -63,7 +63,7 @@ def checked_reply(reply: ControlMessage | None) -> ControlMessage:
 
     Raises:
         ConnectionRefusedError: the service is gone, or the caller may not reach it.
-        ConnectionError: any other failure, which may pass.
+        ConnectionError: any other failure, which may be temporary.
     """
     if reply is None:
         raise ConnectionError("the relay did not answer")

@@ -80,7 +80,7 @@ def _digest(key: bytes, name: str, value: bytes) -> bytes:
 class AuthenticatedStore(Store):
     """Store that signs values on write and verifies them on read. Keep a reference to it while torch uses it."""
 
-    timeout: timedelta  # for `get`, and the default for `wait`
+    timeout: timedelta  # timeout of `get`, and the default for `wait`
 
     def __init__(self, inner: Any, key: bytes) -> None:  # Any: torch's stubs lack bytes and timeouts
         super().__init__()
@@ -146,7 +146,7 @@ class AuthenticatedStore(Store):
         return copy
 
     def detach(self) -> None:
-        """Let go of the inner store, which a connected Gloo group would otherwise keep open."""
+        """Release the inner store, which a connected Gloo group would otherwise keep open."""
         for store in (self, *self._clones):
             store._inner = None
 

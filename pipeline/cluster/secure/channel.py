@@ -36,15 +36,15 @@ ControlMessage = dict[str, Any]
 
 MAX_FRAME_BYTES = 64 << 20
 GREETING_BYTES = 32
-RANDOM_BYTES = 24  # of the greeting
-PADDING = bytes(16)  # makes the first message as long as that of older releases, so that a server reads either whole
+RANDOM_BYTES = 24  # length of the greeting's random part
+PADDING = bytes(16)  # pads the first message to its length in older releases, so a server reads either whole
 HANDSHAKE_S = 10.0  # deadline for the whole handshake
 RETRY_PAUSES_S = (0.1, 0.3, 0.9)  # pauses before reconnecting: a busy server drops pending handshakes
 LOST_S = DEADLINES.host_lost_s
 OUTAGE_S = DEADLINES.outage_s
 PROBE_AFTER_S = 2  # idle time before TCP keep-alive probes start, one per second
 MAX_PROBES = 127  # Linux refuses a higher TCP_KEEPCNT
-SLOW_PROBE_S = 15  # between the probes that only keep a NAT from forgetting a connection
+SLOW_PROBE_S = 15  # interval of the probes that only keep a NAT from forgetting a connection
 # Size of Linux's tcp_info, offset of tcpi_last_ack_recv (ms).
 TCP_INFO_BYTES = 104
 LAST_ACK_RECEIVED = 56
@@ -89,7 +89,7 @@ class Channel:
         return message if isinstance(message, dict) else None
 
     def receive_bytes(self, max_bytes: int = MAX_FRAME_BYTES) -> bytes | None:
-        """Return the next frame as raw bytes; None as `receive` does, and if it is longer than `max_bytes`."""
+        """Return the next frame as raw bytes; None as for `receive`, or if the frame is longer than `max_bytes`."""
         try:
             (length,) = struct.unpack(">I", _read(self.sock, 4))
             if length > max_bytes + TAG_BYTES:
@@ -103,7 +103,7 @@ class Channel:
         self.sock.settimeout(seconds)
 
     def set_lost_after(self, lost_s: int) -> None:
-        """Fail once the peer's host has been silent for this long, or the peer has read nothing that waits for it."""
+        """Fail once the peer's host has been silent for this long, or the peer has read none of its pending data."""
         # With `stalled_s`, Linux goes by the time and not by the count of probes.
         probes = min(lost_s - PROBE_AFTER_S, MAX_PROBES)
         _keep_alive(self.sock, idle_s=PROBE_AFTER_S, every_s=1, probes=probes, stalled_s=lost_s)
@@ -210,7 +210,7 @@ def admit(sock: socket.socket, key: bytes) -> SessionKeys | None:
     """Run the server side of the handshake; return the connection's keys, or close the socket and return None."""
     deadline = time.monotonic() + HANDSHAKE_S
     greeting = _greeting(os.urandom(RANDOM_BYTES))
-    with contextlib.suppress(OSError, EOFError, ValueError):  # a port scanner, or a client that gave up
+    with contextlib.suppress(OSError, EOFError, ValueError):  # a port scanner, or a client that disconnected
         sock.settimeout(HANDSHAKE_S)
         sock.sendall(greeting)
         message = _read(sock, KEY_BYTES + len(PADDING) + TAG_BYTES, deadline)
@@ -223,7 +223,7 @@ def admit(sock: socket.socket, key: bytes) -> SessionKeys | None:
         peer = plain_address(str(sock.getpeername()[0]))
         logger.warning(f"heturun: refused {peer}: it has an older heturun; install the same on every host")
         sock.sendall(refusal)
-        _read(sock, MAX_FRAME_BYTES, deadline)  # until it hangs up: closing with unread bytes would discard the refusal
+        _read(sock, MAX_FRAME_BYTES, deadline)  # wait for the hang-up: closing with unread bytes discards the refusal
     sock.close()
     return None
 

@@ -4,7 +4,7 @@
               ◄── e, ee ───
 
 Both ends prove a pre-shared key. The keys of the connection also depend on ephemeral X25519 keys, so the pre-shared key
-does not open recorded traffic. The private methods are those of the specification's `SymmetricState`.
+cannot decrypt recorded traffic. The private methods are those of the specification's `SymmetricState`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 PROTOCOL_NAME = "Noise_NNpsk0_25519_ChaChaPoly_SHA256"
-KEY_BYTES = 32  # of every key and hash
+KEY_BYTES = 32  # length of every key and hash
 _FIRST_NONCE = bytes(12)  # each key of the handshake encrypts one payload
 
 
@@ -35,7 +35,7 @@ class Handshake:
 
     Args:
         prologue: bytes that both ends must agree on.
-        ephemeral: this end's private key, for test vectors; by default a new one.
+        ephemeral: this end's private key, for test vectors; by default a new key.
     """
 
     def __init__(self, psk: bytes, prologue: bytes, *, ephemeral: X25519PrivateKey | None = None) -> None:

@@ -1,4 +1,4 @@
-"""Recognise a client of heturun 0.3.0 or older, and tell it why it is turned away, in its own protocol.
+"""Recognise a client of heturun 0.3.0 or older, and tell it why it is refused, in its own protocol.
 
     client ── nonce, HMAC(key, "c" greeting nonce) ──► server
            ◄─ HMAC(key, "s" nonce greeting), and one encrypted message
@@ -22,7 +22,7 @@ _NONCE_BYTES = 32
 
 
 def refusal(key: bytes, greeting: bytes, message: bytes) -> bytes | None:
-    """Return the answer to a client's first message; None unless that is an old one that proves the key."""
+    """Return the answer to a client's first message; None unless it is in the old protocol and proves the key."""
     nonce = message[:_NONCE_BYTES]
     if not hmac.compare_digest(message[_NONCE_BYTES:], hmac.digest(key, b"c" + greeting + nonce, "sha256")):
         return None

@@ -1,4 +1,4 @@
-"""How snapshots refer to frozen weights, which a host stores once, beside them.
+"""How snapshots refer to frozen weights, which a host stores once, next to the snapshots.
 
     DIR/frozen/4176-9f01c2d4-5be1a0c37d42e9f8.safetensors     one tensor; named by size, CRC-32 and a hash of its start
     DIR/attempt-3.step-00000120.parts-2.9f01/part-1.frozen    JSON: the name of a tensor -> its `FrozenTensor`
@@ -31,8 +31,8 @@ class FrozenTensor(NamedTuple):
     """A tensor that a snapshot leaves out.
 
     Attributes:
-        is_built: whether the script of the writer's host has built this value. If another host's has too, the value is
-            not random, and that host needs no copy.
+        is_built: whether the script of the writer's host has built this value. If another host's script has built it
+            too, the value is not random, and that host needs no copy.
     """
 
     file: str
@@ -71,12 +71,12 @@ def index_name(part: int) -> str:
 
 
 def index_text(index: Mapping[str, FrozenTensor]) -> str:
-    """Return the contents of that file."""
+    """Return the contents of the file that lists what a part leaves out."""
     return json.dumps({name: tensor._asdict() for name, tensor in index.items()})
 
 
 def read_index(path: Path) -> dict[str, FrozenTensor]:
-    """Read such a file, which may come from another host; raises `OSError` or `ValueError`."""
+    """Read a file of `index_text`, which may come from another host; raises `OSError` or `ValueError`."""
     index = {}
     try:
         for name, fields in parse_json(path.read_bytes()).items():

@@ -28,10 +28,10 @@ Handler = Callable[[ControlMessage, Channel], ControlMessage]
 
 
 def snapshot_handlers(directory: Path, peers_of: Callable[[ControlMessage], Peers]) -> dict[str, Handler]:
-    """Return the handlers by type of request. They raise `OSError`, and `ValueError` or `KeyError` for a bad one.
+    """Return the handlers by request type. They raise `OSError`, and `ValueError` or `KeyError` for a bad request.
 
     Args:
-        peers_of: returns where the hosts are that a request names as its "peers".
+        peers_of: returns the addresses of the hosts that a request names as its "peers".
     """
     host = _Host(SnapshotStore(directory), peers_of)
     return {
@@ -61,7 +61,7 @@ class _Host:
             self._in_background((MIGRATION,), self._migrate)
             return {"busy": True}
         unconverted = set()
-        if self._migration_failure:  # the launcher would take them for incomplete, and have them deleted
+        if self._migration_failure:  # the launcher would take unconverted snapshots for incomplete, and delete them
             unconverted = {snapshot for snapshot, _ in store.pickled_parts()}
         parts_by_snapshot = {
             str(snapshot): sorted(parts) for snapshot, parts in store.inventory().items() if snapshot not in unconverted

@@ -1,13 +1,13 @@
 """Decide from the hosts' inventories which snapshot to resume, what to copy where, and what to delete.
 
 A snapshot has one part per stage of the pipeline that wrote it. It is *complete* if each part is on some host, and
-*safe* if each is on two, or on the only host that there is.
+*safe* if each part is on two hosts, or on the only host that there is.
 
 No process commits a snapshot. Its name has the attempt and a random token, so parts of different writers never combine.
 All else follows from the inventories, so any launcher can take over.
 
-The files of frozen weights (`frozen.py`) do not count towards completeness. So a missing one can lead to a refusal, but
-never to a deletion.
+The files of frozen weights (`frozen.py`) do not count towards completeness. So a missing file can lead to a refusal,
+but never to a deletion.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from typing_extensions import override
 
 COPIES = 2
 KEPT = 5  # the most snapshots that `obsolete` spares
-TRANSIENT = "x"  # begins the token of a snapshot that only carries a checkpoint or an export to one host
+TRANSIENT = "x"  # token prefix of a snapshot that only carries a checkpoint or an export to one host
 _NAME = re.compile(r"attempt-(\d{1,9})\.step-(\d{8,15})\.parts-([1-9]\d{0,3})\.(x?[0-9a-f]{1,16})", re.ASCII)
 
 
@@ -52,7 +52,7 @@ class SnapshotId:
 
 
 Inventory = Mapping[SnapshotId, Set[int]]  # the intact parts that a host holds
-Inventories = Mapping[str, Inventory]  # by host
+Inventories = Mapping[str, Inventory]  # host -> its inventory
 
 
 class Copy(NamedTuple):
@@ -95,11 +95,11 @@ def copies(
     failed: Collection[Copy] = (),
     lacking_frozen: Mapping[str, float] | None = None,
 ) -> list[Copy]:
-    """Return the copies that put the two newest complete snapshots on `times` hosts that stay; the newest's first.
+    """Return the copies that put the two newest complete snapshots on `times` hosts that stay, newest snapshot first.
 
     Args:
         failed: copies that could not be made; another host takes the part, if there is one.
-        lacking_frozen: the share of the frozen weights that each host would have to fetch; all, if it is not listed.
+        lacking_frozen: the share of the frozen weights that each host would have to fetch; 1 for an unlisted host.
     """
     lacking = lacking_frozen or {}
     staying = sorted(inventories.keys() - set(leaving))
@@ -118,8 +118,8 @@ def copies(
 def obsolete(inventories: Inventories) -> set[SnapshotId]:
     """Return the snapshots to delete from all hosts.
 
-    The two newest complete ones and the two newest safe ones stay. So do newer ones, up to `KEPT` in all: they are
-    still being written, or a host that is away has the rest.
+    The two newest complete snapshots and the two newest safe ones stay. So do newer ones, up to `KEPT` in all: they are
+    still being written, or a host that is away has their other parts.
     """
     known = _known(inventories)
     whole = complete(inventories)

@@ -18,7 +18,7 @@ from pipeline.core.io.safe_parse import parse_json
 
 FORMAT = 2
 PICKLED_FORMAT = 1
-MANIFEST = "part-0.manifest"  # as a checkpoint's, but its list of files does not count
+MANIFEST = "part-0.manifest"  # like a checkpoint's manifest, but its list of files is ignored
 TENSOR_INDEX_SUFFIX = ".index"
 _TENSOR_FILE = r"__\d{1,4}_\d{1,6}\.safetensors"
 _FILE_NAMES = {
@@ -38,7 +38,7 @@ def tensor_index_name(part: int) -> str:
 
 
 def is_tensor_file(name: str) -> bool:
-    """Return whether `name` is that of a part's file of tensors."""
+    """Return whether `name` is the name of a part's tensor file."""
     return re.fullmatch(_TENSOR_FILE, name, re.ASCII) is not None
 
 

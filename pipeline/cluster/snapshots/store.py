@@ -3,7 +3,7 @@
     DIR/attempt.json                             the attempt, the snapshot that it resumes, and the other hosts
     DIR/attempt-3.step-00000120.parts-2.9f01/    __1_0.safetensors  part-1.index  the files of part 1
                                                  part-1.json                      their checksums; written last
-                                                 part-0.manifest                  as a checkpoint's checkpoint.json
+                                                 part-0.manifest                  like a checkpoint's checkpoint.json
                                                  checkpoint.json                  merged by a host that resumes it
     DIR/finished                                 the final weights are written
     DIR/was-safe                                 a snapshot has had all its copies
@@ -44,18 +44,18 @@ from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.startup import report_progress
 from pipeline.errors import first_line
 
-FOLDER = "snapshots"  # in a host's directory
+FOLDER = "snapshots"  # subdirectory of a host's directory
 READ = "snapshot read"  # the request for a file
-READ_FROZEN = "frozen read"  # the same for a frozen weight
+READ_FROZEN = "frozen read"  # the request for a frozen weight's file
 # Marks: the final weights are written; a snapshot has been safe.
 FINISHED = "finished"
 WAS_SAFE = "was-safe"
-CHUNK_BYTES = 1 << 18  # a second of a slow uplink
+CHUNK_BYTES = 1 << 18  # about one second on a slow uplink
 MAX_RECORD_BYTES = 1 << 20
 CONNECT_S = 5.0
 SILENT_S = 30.0
 _ATTEMPT = "attempt.json"
-_meter = TransferMeter("a snapshot")  # of all files that this process fetches
+_meter = TransferMeter("a snapshot")  # counts all files that this process fetches
 
 
 class NotHeld(ConnectionError):
@@ -103,7 +103,7 @@ class SnapshotStore:
         return snapshot_ids
 
     def inventory(self) -> dict[SnapshotId, set[int]]:
-        """Return the parts whose files are all here, at their full size; only `verify` reads them."""
+        """Return the parts whose files are all here, at their full size; only `verify` reads the contents."""
         return {
             snapshot: {part for part in range(snapshot.parts) if self._holds(snapshot, part)}
             for snapshot in self.snapshots()
@@ -278,7 +278,7 @@ class SnapshotStore:
             self.fetch(snapshot, name, peers)
         if not tensors:
             return
-        for name in sorted(tensor_files):  # first, since only the trained state cannot be built again
+        for name in sorted(tensor_files):  # before the frozen weights, since only the trained state cannot be rebuilt
             self.fetch(snapshot, name, peers)
         if frozen.index_name(part) in files:
             self._fetch_frozen_of(snapshot, part, peers)
@@ -287,7 +287,7 @@ class SnapshotStore:
         """Take a file, or the record of `part`, from the first peer that has it intact, unless it is intact here.
 
         Raises:
-            ConnectionError: no peer has; a `NotHeld` if all have answered.
+            ConnectionError: no peer has the file intact; a `NotHeld` if all peers have answered.
         """
         path = self.folder(snapshot) / name
         expected = self.files(snapshot).get(name)
@@ -308,7 +308,7 @@ def local_store(environment: Mapping[str, str]) -> SnapshotStore | None:
 
 
 def local_snapshot(path: str | Path) -> tuple[SnapshotStore, SnapshotId] | None:
-    """Return the store of this worker's host and the snapshot in it, if `path` is the folder of one."""
+    """Return the store of this worker's host and the snapshot in it, if `path` is the folder of such a snapshot."""
     store = local_store(os.environ)
     if store is None or (directory := Path(path).resolve()).parent != store.directory.resolve():
         return None
@@ -316,7 +316,7 @@ def local_snapshot(path: str | Path) -> tuple[SnapshotStore, SnapshotId] | None:
 
 
 def may_be_fetched(path: Path) -> bool:
-    """Return whether a file lies where a store puts those of other hosts."""
+    """Return whether a file is in a directory where a store puts the files that it fetches from other hosts."""
     patterns = (f"{FOLDER}/attempt-*.parts-*", f"{FOLDER}/{frozen.FROZEN_FOLDER}")
     return any(folder.match(pattern) for folder in path.resolve().parents for pattern in patterns)
 
@@ -365,7 +365,7 @@ def _fetch_file(
 def _download(
     address: str, peers: Peers, request: channel.ControlMessage, expected: FileChecksum | None
 ) -> Iterator[bytes]:
-    """Yield the bytes of a peer's file; raises `ConnectionError`, at the latest after the last, unless it is intact."""
+    """Yield the bytes of a peer's file; unless it is intact, raises `ConnectionError`, at the latest at its end."""
     max_bytes = MAX_RECORD_BYTES if expected is None else expected.size
     received = 0
     crc = 0
@@ -394,7 +394,7 @@ def _download(
 
 
 def replace_file(path: Path, chunks: Iterable[bytes | memoryview]) -> None:
-    """Write a private file atomically. A process that is killed leaves one temporary file, which the next reuses."""
+    """Write a private file atomically. A killed process leaves one temporary file, which the next write reuses."""
     temporary = path.with_name(f"{path.name}.tmp")
     try:
         with open(temporary, "wb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:

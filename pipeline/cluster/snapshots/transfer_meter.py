@@ -1,4 +1,4 @@
-"""A line now and then about a download from another host, for whoever waits for it."""
+"""Log the progress of a download from another host at growing intervals."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from pipeline.core.log import STDERR, get_logger
 
 logger = get_logger(__name__)
 
-FIRST_S = 5.0  # until the first line; each further one waits twice as long
+FIRST_S = 5.0  # delay before the first line; each further delay is twice as long
 LONGEST_S = 60.0
 
 
 class TransferMeter:
-    """Counts the bytes of `what` that arrive, also in several files and threads; `total_bytes` if that is known."""
+    """Counts the bytes of `what` that arrive, across files and threads; `total_bytes` is the full size, if known."""
 
     def __init__(self, what: str, total_bytes: int | None = None, clock: Callable[[], float] = time.monotonic) -> None:
         self._what = what

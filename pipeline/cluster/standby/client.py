@@ -17,11 +17,11 @@ from pipeline.cluster.standby.recorder import HOOK, RECORD_IN
 from pipeline.core.extra_arguments import STANDBY
 from pipeline.core.python_command import is_python
 
-FORK_S = 20.0  # for the standby to look at all its files
+FORK_S = 20.0  # time for the standby to check all its files and fork
 
 
 class ForkedProcess:
-    """A fork of the standby, with what an agent uses of `Popen`. It leads a session, and ends with the agent."""
+    """A fork of the standby, with as much of `Popen` as agents use. It leads a session, and ends with the agent."""
 
     def __init__(self, pid: int, connection: socket.socket, stdout: IO[bytes], stderr: IO[bytes]) -> None:
         self.pid = pid
@@ -37,17 +37,17 @@ class ForkedProcess:
         return self._status
 
     def poll(self) -> int | None:
-        """Return the exit status once `wait` has."""
+        """Return the exit status once `wait` has returned, else None."""
         return self._status
 
 
 def fork_worker(
     command: Sequence[str], directory: str, environment: Mapping[str, str], ignored: Sequence[int]
 ) -> ForkedProcess | None:
-    """Run a command in a fork of the standby that `environment` names; return None if that is not ready.
+    """Run a command in a fork of the standby that `environment` names; return None if the standby is not ready.
 
     Args:
-        ignored: signals to ignore, besides those that this process ignores.
+        ignored: signals to ignore, besides the signals that this process ignores.
 
     Raises:
         Declined: the fork might differ from a fresh process.
@@ -99,8 +99,8 @@ def with_recorder(command: Sequence[str], environment: Mapping[str, str]) -> dic
 
 
 def _for_worker(environment: Mapping[str, str]) -> dict[str, str]:
-    """Leave out the standby, which is not for a job that the worker starts."""
+    """Return the variables without the standby's, since a job that the worker starts must not use this standby."""
     variables = dict(environment)
-    if variables.pop(STANDBY, None) and variables.get("PYTHONPATH") == "":  # the recorder takes it for unset
+    if variables.pop(STANDBY, None) and variables.get("PYTHONPATH") == "":  # the recorder treats "" as unset
         del variables["PYTHONPATH"]
     return variables

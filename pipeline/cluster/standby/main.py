@@ -1,4 +1,4 @@
-"""The standby's process. Its standard input is a pipe from its owner, and it ends when that closes.
+"""The standby's process. Its standard input is a pipe from its owner, and it ends when the pipe closes.
 
     wait for a recording ══► import its steps ──► serve ── something has changed ══► wait for a recording
                                ║      ▲
@@ -6,8 +6,8 @@
 
 A double line is an `exec`, which forgets all imports.
 
-It needs Linux 5.3, for pidfds. It never gets the job's key: an agent hands that to each fork. The file `log` in its
-directory names the import at which preloading has stopped.
+The standby needs Linux 5.3, for pidfds. It never gets the job's key: an agent hands the key to each fork. The file
+`log` in its directory names the import at which preloading has stopped.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _PADDING_VARIABLE = "HETURUN_PADDING"
 
 
 class _Standby:
-    """`delay_s` is how long a worker must have trained before its imports are repeated."""
+    """The standby's state. `delay_s` is how long a worker must have trained before its imports are repeated."""
 
     def __init__(self, directory: Path, delay_s: float) -> None:
         self._directory = directory
@@ -58,11 +58,11 @@ class _Standby:
 
     def _exit_if_alone(self) -> None:
         if select.select([OWNER], [], [], 0)[0] or not self._directory.exists():
-            shutil.rmtree(self._directory, ignore_errors=True)  # a killed owner cannot
+            shutil.rmtree(self._directory, ignore_errors=True)  # a killed owner cannot remove the directory
             os._exit(0)
 
     def _start_again(self, interpreter: list[str], environment: dict[str, str], *more: str) -> NoReturn:
-        fcntl.fcntl(OWNER, fcntl.F_SETFL, 0)  # there is no handler for a moment
+        fcntl.fcntl(OWNER, fcntl.F_SETFL, 0)  # SIGIO has no handler for a moment
         _set_oom_score(self._oom_score)
         arguments = standby_arguments(self._directory, self._delay_s)
         os.execve(interpreter[0], [*interpreter, *arguments, *more], environment)
@@ -102,7 +102,7 @@ class _Standby:
         self._start_again([sys.executable], _without_rank(recording.environment))
 
     def import_and_serve(self, steps: int, started_ns: int) -> None:
-        """Returns only in a fork, which is then ready to run its program."""
+        """Import the recorded steps and serve; returns only in a fork, which is then ready to run its program."""
         recording = self._read_recording()
         del os.environ[_PADDING_VARIABLE]
         # Setting a variable copies it out of the range that a fork overwrites, to which a library might keep a pointer.
@@ -150,7 +150,7 @@ class _Standby:
         return preloader
 
     def _serve(self, recording: Recording, preloader: Preloader) -> Call:
-        """Returns only in a fork."""
+        """Answer requests for forks; returns only in a fork."""
         fcntl.fcntl(OWNER, fcntl.F_SETFL, 0)
         for number in (signal.SIGTERM, signal.SIGUSR1, signal.SIGINT, signal.SIGHUP):
             signal.signal(number, signal.SIG_IGN)  # after a signal to the whole job, the forks may still save
@@ -189,7 +189,7 @@ def _set_oom_score(score: int) -> None:
 
 
 def _may_regain(priority: int) -> bool:
-    """Return whether this process may return to `priority` from a lower one. Otherwise its forks would keep that."""
+    """Return whether this process may return to `priority` from a lower one, which its forks would otherwise keep."""
     try:
         os.setpriority(os.PRIO_PROCESS, 0, priority - 1)
     except OSError:
@@ -213,9 +213,9 @@ def _become_worker(call: Call, recording: Recording) -> None:
 
 
 def _start_afresh_on_change(recording: Recording, preloader: Preloader, environment: dict[str, str]) -> None:
-    """Run the command anew in this process if its script sets a variable earlier than the recorded one did.
+    """Run the command anew in this process if its script sets a variable earlier than the recorded worker's did.
 
-    That may depend on its rank or arguments, and comes too late for the preloaded libraries.
+    Such a change may depend on the worker's rank or arguments, and comes too late for the preloaded libraries.
     """
     pid = os.getpid()
     command = list(sys.orig_argv)
@@ -235,9 +235,9 @@ def _start_afresh_on_change(recording: Recording, preloader: Preloader, environm
 
 
 def _has_connection() -> bool:
-    """Return whether this worker has a socket. It is then past its imports, and others may count on it."""
+    """Return whether this worker has a socket. It is then past its imports, and other processes may rely on it."""
     for descriptor in Path("/proc/self/fd").iterdir():
-        with suppress(OSError):  # the listing's own
+        with suppress(OSError):  # the listing's own descriptor is closed by now
             if os.readlink(descriptor).startswith("socket:"):
                 return True
     return False

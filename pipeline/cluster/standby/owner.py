@@ -17,15 +17,15 @@ from pipeline.core.extra_arguments import NO_STANDBY, STANDBY, is_switched_on
 from pipeline.core.io.tmp_cleaners import spared_by_cleaners
 from pipeline.core.system_calls import pidfd_open
 
-PREFIX = "heturun.standby."  # of its directory
+PREFIX = "heturun.standby."  # name prefix of a standby's directory
 SOCKET = "socket"
-CLAIMED = "claimed"  # the recording, while its imports are made
-HURRY = "hurry"  # exists while the owner waits for them
+CLAIMED = "claimed"  # name of the recording while the standby makes its imports
+HURRY = "hurry"  # file that exists while the owner waits for the imports
 LOG = "log"
-DELAY_S = 10.0  # of training; a shorter job pays for no imports
+DELAY_S = 10.0  # training time before the standby imports, so that a shorter job pays for no imports
 READY_S = 300.0
 EXIT_S = 2.0
-SAVING_S = 600.0  # for forks that have lost their launcher; their agents end them after the grace period
+SAVING_S = 600.0  # wait for forks that have lost their launcher; their agents end them after the grace period
 POLL_S = 0.2
 
 
@@ -52,11 +52,11 @@ def standby_directory(environment: Mapping[str, str | None]) -> Path | None:
 
 
 class Standby:
-    """The standby of a job whose workers get `environment`. It does nothing if that names one already, or forbids it.
+    """The standby of a job whose workers get `environment`. None starts if `environment` names or forbids a standby.
 
     Args:
         delay_s: how long a worker must have trained before the standby repeats its imports.
-        directory: the one to create for it; by default, a temporary one.
+        directory: the directory to create for the standby; by default a temporary one.
 
     Attributes:
         variables: what to add to the workers' environment, from which their agents take it.

@@ -20,23 +20,23 @@ from typing import Any, NamedTuple
 from pipeline.cluster.standby.recorder import READ_LATER, STARTS_MPI, SeedWatch, file_of, file_version, is_library
 
 NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"  # with it, `torch.cuda.is_available()` does not start CUDA
-_SHAREABLE_FILES = ("/dev/null", "/dev/urandom", "/dev/nvidia")  # NVML opens the last
-_FORK_SAFE_THREADS = ("jemalloc_bg_thd",)  # of pyarrow's allocator, which a fork does without
+_SHAREABLE_FILES = ("/dev/null", "/dev/urandom", "/dev/nvidia")  # NVML opens /dev/nvidia*
+_FORK_SAFE_THREADS = ("jemalloc_bg_thd",)  # threads of pyarrow's allocator, which a fork does not need
 
 
 class Recording(NamedTuple):
     """What a fresh worker has reported.
 
     Attributes:
-        program: its command, up to the script or module.
-        environment: at its start, without the variables that let a process into the job.
+        program: the worker's command, up to the script or module.
+        environment: its variables at its start, without those that let a process into the job.
         steps: the name and the file of each module to import.
         after_seed: the steps that have begun with `random` seeded.
         path: its `sys.path` when it began to train.
         users_files: the `file_version` of each module that is no library's.
         last_change: the `call_site` at which it first changed a variable that a later import might have read.
         later_changes: the `call_site` at which it first changed each variable of `READ_LATER`.
-        changed_before: for each step, those of these variables that had changed when it began.
+        changed_before: for each step, the variables of `READ_LATER` that had changed when the step began.
     """
 
     executable: str
@@ -68,7 +68,7 @@ class _ProcessState(NamedTuple):
     def now() -> _ProcessState:
         files = set()
         for descriptor in os.listdir("/proc/self/fd"):
-            with suppress(OSError):  # the listing's own
+            with suppress(OSError):  # the listing's own descriptor is closed by now
                 files.add(os.readlink(f"/proc/self/fd/{descriptor}"))
         generators: dict[str, object] = {}
         if numpy_random := sys.modules.get("numpy.random"):
@@ -81,20 +81,20 @@ class _ProcessState(NamedTuple):
 
 
 class Preloader:
-    """Imports the steps of a recording in this process, which has that worker's interpreter and environment.
+    """Imports the steps of a recording in this process, which has the recorded worker's interpreter and environment.
 
     Attributes:
-        variables_read: those that Python code has read during the imports.
+        variables_read: the environment variables that Python code has read during the imports.
     """
 
     def __init__(self, recording: Recording) -> None:
         self._recording = recording
         self._installed = _installed_packages()
-        self._wanted = {name.partition(".")[0] for name in sys.modules}  # also those that have not been found
+        self._wanted = {name.partition(".")[0] for name in sys.modules}  # requested packages, found or not
         self._seed_watch = SeedWatch()
         self._wants_mpi = False  # a library may catch the error
         self._versions = dict(recording.users_files)
-        self._origins: set[str] = set()  # of the packages that have been found; one may put another in its place
+        self._origins: set[str] = set()  # files of the packages found; a package may replace itself with another
         self.variables_read: set[str] = set()
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> None:
@@ -141,7 +141,7 @@ class Preloader:
         environ_class = type(os.environ)
         get_variable = environ_class.__getitem__
 
-        reads = defaultdict(set)  # by the code that has made them
+        reads = defaultdict(set)  # calling code -> the variables that it has read
 
         def note_and_get(environ: Any, name: Any) -> Any:
             callers = tuple(frame.f_code for frame, _ in islice(traceback.walk_stack(sys._getframe(1)), 3))
@@ -161,11 +161,11 @@ class Preloader:
             if lacks_check:
                 os.environ.pop(NVML_CHECK, None)
         for names in reads.values():
-            if not names >= variables:  # a copy of them all is for a subprocess, or to restore them
+            if not names >= variables:  # a copy of all variables is for a subprocess, or to restore them
                 variables_read |= names
 
     def note_versions(self, started_ns: int) -> bool:
-        """Remember the imported files; return False if one has changed since `started_ns`, maybe after its import."""
+        """Remember the imported files; return False if any has changed since `started_ns`, maybe after its import."""
         files = {sys.executable, *self._origins, *map(file_of, list(sys.modules.values()))} - {""}
         versions = {file: file_version(file) for file in files}
         self._versions.update(versions)
@@ -195,7 +195,7 @@ class Preloader:
         return self._hidden_library()
 
     def _hidden_library(self) -> str | None:
-        """Return a line about a module of the user's that has the name of one that the libraries have asked for."""
+        """Return a message if a module of the user's has the name of a module that the libraries have asked for."""
         for directory in self._recording.path:
             if is_library("", directory + os.sep):
                 continue
@@ -249,18 +249,18 @@ def _has_started_cuda() -> bool:
         driver = ctypes.CDLL("libcuda.so.1", mode=os.RTLD_NOLOAD)
     except OSError:
         return False
-    return bool(driver.cuDeviceGetCount(ctypes.byref(ctypes.c_int())) == 0)  # it fails before cuInit
+    return bool(driver.cuDeviceGetCount(ctypes.byref(ctypes.c_int())) == 0)  # the call fails before cuInit
 
 
 def _has_threads_after_fork() -> bool:
-    """OpenBLAS ends its threads before a fork and starts them again. A fork would wait for those of OpenMP for ever."""
+    """Return whether threads remain after forking. OpenBLAS ends its threads first; a child would hang on OpenMP's."""
     pid = os.fork()
     if not pid:
         os._exit(0)
     os.waitpid(pid, 0)
     names = []
     for task in Path("/proc/self/task").iterdir():
-        with suppress(OSError):  # it has just ended
+        with suppress(OSError):  # the thread has just ended
             names.append((task / "comm").read_text().strip())
     return sum(name not in _FORK_SAFE_THREADS for name in names) > 1
 
@@ -268,7 +268,7 @@ def _has_threads_after_fork() -> bool:
 def _has_fixed_seed() -> bool:
     """Return whether a generator has been seeded, which the same import may have created."""
     torch = sys.modules.get("torch")
-    if torch is not None and torch.initial_seed() < 2**32:  # one that torch draws has 64 bits
+    if torch is not None and torch.initial_seed() < 2**32:  # a seed that torch draws has 64 bits
         return True
     numpy_random = sys.modules.get("numpy.random")
     return numpy_random is not None and numpy_random.mtrand._rand._bit_generator._seed_seq is None

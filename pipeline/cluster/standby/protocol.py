@@ -2,7 +2,7 @@
 
 client ── the state that the process is to have, and its open files ──► server
        ◄─ "+PID" from the fork, or why there is none ─────────────────
-       ◄─ its exit status, as from Popen ─────────────────────────────     the fork is killed if the client goes
+       ◄─ its exit status, as from Popen ─────────────────────────────     the fork is killed if the client disconnects
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class Declined(Exception):
 
 
 def without_login_session(cgroup: str) -> str:
-    """Drop the scope that systemd gives each ssh connection. A user's limits are those of the slice above it."""
+    """Drop the scope that systemd gives each ssh connection. A user's limits are set on the slice above that scope."""
     return re.sub(r"(?m)/session-\w+\.scope$", "", cgroup)
 
 

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 RECORD_IN = "HETURUN_RECORD_IN"  # the standby's directory
 RECORDING = "recording"
 HOOK = os.path.join(os.path.dirname(__file__), "hook")
-# Prefixes of variables that no compiled code reads while it is loaded. What Python code reads, the standby sees.
+# Prefixes of variables that no compiled code reads while it is loaded. The standby observes reads by Python code.
 READ_LATER = (
     "HETURUN_", "RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "MASTER_", "PMI", "PRTE_", "OMPI_", "OPAL_",
     "MV2_", "GLOO_", "NCCL_", "TORCH_NCCL_", "KINETO_", "TOKENIZERS_", "ACCELERATE_", "WANDB_", "MLFLOW_",
@@ -51,13 +51,13 @@ def is_library(name: str, file: str) -> bool:
     package = name.partition(".")[0]
     if package in ("heturun", "__main__", "__mp_main__"):
         return False
-    if package in ("pipeline", "_remote_module_non_scriptable"):  # torch generates the latter
+    if package in ("pipeline", "_remote_module_non_scriptable"):  # torch generates the second
         return True
     return file.startswith(_STANDARD_LIBRARY) or "/site-packages/" in file or "/dist-packages/" in file
 
 
 def file_version(path: str) -> tuple[int, ...]:
-    """Return numbers that change when a file is edited or replaced; the first is the time of that, in nanoseconds."""
+    """Return numbers that change when a file is edited or replaced; the first is the change's time, in nanoseconds."""
     try:
         status = os.stat(path)
     except OSError:
@@ -74,7 +74,7 @@ class SeedWatch:
         self._is_seeded = False
 
     def is_seeded(self) -> bool:
-        # A Mersenne Twister renews its words after as many draws. The last item is its position.
+        # A Mersenne Twister renews its words after one draw per word. The state's last item is its position.
         words = random.getstate()[1][:-1]
         for _ in range(0 if self._is_seeded else 100):
             if self._twin.getstate()[1][:-1] == words:
@@ -103,13 +103,13 @@ def _library_being_imported() -> str | None:
 
 
 def call_site() -> list[tuple[str, int]]:
-    """Return the files and lines that have led to this call, without those in which a fork differs."""
+    """Return the files and lines that have led to this call, without the frames in which a fork differs."""
     lines = [(frame.f_code.co_filename, frame.f_lineno) for frame in _frames()]
     return [(file, line) for file, line in lines if _is_in_program(file)]
 
 
 def _is_in_program(file: str) -> bool:
-    """Return whether a frame's file is neither of the import system nor of the standby."""
+    """Return whether a frame's file belongs neither to the import system nor to the standby."""
     return not file.startswith("<") and "/cluster/standby/" not in file
 
 
@@ -168,13 +168,13 @@ class Recorder:
         self._started_ns = time.time_ns()
         self._working_directory = os.getcwd()
         self._steps: list[str] = []
-        self._steps_until: dict[str, int] = {}  # how many had begun when a module was first looked for
+        self._steps_until: dict[str, int] = {}  # module -> number of steps begun when it was first looked for
         self._seed_watch = SeedWatch()
         self._after_seed: set[str] = set()  # the steps that have begun with `random` seeded
         self._has_ended = False
-        self._last_change: list[tuple[str, int]] = []  # the `call_site` of a variable that has ended the list
+        self._last_change: list[tuple[str, int]] = []  # the `call_site` of the variable change that ended the list
         self._later_changes: dict[str, list[tuple[str, int]]] = {}  # where each variable of `READ_LATER` first changed
-        self._changed_before: dict[str, set[str]] = {}  # those of them that had changed when a step began
+        self._changed_before: dict[str, set[str]] = {}  # step -> variables of `READ_LATER` changed before it began
         self._stop_watching = watch_variables(self._before_change)
 
     def _before_change(self, variable: str) -> None:
@@ -194,11 +194,11 @@ class Recorder:
         return _is_being_imported(name) and is_library(name, file_of(sys.modules.get(name)))
 
     def _begin_step(self, name: str) -> None:
-        library = _library_being_imported()  # there is one if an earlier finder has found it
+        library = _library_being_imported()  # not None if an earlier finder has found the library
         is_import = any(frame.f_code.co_name == "_find_and_load_unlocked" for frame in list(_frames())[:5])
-        if library is None and not is_import:  # somebody only asks whether it is installed
+        if library is None and not is_import:  # the caller only asks whether the module is installed
             return
-        if name == STARTS_MPI and library is None and _is_imported_by_pipeline():  # whenever it needs MPI
+        if name == STARTS_MPI and library is None and _is_imported_by_pipeline():  # `pipeline` imports MPI on demand
             return
         if self._has_other_settings():
             self._has_ended = True
@@ -325,4 +325,5 @@ def end_recording() -> None:
 
 
 def _recorders() -> list[Any]:
-    return [finder for finder in sys.meta_path if hasattr(type(finder), "finish_recording")]  # of the hook's copy
+    # the hook has its own Recorder class
+    return [finder for finder in sys.meta_path if hasattr(type(finder), "finish_recording")]

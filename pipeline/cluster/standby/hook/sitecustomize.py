@@ -16,7 +16,7 @@ def _start_recorder() -> None:
     recorder.start_recording()
 
     del sys.modules[__name__]
-    __import__(__name__)  # if the user has none, `site` ignores the error
+    __import__(__name__)  # if the user has no sitecustomize, `site` ignores the error
 
 
 if __name__ == "sitecustomize":
