@@ -183,7 +183,7 @@ class ElasticReplicas:
         self._compares_state = compares_state
         self._compares_frozen = compares_frozen
         self._common_frozen: dict[str, Tensor] = {}  # frozen weights that the first copy leaves out
-        self._begins_after_copy = self.sync.timing == "delayed"  # so that no initial outer state crosses the link
+        self._begins_after_copy = self.sync.timing == "delayed"  # then no initial outer state crosses the link
         self._state: ReplicaState
         self._states: list[ReplicaState]  # one state per section
         self._healer: Healer | None = None
@@ -506,7 +506,7 @@ class ElasticReplicas:
             self._probe.updated(self._planned.update(batch_index) + 1)
 
     def share_buffers(self) -> None:
-        for position, group in reversed([*enumerate(self._take_groups())]):  # in one order on all workers
+        for position, group in reversed([*enumerate(self._take_groups())]):  # all workers use this same order
             if group is not None:
                 self._sections[position].copy_buffers(group)
 
@@ -701,7 +701,7 @@ class ElasticReplicas:
         if self._segments.has(self.segment + 1):
             self._continue_with_local_weights()
             if self._segments.checkpoints(self.segment):
-                self._reset_sync()  # as a run that resumes from this checkpoint will
+                self._reset_sync()  # a run that resumes from this checkpoint resets too
         self._local_weights = None
         self.owes_batches = False
         self._reopenings = 0

@@ -208,7 +208,8 @@ class ElasticCollectives:
             on_lost=self.elastic_group.on_lost,
             on_joined=self.elastic_group.on_joined,
             on_server=self.elastic_group.on_server,
-            max_silence_s=max(OUTAGE_S, int(os.environ.get("HETURUN_LOST_AFTER", 0))),  # as long as the launcher waits
+            # the launcher waits this long too
+            max_silence_s=max(OUTAGE_S, int(os.environ.get("HETURUN_LOST_AFTER", 0))),
             on_silent=None if world.control is None else partial(report_silence, world.control.publish),
             progressed=self._progress.renew,
         )

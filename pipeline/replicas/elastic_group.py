@@ -95,10 +95,10 @@ class ElasticGroup:
         self.min_slice_bytes = MIN_SLICE_BYTES
         self.sought: dict[int, str] = {}
         self.restore_servers: Callable[[Endpoint, Sequence[Slice]], object] = lambda endpoint, slices: None
-        self._peers_lock = threading.RLock()  # so that the transport gets the newest peers last
+        self._peers_lock = threading.RLock()  # ensures that the transport gets the newest peers last
         self.stats = MixStats()
         self.lost: list[int] = []
-        self._segment = -1  # before the first segment
+        self._segment = -1  # current segment; -1 before the first
         self._calls: Counter[str] = Counter()
 
     # --- sections

@@ -166,7 +166,7 @@ class Healer:
         for section in sections:
             tensors, values = section.state_dict()
             offered = without_sync_keys(tensors, self._own_keys)
-            offers.append((offered, values))  # with the statistics, which a pipeline that joins needs
+            offers.append((offered, values))  # the offer includes the statistics, which a joining pipeline needs
             statistics = section.statistics()
             common = {name: tensor for name, tensor in offered.items() if name not in statistics}
             own_tensors |= {name: tensor for name, tensor in tensors.items() if name not in common}

@@ -102,7 +102,7 @@ class Int8Exchange:
         whole = bucket.unsqueeze(0)
         self._add_inside(whole)
         if self._between is not None and self._local_rank == 0:
-            bucket.div_(divisor)  # before the sum, since devices round a division differently
+            bucket.div_(divisor)  # divide before the sum, since devices round a division differently
             dist.all_reduce(bucket, group=self._between())
         self._pass_on_inside(whole)
 

@@ -34,7 +34,7 @@ from pipeline.replicas.host_reduce.signals import Member, Signals
 FILLED = 0
 DONE = 1
 _ALIGNMENT = 64  # bytes: a cache line
-_TILE_BYTES = 256 << 10  # per thread; a tile stays in the core's cache from its sum to its last copy
+_TILE_BYTES = 256 << 10  # tile size per thread; a tile stays in the core's cache from its sum to its last copy
 
 
 def bucket_offsets(specs: Sequence[BucketSpec]) -> list[int]:

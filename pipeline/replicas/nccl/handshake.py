@@ -154,7 +154,7 @@ class NcclRound:
         for peer in sorted(missing):
             if error := self._connect(peer, deadline):
                 self._fail(peer, error)
-                self._table.abort([peer])  # its first transfer may occupy the device
+                self._table.abort([peer])  # the communicator's first transfer may occupy the device
 
     def _connect(self, peer: int, deadline: float) -> str:
         """Copy rendezvous entries in lockstep, so that both ends stop at the same step. Returns the error, if any."""

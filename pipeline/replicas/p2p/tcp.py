@@ -239,7 +239,7 @@ class TcpCommunicator(Communicator):
         return link is not None and link.is_disconnected
 
     def _link(self, peer: int, purpose: str, within_s: float | None = None) -> OutgoingConnection:
-        with self._lock:  # so that a concurrent `lost` finds this link and ends it
+        with self._lock:  # the lock lets a concurrent `lost` find this link and end it
             if self._closed or self._mailbox.is_gone(peer) or peer not in self._peers:
                 raise GroupBroken(peer)
             if (peer, purpose) not in self._links:

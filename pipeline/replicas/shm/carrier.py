@@ -120,7 +120,7 @@ class SharedMemoryCarrier:
             parts = self._swap_whole(active, x, 0)
             posted = active.posted()
             before = self._p2p.memory.like(x).copy_(x) if posted is None else posted.view(x.dtype)
-            parts[2:] = [before if part is x else part for part in parts[2:]]  # by then x holds a partial sum
+            parts[2:] = [before if part is x else part for part in parts[2:]]  # x will hold a partial sum
             with guard:
                 try:
                     mean_of(parts, x)
@@ -141,7 +141,7 @@ class SharedMemoryCarrier:
         """Give x to all members, and return all their tensors in member order."""
         members = list(active.tcp.generations)
         others = [member for member in members if member != self._p2p.pipeline]
-        counted = 1.0 if x.nbytes <= SMALL_BYTES else 2 / len(members)  # as much as a network would carry
+        counted = 1.0 if x.nbytes <= SMALL_BYTES else 2 / len(members)  # count only what a network would carry
         received = active.swap(dict.fromkeys(others, (view_of(x),)), 2 * part, counted=counted)
         return [active.tcp.as_values(received[member], member, x) if member in received else x for member in members]
 

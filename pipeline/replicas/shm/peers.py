@@ -69,7 +69,7 @@ class LocalPeers:
         outbox = None if isinstance(outcome, str) else outcome
         with self._lock:
             self._links[peer] = (generations, outbox)
-        if self._p2p.is_gone(peer):  # its loss may have been reported just before the entry was made
+        if self._p2p.is_gone(peer):  # the peer's loss may have been reported just before the entry was made
             self.forget(peer)
         return outbox
 
