@@ -36,7 +36,7 @@ def read_sample(
     for pause_s in (*PAUSES_S, None):
         try:
             return read()
-        except SampleReadError:  # from a data set that has retried already
+        except SampleReadError:  # raised by a data set that has retried already
             raise
         except Exception as error:
             if _io_error(error) is None:

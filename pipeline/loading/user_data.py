@@ -110,7 +110,7 @@ def ignored_options(
         names = ("worker_init_fn", "multiprocessing_context", "persistent_workers")
         of_processes = [name for name in names if getattr(loader, name)]
 
-    ignored: dict[str, list[str]] = {}  # by reason
+    ignored: dict[str, list[str]] = {}  # reason -> names of the ignored options
     has_collate_fn = loader.collate_fn is not default_collate
     if has_collate_fn and not collates:
         ignored["hand-written blocks take (input, label) samples"] = ["collate_fn"]

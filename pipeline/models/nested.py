@@ -3,11 +3,11 @@
     {"n": 7, "y": [boxes]}   ->   ["dict", None, ["item", "n", 7], ["item", "y", ["list", None, ["tensor", 0]]]]
 
 A node is a scalar, or [tag, detail, *children]. The caller describes tensors, with tags of its own, and decides which
-objects travel. It also supplies their classes, so decoding imports nothing.
+objects may be sent. It also supplies their classes, so decoding imports nothing.
 
 The fingerprints in checkpoints include the text of a batch's nodes, so existing nodes must keep their form.
 
-With one codec for all, a plain value that passes in a batch also passes between stages. Checkpoints store the state of
+As they share this codec, a plain value that a batch may hold can also pass between stages. Checkpoints store states of
 optimisers and modules in a form of their own (`stage/json_state.py`).
 """
 
@@ -30,7 +30,7 @@ from torch import Tensor, nn
 
 Node = Any  # a JSON value
 SCALARS = frozenset({bool, int, float, str, type(None)})
-MAX_ARRAY = 100_000  # elements of a NumPy array that is part of a model; a larger one is data
+MAX_ARRAY = 100_000  # most elements of a NumPy array that is part of a model; a larger array is data
 
 _ARRAY_KINDS = "biufUSO"  # numbers, text and objects
 _SEQUENCE_TAGS: Mapping[type, str] = {tuple: "tuple", list: "list", torch.Size: "size"}
@@ -65,13 +65,13 @@ def is_small_array(value: Any) -> bool:
 
 
 def holds_values(kind: type) -> bool:
-    """Whether a class is a container, a dataclass or an enum, unlike one with behaviour, such as a key-value cache."""
+    """Whether a class is a container, a dataclass or an enum, and not one with behaviour, such as a key-value cache."""
     return issubclass(kind, tuple | list | dict | SimpleNamespace | Enum) or is_dataclass(kind)
 
 
 def class_key(kind: type) -> str:
-    """Return the name of a class in a table of known ones."""
-    module = kind.__module__.replace("__mp_main__", "__main__")  # the script, in a loader process that is no fork
+    """Return the key of a class in a table of known classes."""
+    module = kind.__module__.replace("__mp_main__", "__main__")  # the script's module name in a spawned loader process
     return f"{module}.{kind.__qualname__}{getattr(kind, '_fields', '')}"
 
 
@@ -111,7 +111,7 @@ class Encoder:
         return node
 
     def other(self, value: Any) -> Node:
-        """Describe what is no scalar, tensor, tuple, list or dict."""
+        """Describe a value that is not a scalar, tensor, tuple, list or dict."""
         kind = type(value)
         if kind in (torch.dtype, torch.layout, torch.memory_format):
             return ["torch", str(value).removeprefix("torch.")]
@@ -143,9 +143,9 @@ class Encoder:
 
 
 class ObjectEncoder(Encoder):
-    """Can also describe objects, for a subclass's `unknown`."""
+    """An `Encoder` that can also describe objects; a subclass's `unknown` calls `instance` for that."""
 
-    _ancestors: tuple[int, ...] = ()  # ids of the objects around the value at hand
+    _ancestors: tuple[int, ...] = ()  # ids of the objects that contain the value being encoded
 
     def class_name(self, value: Any) -> str:
         """Return the name by which `ObjectDecoder.find_class` finds the class of `value`, or raise."""
@@ -156,7 +156,8 @@ class ObjectEncoder(Encoder):
         kind = type(value)
         if id(value) in self._ancestors:
             return ["ancestor", self._ancestors.index(id(value))]
-        if kind is weakref.ref and id(value()) in self._ancestors:  # as from a graph's storage to the graph
+        # such as a reference from a graph's storage to the graph
+        if kind is weakref.ref and id(value()) in self._ancestors:
             return ["weak", None, self.encode(value())]
         if isinstance(value, Enum):
             return ["member", self.class_name(value), self.encode(value.value)]
@@ -206,7 +207,7 @@ def _array_of(rows: list[Any], dtype: str, row_shape: list[int]) -> Any:
 class ObjectDecoder:
     """Rebuilds what an `ObjectEncoder` has described.
 
-    Closures would refer to each other, and keep the tensors until a garbage collection.
+    It is a class because closures would refer to each other, and keep the tensors until a garbage collection.
     """
 
     _ancestors: tuple[Any, ...] = ()

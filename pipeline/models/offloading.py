@@ -1,4 +1,4 @@
-"""Run a model whose weights are in host memory on a GPU, by copying each layer there for the length of its call.
+"""Run a model whose weights are in host memory on a GPU, by copying each layer there for the duration of its call.
 
 Accelerate's `cpu_offload` would leave the parameters on the meta device, where a script cannot merge or edit them.
 """
@@ -56,7 +56,7 @@ def _layers_of(module: nn.Module) -> Iterator[nn.Module]:
 
 
 class _FollowInputs:
-    """The two hooks of one module."""
+    """The two hooks that move one module to its inputs' GPU, and back."""
 
     def __init__(self, *, with_submodules: bool) -> None:
         self._with_submodules = with_submodules

@@ -1,6 +1,6 @@
 """Read a parameter from the weights that `init=` names, and record where it came from.
 
-A frozen parameter whose bits are still those that were read need not be stored or sent: its `Origin` stands for it.
+A frozen parameter whose bits have not changed since the read need not be stored or sent: its `Origin` stands for it.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from pipeline.models.checksums import checksum
 from pipeline.models.quantised import VALUE, Entries, Quantisation, scales_of, set_scales
 
 Read = Callable[[str], Tensor]  # name in the source -> a tensor that no model holds
-BASE = "base."  # in place of "model.", for the origin that stands for a parameter
+BASE = "base."  # key prefix, in place of "model.", of an origin that stands for a parameter
 
 
 @dataclass(frozen=True)
@@ -27,12 +27,12 @@ class Origin:
     """Where a parameter's value comes from.
 
     Attributes:
-        source: an absolute path or a name on the hub; "" if it is not expected to last, as a checkpoint is not.
+        source: an absolute path or a name on the hub; "" for a source that may not last, such as a checkpoint.
         names: key of `Entries` -> name in the source, which has scales if it is quantised already.
-        dtype: what the value is converted to, before any `quantisation`; "" keeps the stored one.
-        checksum: of what was read, after that conversion. Quantising may round differently on another device.
-        shapes: those of the resulting `Entries`.
-        converted_for: the class of transformers whose conversion of the source has `names`, if they are not stored.
+        dtype: what the value is converted to, before any `quantisation`; "" keeps the stored dtype.
+        checksum: the checksum of the value after that conversion. Quantising may round differently on another device.
+        shapes: the shapes of the resulting `Entries`.
+        converted_for: if the source does not store `names`, the transformers class whose conversion of it has them.
     """
 
     source: str
@@ -57,7 +57,7 @@ class Origin:
         )
 
     def is_same_value(self, other: Origin) -> bool:
-        """Whether both stand for the same value, wherever it is stored."""
+        """Whether both origins stand for the same value, wherever it is stored."""
         return (self.checksum, self.dtype, self.quantisation) == (other.checksum, other.dtype, other.quantisation)
 
     def to_json(self) -> str:
@@ -67,7 +67,7 @@ class Origin:
         return json.dumps(values)
 
     def to_tensor(self) -> Tensor:
-        """Return it as JSON in a tensor, which is stored and sent like any other."""
+        """Return this origin as JSON in a tensor, which is stored and sent like any other tensor."""
         return torch.frombuffer(bytearray(self.to_json().encode()), dtype=torch.uint8)
 
     @classmethod
@@ -97,9 +97,9 @@ class Origins:
     """What a stage knows of the origins of its frozen parameters.
 
     Attributes:
-        loaded: by each of a parameter's names.
-        init: the run's --init, if the stage has not read that while it was built.
-        self_contained: whether no origin is to stand for a parameter.
+        loaded: each of a parameter's names -> its origin and checksum.
+        init: the run's --init, if the stage did not read those weights while it was built.
+        self_contained: whether every parameter is stored by value, and never as its origin.
     """
 
     loaded: dict[str, Loaded] = field(default_factory=dict)
@@ -113,18 +113,18 @@ class Origins:
 
 
 class StoredTensor(NamedTuple):
-    """A tensor of the model that `init=` has."""
+    """A tensor of the model that is stored in the weights that `init=` names."""
 
     origin: Origin
     read: Read
 
     @property
     def name(self) -> str:
-        """Its name in the source."""
+        """The tensor's name in the source."""
         return self.origin.names[VALUE]
 
     def value(self) -> Tensor:
-        """Return it as it is stored."""
+        """Return the tensor as it is stored."""
         return self.read(self.name)
 
 

@@ -60,7 +60,7 @@ def choose_partition(
 
     Args:
         spec: the value of --partition. None means SDPipe's partition if it has one for this layout, else balanced;
-            "reference" or "balanced" requires that one. Counts "a,b,c,d" are per row of the layout or per merged stage,
+            "reference" or "balanced" forces that kind. Counts "a,b,c,d" are per row of the layout or per merged stage,
             and cover all blocks or only the body (the stem then goes to the first stage, the head to the last).
         rows_per_stage: how many rows of the layout were merged into each stage.
         stages_per_worker: virtual stages per stage of the layout; each needs a count of its own.
@@ -94,7 +94,7 @@ def even_partition(blocks: int, stages: int) -> tuple[int, ...]:
 
 
 def given_blocks(spec: str | None) -> int | None:
-    """Return the sum of the counts in --partition, or None if it has none."""
+    """Return the sum of the counts in --partition, or None if it has no counts."""
     return None if spec in (None, REFERENCE, BALANCED) else sum(_parse(spec))
 
 

@@ -1,8 +1,8 @@
-"""Run a model to measure or trace it, and leave no trace in it.
+"""Run a model to measure or trace it, without changing it.
 
 In a `Probe` the model's Parameter objects stay, but none has its own memory. Each is a placeholder on the probe's
-device, or a throwaway copy while it is needed. So the weights cannot be written, and one layer's are on the device at a
-time. Buffers and other tensors are copies, and attributes, closures and gradients are restored at the end.
+device, or a throwaway copy while it is needed. So the weights cannot be written, and only one layer is on the device at
+a time. Buffers and other tensors are copies, and attributes, closures and gradients are restored at the end.
 
 On the CPU, a weight in a mapped file needs no copy: the trial borrows its memory, and the kernel undoes any writes.
 """
@@ -41,7 +41,7 @@ from pipeline.models.tensor_access import (
 from pipeline.models.tensor_subclasses import is_wrapper, map_inner
 from pipeline.torch_internals import DisableTorchFunction, forcing_eager, unset_fake_temporarily
 
-LARGE_BUFFER = 1 << 20  # bytes from which a buffer is treated as a weight
+LARGE_BUFFER = 1 << 20  # a buffer of at least this many bytes is treated as a weight
 COPY_BUDGET = 1 << 30  # bytes of copies of tensors outside the model, such as a teacher's; the smallest are copied
 _ONE_AT_A_TIME = RLock()  # workers that are threads share the loss function and what it refers to
 
@@ -51,10 +51,10 @@ class _Original:
     """What a tensor was before the probe.
 
     Attributes:
-        value: its memory; None if the probe leaves that in the tensor.
-        device: where its copies are.
-        address, version: of its present copy, to detect writes.
-        aliases: results of its `.data`, which count their writes separately.
+        value: the tensor's memory; None if the probe leaves the memory in the tensor.
+        device: the device of its copies.
+        address, version: the data pointer and version counter of its present copy, to detect writes.
+        aliases: results of its `.data`, which have version counters of their own.
     """
 
     name: str
@@ -83,8 +83,8 @@ class Probe(TorchFunctionMode):
         reachable, snapshot: the Python state, as it was before.
         written: the ids of the tensors that were changed in place, as far as `unload` and `reset` have seen.
         in_float32: set it before `open` to get float32 copies of 16-bit tensors.
-        substitutes: set it before `open` to copy these values in place of those of some tensors, by their ids.
-        change_trained: if set, it gets the name and each new copy of a trained weight, to change that in place.
+        substitutes: tensor id -> a value to copy in place of the tensor's own; set it before `open`.
+        change_trained: if set, is called with the name and each new copy of a trained weight, to change the copy.
     """
 
     def __init__(self, model: nn.Module, device: torch.device, code: Mapping[str, Any] | None = None) -> None:
@@ -98,9 +98,9 @@ class Probe(TorchFunctionMode):
         self.change_trained: Callable[[str, Tensor], object] | None = None
         self._originals: dict[int, _Original] = {}
         self._loaded: set[int] = set()
-        self._borrowed: dict[int, Tensor] = {}  # the mapped memory that weights have had in place of a copy, by id
+        self._borrowed: dict[int, Tensor] = {}  # weight id -> the mapped memory that it has used in place of a copy
         self._moved = ExitStack()  # returns wrapper subclasses, which keep their memory, to their own device
-        self._attached: dict[int, list[tuple[Attached, Tensor]]] = {}  # by the id of their parameter
+        self._attached: dict[int, list[tuple[Attached, Tensor]]] = {}  # parameter id -> its attached tensors
         self._large: dict[int, str] = {}  # the matrices that can be sketched
         self._sketched: dict[int, str] = {}
 
@@ -128,7 +128,7 @@ class Probe(TorchFunctionMode):
         self._large = stand_ins.large_matrices(self.model)
         self._attached = {}
         attached = {}
-        if self.substitutes:  # they take the place of all stand-ins
+        if self.substitutes:  # substitutes take the place of all stand-ins
             self._large = {}
         for scale in attached_tensors(self.model):
             self._attached.setdefault(id(scale.parameter), []).append((scale, scale.tensor))
@@ -186,7 +186,7 @@ class Probe(TorchFunctionMode):
         return value
 
     def _restore_borrowed(self) -> None:
-        """Undo all writes to mapped weights, also those through a view that has outlived `unload`."""
+        """Undo all writes to mapped weights, including writes through a view that has outlived `unload`."""
         for value in self._borrowed.values():
             discard_writes(value)
 
@@ -204,14 +204,14 @@ class Probe(TorchFunctionMode):
                         self.written.add(key)
 
     def load(self, tensors: Iterable[Tensor]) -> None:
-        """Give these weights a copy of their values; those that are being sketched get it only when they are read."""
+        """Give these weights a copy of their values; a weight that is being sketched gets it only when it is read."""
         self._load(candidate for candidate in tensors if id(candidate) not in self._sketched)
 
     def _load(self, tensors: Iterable[Tensor]) -> None:
         with _plainly():
             for tensor in tensors:
                 if is_wrapper(tensor) and id(tensor) in self._originals and tensor.device != self.device:
-                    self._moved.callback(vars(tensor).update, dict(vars(tensor)))  # or a trace would see a change
+                    self._moved.callback(vars(tensor).update, dict(vars(tensor)))  # else a trace would see a change
                     self._moved.callback(set_value, tensor, tensor.detach())
                     set_value(tensor, map_inner(tensor, lambda inner: inner.to(self.device)))
                 if id(tensor) not in self._loaded:
@@ -239,12 +239,12 @@ class Probe(TorchFunctionMode):
         return bool(self._large)
 
     def stop_sketching(self) -> None:
-        """Compute with the true weights from now on."""
+        """Compute with the real weights from now on."""
         self._large = {}
 
     @contextmanager
     def sketching(self) -> Iterator[None]:
-        """Context in which linear layers and embeddings use sketches of those matrices, at little cost."""
+        """Context in which linear layers and embeddings use cheap sketches of the large matrices."""
         self._sketched = self._large
         try:
             with stand_ins.sketching_quantised_layers(self._large):

@@ -38,8 +38,8 @@ LARGEST_COUNT = 10**18
 
 FORMAT = 2
 MAX_SPREAD = 2
-MAX_SECONDS = 1e6  # of one block or one message
-MAX_SAMPLE_SIZE = 10**12  # elements in one input of one sample
+MAX_SECONDS = 1e6  # longest time of one block or one message
+MAX_SAMPLE_SIZE = 10**12  # most elements in one input of one sample
 
 
 class JsonFields:
@@ -76,20 +76,20 @@ class JsonFields:
         return self._raw[key]
 
     def text(self, key: str) -> str:
-        """Return a string; a number counts as one."""
+        """Return a string; a number is converted to a string."""
         if isinstance(self[key], dict | list | bool):
             raise self.error(f"{key} is {quoted(self[key])}, expected text")
         return str(self[key])
 
     def switch(self, key: str) -> bool:
-        """Return true or false; an absent one is false."""
+        """Return true or false; false if the key is absent."""
         value = self._raw.get(key)
         if not isinstance(value, bool | None):
             raise self.error(f"{key} is {quoted(value)}, expected true or false")
         return bool(value)
 
     def array(self, key: str) -> list[Any]:
-        """Return a list; an absent one is empty."""
+        """Return a list; an empty list if the key is absent."""
         value = self._raw.get(key)
         if not isinstance(value, list | None):
             raise self.error(f"{key} is {quoted(value)}, expected a list")
@@ -108,11 +108,11 @@ class JsonFields:
         return self.count(key) if key in self else None
 
     def numbers(self, key: str, *, most: float) -> tuple[float, ...]:
-        """Return a list of what `number` takes."""
+        """Return a list of numbers, each checked as by `number`."""
         return tuple(self._number(key, element, most) for element in self.array(key))
 
     def counts(self, key: str) -> tuple[int, ...]:
-        """Return a list of what `count` takes."""
+        """Return a list of whole numbers, each checked as by `count`."""
         return tuple(self._count(key, element) for element in self.array(key))
 
     def _number(self, key: str, value: Any, most: float) -> float:
@@ -182,7 +182,7 @@ class TiedSize:
     Attributes:
         borrower: the block with the copy.
         name: the parameter's name, the same in the entries of all its copies.
-        frozen: it is not trained, and so not sent.
+        frozen: the parameter is not trained, and so not sent.
     """
 
     owner: str
@@ -197,19 +197,19 @@ class Conditions:
     """The conditions under which a profile was measured; it is valid only for these.
 
     Attributes:
-        channels_last: the blocks ran in that memory format. In the other one, the times are only a guess.
+        channels_last: the blocks ran in that memory format. For the other format, the times are only a guess.
     """
 
     model: str
     batch: int
-    inputs: str  # of the first block, without the batch, e.g. "3x32x32"
+    inputs: str  # input shapes of the first block, without the batch dimension, e.g. "3x32x32"
     device: str
     precision: str
     channels_last: bool = False
 
     @property
     def shapes(self) -> tuple[tuple[int, ...], ...]:
-        """The shape of each input. Single spaces separate them in `inputs`, where a scalar's is empty.
+        """The shape of each input. Single spaces separate the shapes in `inputs`, where a scalar's shape is empty.
 
         >>> Conditions("m", 1, "3x8x8  4", "cpu", "float32").shapes
         ((3, 8, 8), (), (4,))
@@ -230,7 +230,7 @@ class ProfiledData:
         dtypes: the dtype of each input, such as "float32".
         places: the number of parallel text streams for a stateful language model, else 0.
         tied: the tied parameters of a model that the settings alone cannot rebuild; None for any other model.
-        batch_size: that of a pipeline, which a script may compute.
+        batch_size: the batch size of one pipeline, which a script may compute.
     """
 
     dtypes: tuple[str, ...]

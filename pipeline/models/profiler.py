@@ -1,7 +1,7 @@
 """Measure the time and memory of each block of a model, or load them from a profile (`profile_file.py`).
 
     images --> stem --> layer1.0 --> ... --> head      every block runs several times on the real output of the
-               F B      F B                  F B       previous one; its cost is the median forward and backward
+               F B      F B                  F B       previous block; its cost is the median forward and backward
 
 On a shared machine a core's speed can halve for seconds, which would distort some blocks and not others.
 `measure_passes` therefore goes through the model several times.
@@ -101,7 +101,7 @@ def profile_blocks(
 ) -> list[BlockCost]:
     """Measure the median forward and backward time, and the memory, of each block in training mode.
 
-    Blocks are built, measured and freed one at a time; a repeated one only computes its outputs.
+    Blocks are built, measured and freed one at a time; a repeated block only computes its outputs.
     The state of the random generators is preserved.
 
     Args:
@@ -128,7 +128,7 @@ def profile_blocks(
         saved_bytes, more = memory()
         copied = _bytes(tensors)  # `_memory` works on a copy of the inputs
         outputs, forward_s, backward_s, launch_s = _median_of(once, repeats=repeats, warmup=warmup)
-        if kernels:  # after the warm-up, which selects them
+        if kernels:  # measured after the warm-up, which selects the kernels
             more = max(more, peak_allocated_bytes(memory, device) - saved_bytes - copied)
         named = ((block.prefix + name, parameter) for name, parameter in built.named_parameters())
         owned = {name: parameter for name, parameter in named if name not in model.ties}
@@ -157,7 +157,7 @@ def _measure_blocks(
     loss: Callable[[Tensors], Tensor] | None,
     measure: Callable[..., tuple[Tensors, BlockCost]],
 ) -> list[BlockCost]:
-    """Pass `tensors` through the blocks; `measure` gives the outputs and cost of each that repeats no earlier one."""
+    """Pass `tensors` through the blocks; `measure` gives the outputs and cost of each block that is not a repeat."""
     costs: list[BlockCost] = []
     for index, built in enumerate(blocks):
         block = model.blocks[index]
@@ -213,7 +213,7 @@ def relative_spread(workers: Sequence[Sequence[Sequence[BlockCost]]]) -> float:
 
 
 def average_passes(passes: Sequence[Sequence[BlockCost]]) -> tuple[BlockCost, ...]:
-    """Combine passes: the sizes of the first, and each block's median time, scaled to add up to the mean pass.
+    """Combine passes: the first pass's sizes, and each block's median time, scaled to add up to the mean pass.
 
     Slow moments delay training too, but should not be attributed to the block that they happened to hit.
     """
@@ -253,13 +253,13 @@ def block_sizes(
 
 
 class SizeProbe:
-    """Measures each block's memory on up to three real samples, and extends it to any batch; all times are 0.
+    """Measures each block's memory on up to three real samples, and extrapolates to any batch; all times are 0.
 
     The bytes that are alive after each operation grow linearly with the input, but their peak does not: in a small
-    batch it is the weights' gradients, in a large one the logits. So the peak is taken after extending.
+    batch the peak is the weights' gradients, in a large batch the logits. So the peak is taken after extrapolating.
 
     Args:
-        sample_elements: the input elements of a long sample, to which the others of its batch may be padded.
+        sample_elements: the input elements of a long sample, to which the other samples of its batch may be padded.
     """
 
     def __init__(
@@ -277,7 +277,7 @@ class SizeProbe:
         self._measured: dict[int, tuple[list[BlockCost], dict[str, list[int]]]] = {}
 
     def sizes(self, batch: int, *, is_linear: bool = True) -> list[BlockCost]:
-        """Return the sizes for this many samples; unless memory `is_linear` in them, by running as many elements."""
+        """Return the sizes for this many samples; unless memory `is_linear` in them, run as many input elements."""
         if not is_linear:
             return self._measure(max(batch, round(batch * batch * self._sample_elements / self._elements(batch))))[0]
         if batch <= 3 and self._elements(batch) >= batch * self._sample_elements:
@@ -330,7 +330,7 @@ def _sizes_of_blocks(
     loss: Callable[[Tensors], Tensor] | None,
     histories: dict[str, list[int]] | None = None,
 ) -> list[BlockCost]:
-    """Return the blocks' sizes; `histories` gets the `LiveBytes.history` of each that is measured, by name."""
+    """Return the blocks' sizes; `histories` gets the `LiveBytes.history` of each measured block, by name."""
 
     def measure(
         block: Block, _: nn.Module, module: nn.Module, inputs: Tensors, finish: Callable[[Tensors], Tensor] | None
@@ -467,7 +467,7 @@ def _memory(
         saved_bytes = live.now
         gradients = [torch.ones_like(tensor) for tensor in ends]
         edges = list(map(get_gradient_edge, ends))
-        del ends  # autograd alone decides how long it needs them
+        del ends  # autograd alone decides how long it needs these tensors
         if edges:  # not autograd.grad, which the reentrant torch.utils.checkpoint refuses
             torch.autograd.backward(edges, gradients)
     for tensor in wanted:
@@ -531,7 +531,8 @@ def load_profile(
                 found.append(f"{name} {measured}, not {wanted}")
         return found
 
-    candidates = sorted(profile.all_devices, key=lambda entry: bool(differences(entry)))  # the first that fits, if any
+    # the first device that matches, if any
+    candidates = sorted(profile.all_devices, key=lambda entry: bool(differences(entry)))
     if mismatches := differences(candidates[0]):
         raise _mismatch(path, mismatches[0])
     measured_blocks = tuple((cost.name, cost.parameter_bytes) for cost in candidates[0].costs)

@@ -1,8 +1,8 @@
 """Find the Python state that a model's forward can change, and restore it.
 
 Besides the attributes of its modules, a forward reaches state through hooks, closures and globals. Objects of
-libraries are looked into only where they are a layer's data, such as the scales of quantised weights. Others, such as a
-log writer, may have threads of their own.
+libraries are inspected only where they are a layer's data, such as the scales of quantised weights. Other library
+objects, such as a log writer, may have threads of their own.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from torch import Tensor, nn
 from pipeline.core.program_code import add_to_program, is_users_file
 
 MAX_ITEMS = 10_000  # a longer container is data, such as a vocabulary
-MAX_DEPTH = 6  # references that are followed from a module or a function
-IDLE_COMPARISONS = 4  # after these many have found no change, a `_FlatState` is worth making
+MAX_DEPTH = 6  # longest chain of references that is followed from a module or a function
+IDLE_COMPARISONS = 4  # after this many comparisons have found no change, a `_FlatState` is worth making
 _SCALARS = frozenset({bool, int, float, str, bytes, type(None)})
 GENERATORS = (torch.Generator, random.Random, np.random.RandomState, np.random.Generator)
 _MEMBERS = ("_modules", "_parameters", "_buffers")
@@ -51,7 +51,7 @@ _HOLDERS = (dict, list, set, deque, Variable, CellType, *GENERATORS)
 
 
 class HolderKey(NamedTuple):
-    """Tells apart holders of the same name, such as a variable and the list in it. Tables and messages use its text.
+    """Distinguishes holders of the same name, such as a variable and the list in it. Tables and messages use `text`.
 
     >>> HolderKey("cache", 2).text, HolderKey.parse("cache #2").name, HolderKey.parse("cache").occurrence
     ('cache #2', 'cache', 1)
@@ -76,15 +76,15 @@ class Reachable:
     Args:
         code: name -> a function, such as the loss.
         functions: whether to follow hooks, closures and globals.
-        skip: modules that are not looked into.
-        libraries: also look into the objects of libraries that containers hold.
-        max_items: longer containers are not looked into.
+        skip: modules that are not inspected.
+        libraries: also inspect the objects of libraries that containers hold.
+        max_items: longer containers are not inspected.
 
     Attributes:
         holders: name -> a container, a variable, a closure cell or a random generator. A module's attributes have the
             module's path as their name, and its parameters, buffers and submodules the path with "._buffers" and so on.
         tensors, arrays, modules: id -> (name, object).
-        long_lists: likewise, the lists that are too long to be looked into.
+        long_lists: id -> (name, list), for the lists that are too long to be inspected.
     """
 
     def __init__(
@@ -105,7 +105,7 @@ class Reachable:
         self._functions = functions
         self._libraries = libraries
         self._max_items = max_items
-        self._data: set[int] = set()  # the ids of objects of libraries that are looked into
+        self._data: set[int] = set()  # the ids of the library objects that are inspected
         self._seen: set[object] = {id(part) for module in skip for part in module.modules()}
         modules = () if model is None else model.named_modules()
         pending = deque((name, part, 0) for name, part in modules)
@@ -125,7 +125,7 @@ class Reachable:
                         pending.append((inner_name, inner, depth + 1))
 
     def _visit(self, name: str, value: Any) -> Iterator[tuple[str, Any]]:
-        """Record an object, and yield those that it refers to."""
+        """Record an object, and yield the objects that it refers to."""
         if type(value) is Variable or isinstance(value, (CellType, *GENERATORS)):
             self._hold(name, value)
             if not isinstance(value, GENERATORS):
@@ -251,7 +251,7 @@ def is_ours(module: str | None) -> bool:
 
 
 def is_users_class(kind: type) -> bool:
-    """Whether a class is neither ours nor a library's."""
+    """Whether a class is neither heturun's nor a library's."""
     module = str(kind.__module__)
     if module == "__main__":
         return True
@@ -280,7 +280,7 @@ class PythonState:
         return {} if isinstance(self._holders[name], dict) else []
 
     def _differing(self, holders: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
-        """Yield those of the named holders that do not have the very objects that were saved."""
+        """Yield the named holders whose contents are not the identical objects that were saved."""
         for name, holder in holders.items():
             before = self._saved.get(name)
             if before is None:
@@ -291,10 +291,10 @@ class PythonState:
                 yield name, holder
 
     def changes(self, later: Mapping[str, Any] | None = None) -> dict[str, tuple[str, Any]]:
-        """Return what has changed: its full name -> (the name of its holder, its key in that or None).
+        """Return what has changed: its full name -> (the name of its holder, its key in the holder or None).
 
         Args:
-            later: the holders that have these names now. With it, a container that was replaced by an equal one has
+            later: the holders that have these names now. If given, a container that was replaced by an equal one has
                 not changed.
         """
         changed: dict[str, tuple[str, Any]] = {}
@@ -339,7 +339,7 @@ class _FlatState:
     """Compares all empty tables and plain dicts of a `PythonState` at once, without a loop in Python.
 
     Attributes:
-        others: the holders that it leaves out.
+        others: the holders that `is_unchanged` does not compare.
     """
 
     def __init__(self, holders: Mapping[str, Any], saved: Mapping[str, Any]) -> None:
@@ -369,7 +369,7 @@ def _keys_and_values(dicts: list[dict[Any, Any]]) -> Iterator[Any]:
 
 
 def _builtin_of(container: Any) -> Any:
-    """Return the built-in class whose methods read a container. A subclass's own may load or compute its items."""
+    """Return the built-in class whose methods read a container. A subclass's methods may load or compute its items."""
     kind = type(container)
     if kind in _TABLES:
         return kind
@@ -447,7 +447,7 @@ def _equal(one: Any, other: Any, *, by_name: bool = False) -> bool:
 
 
 class _GeneratorState:
-    """The state of a random generator of torch, NumPy or `random`; `text` compares it."""
+    """The state of a random generator of torch, NumPy or `random`; states are compared by their `text`."""
 
     def __init__(self, generator: Any) -> None:
         state: Any

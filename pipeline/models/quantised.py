@@ -4,7 +4,7 @@
     4 bits    uint8 (values / 2, 1)    weight.absmax, weight.quant_map, weight.quant_state.bitsandbytes__nf4 ...
     int8      int8 (out, in)           SCB, weight_format
 
-The scales are neither parameters nor buffers, so whatever copies, moves, frees or loads a weight must see to them too.
+The scales are neither parameters nor buffers, so whatever copies, moves, frees or loads a weight must handle them too.
 bitsandbytes is imported only to quantise.
 """
 
@@ -37,7 +37,7 @@ SCALE_KEYS = (
     *(f"weight.quant_state.bitsandbytes__{kind}" for kind in ("nf4", "fp4")),
     *("SCB", "weight_format"),
 )
-SLICE = 1 << 21  # values that are quantised to 4 bits at a time, which takes 14 bytes for each on a CPU
+SLICE = 1 << 21  # values that are quantised to 4 bits at a time, which takes 14 bytes per value on a CPU
 NESTED_BLOCK = 256  # scales per block under double quantisation
 
 
@@ -86,7 +86,7 @@ class Attached(NamedTuple):
 
     @property
     def is_alias(self) -> bool:
-        """Whether it is the parameter's own memory, to which an int8 layer keeps a second reference."""
+        """Whether the tensor is the parameter's own memory, to which an int8 layer keeps a second reference."""
         return self.key == "CB"
 
 
@@ -170,7 +170,7 @@ def put_scales(model: nn.Module, state: Mapping[str, Tensor], prefix: str = "") 
 
 
 def set_scales(layer: Any, scales: Mapping[str, Tensor]) -> None:
-    """Give a layer these scales, in new objects: a shallow copy of the layer shares the present ones."""
+    """Give a layer these scales, in new objects: a shallow copy of the layer shares the existing objects."""
     weight = layer.weight
     if _is_int8(layer):
         layer.state = copy.copy(layer.state)
@@ -193,7 +193,7 @@ class Quantisation(NamedTuple):
 
     Attributes:
         kind: "nf4", "fp4" or "int8".
-        transposed: whether it is stored as (in, out), like that of GPT-2's Conv1D.
+        transposed: whether the weight is stored as (in, out), like the weight of GPT-2's Conv1D.
         nested: whether the scales are quantised too.
     """
 
@@ -245,7 +245,7 @@ def dequantised_entries(entries: Entries) -> Tensor:
 
 
 def quantisation_of(layer: Any) -> tuple[Quantisation, torch.Size, torch.dtype]:
-    """Return how a layer's weight is quantised, and the shape and dtype that it has before."""
+    """Return how a layer's weight is quantised, and its shape and dtype before quantisation."""
     transposed = getattr(layer, "source_cls", nn.Linear).__name__ == "Conv1D"
     shape = torch.Size((layer.out_features, layer.in_features)[:: -1 if transposed else 1])
     if _is_int8(layer):
@@ -288,7 +288,7 @@ def quantise_on_meta(layer: Any, dtype: torch.dtype) -> None:
 
 
 def warn_if_mostly_unquantised(model: nn.Module) -> None:
-    """Warn, once, if bitsandbytes has left most frozen bytes as they are. Embeddings and heads always stay so."""
+    """Warn, once, if bitsandbytes has left most frozen bytes unquantised, apart from embeddings and heads."""
     packed = {id(layer.weight): layer.weight.nbytes for _, layer in quantised_layers(model)}
     if not packed:
         return

@@ -12,7 +12,7 @@ A *unit* is a submodule that is never split, such as a transformer layer (`units
 or, outside units, a torch function that draws random numbers or reads a weight, a floating-point input or the result of
 an event. Everything else (masks, positions, rotary tables) each stage computes for itself from the integer inputs.
 
-    intercept.py  hands the calls of units to a handler, for the length of one forward
+    intercept.py  hands the calls of units to a handler, for the duration of one forward
     run.py        replays, computes and records events; `tape.py` is their format
     shell.py      the model as one stage sees it
     released.py   the weights of other stages

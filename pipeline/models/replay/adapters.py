@@ -1,8 +1,8 @@
 """Initialise the adapters of a peft model whose base weights are read after peft has wrapped it.
 
 On the meta device, new adapters have no values. So once a base layer has been read, peft wraps it a second time, and
-the model's adapter takes the values of that new one. This serves every method and setting alike, also those that look
-at the base weight, as DoRA does. An adapter that has values takes only those that follow from the base weight.
+the model's adapter takes the values of the new adapter. This serves every method and setting, also those that read the
+base weight, as DoRA does. An adapter that already has values takes only the values that follow from the base weight.
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ from pipeline.models.replay.units import copy_modules
 from pipeline.models.tensor_subclasses import flattened
 
 REMEDY = "build this model with its weights, as from_pretrained does, or give init= weights that include the adapter"
-SAME_VALUE = 1e-2  # the relative difference between two devices' results, in 16 bits
+SAME_VALUE = 1e-2  # largest relative difference between two devices' results, in 16 bits
 
 
 class Adapter(NamedTuple):
     """One adapter of one layer.
 
     Attributes:
-        tuner: the `LoraModel` or the like that has made it.
-        path: of the layer, in the tuner's model.
-        parameters: by their names in the layer.
+        tuner: the `LoraModel` or the like that has made the adapter.
+        path: the layer's path in the tuner's model.
+        parameters: the adapter's parameters, by their names in the layer.
     """
 
     tuner: Any
@@ -45,7 +45,7 @@ class Adapter(NamedTuple):
     parameters: dict[str, nn.Parameter]
 
     def initialise(self, missing: Collection[int], seed: int) -> None:
-        """Give those of its parameters whose ids are `missing` their values, which depend on `seed` and their names.
+        """Initialise the parameters whose ids are in `missing`; their values depend on `seed` and their names.
 
         Raises:
             UserError: peft cannot do so without changing the base layer.
@@ -68,7 +68,7 @@ class Adapter(NamedTuple):
         more = {"parameter_name": self.layer.parameter_name} if hasattr(self.layer, "parameter_name") else {}
         seed = block_seed(seed, zlib.crc32(f"{self.path}.{self.name}".encode()))
         with explained(self._failure, REMEDY), seeded(seed), torch.device("cpu"), warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # peft has given them once
+            warnings.simplefilter("ignore")  # peft has given these warnings once already
             self.tuner._create_and_replace(config, self.name, base, key, parent, current_key=self.path, **more)
             values = {name: parent.get_parameter(f"{key}.{name}").detach() for name in self.parameters}
         if checksum(flattened(base.state_dict())) != before:
@@ -76,7 +76,7 @@ class Adapter(NamedTuple):
         return values
 
     def loses_its_base(self, replaced: Collection[int]) -> bool:
-        """Whether it has values, and the tensors with the `replaced` ids include its base layer's but not its own."""
+        """Whether the adapter has values, and the `replaced` ids include its base layer's tensors but not its own."""
         base = list(self.layer.get_base_layer().parameters())
         if any(tensor.is_meta for tensor in (*base, *self.parameters.values())):
             return False
@@ -91,7 +91,7 @@ class Adapter(NamedTuple):
 class DerivedValues:
     """The parameters that peft has computed from base weights which are about to be replaced, as DoRA's magnitudes.
 
-    They are those that a new adapter would have too, which random and trained ones are not.
+    They are recognised by having the same values in a new adapter, which random and trained parameters do not.
     """
 
     def __init__(self, adapters: Iterable[Adapter]) -> None:
@@ -106,7 +106,7 @@ class DerivedValues:
                 self._derived.append((adapter, derived))
 
     def update(self) -> None:
-        """Compute them again, from the new base weights."""
+        """Compute these parameters again, from the new base weights."""
         for adapter, before in self._derived:
             for name, value in adapter.new_values(seed=0).items():
                 if name in before and not torch.equal(value, before[name]):
@@ -141,7 +141,7 @@ def adapters_of(model: nn.Module) -> Iterator[Adapter]:
 
 
 def _tuners_of(model: nn.Module) -> Iterator[Any]:
-    """Yield the model's tuners, and stand-ins for those that `add_adapter` has used and discarded."""
+    """Yield the model's tuners, and stand-ins for the tuners that `add_adapter` has used and discarded."""
     peft = sys.modules.get("peft.tuners.tuners_utils")
     if peft is None:
         return

@@ -22,7 +22,7 @@ from pipeline.models.nested import Node
 from pipeline.models.replay.rows import LONGEST_SHAPE, Rows
 from pipeline.models.replay.structure import Described, Known, rebuild
 
-Loss = Callable[[Any, Any], Any]  # (model, batch) -> a scalar mean, or (that, {name: mean})
+Loss = Callable[[Any, Any], Any]  # (model, batch) -> a scalar mean, or (loss, {name: mean})
 _LABEL_KEYS = ("label", "labels")
 
 
@@ -63,7 +63,7 @@ class BatchFormat:
         self.example: Tensors = tuple(tensor.detach().cpu() for tensor in described.tensors)
         self._tree = described.tree
         self._paths = described.paths
-        self._text = json.dumps(described.tree)  # unlike the tree, it tells 1 from 1.0 and True
+        self._text = json.dumps(described.tree)  # unlike the tree, the text distinguishes 1 from 1.0 and True
         self._read: Callable[[int], Any] = _no_batch
         self._singles: Callable[[], Iterable[Any]] = tuple
         self._samples: dict[int, Tensors] = {}
@@ -89,7 +89,7 @@ class BatchFormat:
 
     @property
     def longest(self) -> int:
-        """The elements of the longest of some samples, to which its micro-batch may be padded; 0 if unknown."""
+        """The number of elements in the longest probed sample, to which a micro-batch may be padded; 0 if unknown."""
         if self._longest is None:
             self._longest = 0
             with suppress(Exception):  # training reports what cannot be read, and `collate` may need several samples
@@ -108,7 +108,7 @@ class BatchFormat:
             any_form: accept a batch that has no tensor where the example has one.
 
         Raises:
-            UserError: it is of another kind than the example, or holds a value that cannot be described.
+            UserError: the batch is of another kind than the example, or holds a value that cannot be described.
         """
         described = Described(batch, self._known)
         if json.dumps(described.tree) == self._text:
@@ -139,7 +139,7 @@ class BatchFormat:
     def sample(self, size: int) -> Tensors:
         """Return a flat batch of `size` samples on the CPU, the same at every call.
 
-        Without real data, the example's samples are repeated; if they cannot be told apart, it is the example itself.
+        Without real data, the example's samples are repeated; if they cannot be separated, the example is returned.
         """
         if size not in self._samples:
             real = self._read(size)
@@ -153,12 +153,12 @@ class BatchFormat:
         if samples is None or not samples.divisible or not samples.size:
             return self.example
         if samples.size > LONGEST_SHAPE and any(tensor.shape == (samples.size,) * 2 for tensor in self.example):
-            return self.example  # the rows may be nodes, and this their adjacency matrix
+            return self.example  # the rows may be nodes, and the square tensor their adjacency matrix
         return self.flatten(rows.select(samples.size, [index % samples.size for index in range(size)]))
 
 
 def count_elements(batch: Tensors) -> int:
-    """Return the elements of a flat batch, without its description."""
+    """Return the number of elements in a flat batch, without its description."""
     return sum(tensor.numel() for tensor in batch if not is_host_data(tensor))
 
 
@@ -194,7 +194,7 @@ def default_loss(model: nn.Module, batch: Any) -> Tensor:
     try:
         output = model(**batch)
     except ValueError as error:
-        if "no padding token is defined" not in str(error):  # of transformers' decoders that classify texts
+        if "no padding token is defined" not in str(error):  # an error of transformers' decoders that classify texts
             raise
         raise UserError(
             "the model finds the end of each text by config.pad_token_id, which is None; set "
@@ -235,7 +235,7 @@ def loss_and_metrics(result: Any) -> tuple[Tensor, dict[str, Tensor]]:
     """Split the result of a loss function into the loss and its further values, all scalar tensors.
 
     Raises:
-        UserError: it is something else.
+        UserError: the result has another form.
     """
     has_metrics = isinstance(result, tuple) and len(result) == 2 and isinstance(result[1], Mapping)
     loss, metrics = result if has_metrics else (result, {})

@@ -41,11 +41,11 @@ class Recipe:
     """Everything needed to build and run the blocks of one model; all its blocks share it.
 
     Attributes:
-        template: the user's own module, or a private copy whose parameters share their memory with that.
+        template: the user's own module, or a private copy whose parameters share their memory with that module.
         in_place: whether stages train `template` itself. Otherwise each instance is a copy of it.
         stored: the initial values of parameters, which are read when their block is built for training.
         example: the flat batch that was traced, under `conditions`.
-        needs_full_microbatch: whether that is a real micro-batch, since the forward fails on the small example.
+        needs_full_microbatch: whether `example` is a real micro-batch, since the forward fails on the small example.
         checks: whether the stages are to be compared with the whole model before they train.
         head: whether the head and the loss are computed in chunks.
         cleanup: undoes what the stages have done to the modules, other than training them.
@@ -90,7 +90,7 @@ class Recipe:
         return ReplayBlock(instance, index)
 
     def chunk_loss(self) -> str | None:
-        """Compute the head and the loss in chunks from now on, or return why not. Call it before stages are built."""
+        """Chunk the head and the loss from now on, or return why that is impossible. Call it before building stages."""
         if self._inspected.is_compiled:
             self.head.path = None
             self.head.obstacle = "the model or the loss function is compiled"
@@ -139,7 +139,7 @@ class Recipe:
 
 
 class Instance(ModuleTree):
-    """A module tree on which blocks are built: those of one worker, or all of them.
+    """A module tree on which blocks are built: either one worker's blocks, or all blocks.
 
     Attributes:
         loaded: the origins of the frozen parameters that were read, by each of their names.
@@ -170,13 +170,13 @@ class Instance(ModuleTree):
                 empty = {id(tensor) for tensor in adapter.parameters.values() if tensor.is_meta} & missing
                 if empty:
                     unread = {id(tensor) for tensor in adapter.layer.parameters() if tensor.is_meta}
-                    self._read(unread)  # if in another block
+                    self._read(unread)  # the base layer may be in another block
                     adapter.initialise(empty, self._seed)
         self._built.add(block)
         report_progress()
 
     def _read(self, parameters: Collection[int | str]) -> None:
-        """Read those of the parameters with these ids that are stored; a quantised one is quantised at once."""
+        """Read the stored parameters among these ids; a quantised weight is quantised at once."""
         if not parameters:
             return
         done: dict[int | str, Loaded] = {}
@@ -200,7 +200,7 @@ class Instance(ModuleTree):
     def place(self, device: torch.device, stages: Sequence[int]) -> None:
         """Release the state of the blocks that were not built, and move what every stage uses to `device`.
 
-        That is the buffers outside the state dict, and whatever the model or the loss keeps on another GPU.
+        Every stage uses the buffers outside the state dict, and whatever the model or the loss keeps on another GPU.
 
         Args:
             stages: the stage of each block.
@@ -209,7 +209,7 @@ class Instance(ModuleTree):
         done = self.identities(self._built)
         vars(self.recipe).pop("_inspected", None)
         if self.recipe.in_place:
-            self.recipe.stored = {}  # the model has them now
+            self.recipe.stored = {}  # the model has the stored values now
         locations = []
         for block in sorted(set(range(len(stages))) - self._built):
             for name in self.names(block):
@@ -248,11 +248,11 @@ class Instance(ModuleTree):
     def outer_state(self) -> dict[str, tuple[nn.Module, str]]:
         """Return full name -> (module, attribute) of the state outside the units that every stage has.
 
-        That is extra state, which the last stage stores, and the user's non-persistent buffers.
+        This is the extra state, which the last stage stores, and the user's non-persistent buffers.
         """
         state: dict[str, tuple[nn.Module, str]] = {}
         for path, module in self.outer_modules.items():
-            is_table = type(module).__module__.startswith(("transformers.", "timm.", "diffusers."))  # of positions
+            is_table = type(module).__module__.startswith(("transformers.", "timm.", "diffusers."))  # position tables
             keys = [] if is_table else sorted(module._non_persistent_buffers_set)
             if has_extra_state(module):
                 keys.append(EXTRA_STATE)
@@ -260,7 +260,7 @@ class Instance(ModuleTree):
         return state
 
     def follow_shapes(self, shapes: Mapping[str, Sequence[int]]) -> None:
-        """Give the buffers of other stages these shapes, which a forward may ask for; and whether they are None."""
+        """Give the buffers of other stages these shapes, since a forward may check a shape, or test for None."""
         built_names = {name for block in self._built for name in self.names(block)}
         for name, home in self.homes.items():
             if (
@@ -299,7 +299,7 @@ class ReplayBlock(nn.Module):
         self._replay_instance = instance
         self._replay_index = index
         self._replay_segment: Segment | None = None  # for running this block by itself
-        self.gradient_checkpointing = instance.plan.recomputes  # as `forward_code.may_recompute` looks for it
+        self.gradient_checkpointing = instance.plan.recomputes  # `forward_code.may_recompute` looks for this attribute
         model = instance.model
         contents = instance.plan.contents[index]
         for path in contents.units:
@@ -325,7 +325,7 @@ class ReplayBlock(nn.Module):
 
     @override
     def _apply(self, *args: Any, **kwargs: Any) -> Any:
-        self._replay_segment = None  # it is bound to a device
+        self._replay_segment = None  # a segment is bound to a device
         return super()._apply(*args, **kwargs)  # type: ignore[no-untyped-call]
 
 
@@ -398,7 +398,7 @@ def _plainly(unit: Unit, call: Callable[[], Any]) -> Any:
 
 
 class Segment:
-    """Runs consecutive blocks in one forward of the model; if that is all of them, nothing is replayed.
+    """Runs consecutive blocks in one forward of the model; if these are all blocks, nothing is replayed.
 
     Args:
         compute: runs the calls of the units that are computed here.
@@ -463,7 +463,7 @@ class Segment:
         return [unit for path, unit in units.items() if path in unit_paths or self._shell is None]
 
     def compute_with(self, compute: Compute) -> None:
-        """Run the calls of these units through `compute` from now on."""
+        """Run the calls of this segment's units through `compute` from now on."""
         self._compute = compute
         if self._shell is not None:
             self._shell.compute = compute

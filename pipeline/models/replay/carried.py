@@ -1,7 +1,7 @@
 """Find the attributes through which one part of a forward passes values to another, or to the next forward.
 
-Code outside the units runs on its own stage and again on every later one, but not on earlier ones. A unit's code runs
-on one stage only. So a cut must not separate a read of an attribute from the write that it depends on, unless the
+Code outside the units runs on its own stage and again on every later stage, but not on earlier stages. A unit's code
+runs on one stage only. So a cut must not separate a read of an attribute from the write that it depends on, unless the
 reader's stage repeats that write.
 """
 
@@ -23,7 +23,7 @@ class Access(NamedTuple):
     """A read of an attribute, or an assignment to it.
 
     Attributes:
-        unit: the unit that makes it; None for code outside the units.
+        unit: the unit that makes the access; None for code outside the units.
         is_repeated: whether later stages make this assignment too.
     """
 
@@ -46,13 +46,13 @@ class AttributeWatch:
         homes = {name: name.rpartition(".") for name in names}
         self._names = {(id(modules[path]), key): name for name, (path, _, key) in homes.items() if path in modules}
         self.accesses = defaultdict[str, list[Access]](list)
-        self.values: dict[str, Any] = {}  # the last that were assigned
+        self.values: dict[str, Any] = {}  # the value that was last assigned to each attribute
         self._at_start = {
             name: vars(modules[path]).get(key) for name, (path, _, key) in homes.items() if path in modules
         }
 
     def is_put_back(self, name: str) -> bool:
-        """Whether the forward has only wrapped a method for a while, and so leaves the next one nothing in it."""
+        """Whether the forward has only wrapped a method temporarily, and so passes nothing to the next forward."""
         method = self._at_start.get(name)
         return callable(method) and self.values.get(name) is method
 
@@ -97,7 +97,7 @@ def dependencies(name: str, accesses: list[Access], *, is_put_back: bool = False
     spans = []
     is_carried = False
     write = next((earlier for earlier in reversed(accesses) if earlier.is_write), None)
-    from_before = True  # whether `write` is that of the previous forward
+    from_before = True  # whether `write` belongs to the previous forward
     if write is not None:
         for access in accesses:
             if access.is_write:

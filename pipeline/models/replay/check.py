@@ -1,4 +1,4 @@
-"""Compare a model in stages with the whole one, on the example, before it trains.
+"""Compare a model in stages with the whole model, on the example, before it trains.
 
 Both run two training forwards in a row, and one in evaluation mode, with the same dropout masks. The losses and the
 results of all units must agree. No backward runs, since that would need all activations at once. Instead the paths
@@ -35,12 +35,12 @@ from pipeline.models.replay.units import COPY_REMEDY
 from pipeline.models.tensor_access import tensors_in
 from pipeline.torch_internals import DisableTorchFunction, has_storage
 
-TOLERANCE = 1e-4  # of a value's norm, as are the next two
+TOLERANCE = 1e-4  # relative to a value's norm, as are the next two tolerances
 TF32_TOLERANCE = 1e-2
 HALF_TOLERANCE = 5e-2
-NOISE = 10  # times the difference between two runs of the whole model is tolerated too, up to HALF_TOLERANCE
+NOISE = 10  # this multiple of the difference between two runs of the whole model is tolerated, up to HALF_TOLERANCE
 FOLD = 251  # values compared per result; a prime, so that a row, which may sum to 0, is spread over them
-PRIME = 2**61 - 1  # paths are counted modulo this
+PRIME = 2**61 - 1  # modulus of the path counts
 REMEDY = (
     "let its layers pass values only as arguments and results, and draw random numbers with torch; or give a "
     "--partition that keeps these layers together"
@@ -68,13 +68,13 @@ def check_cut(recipe: Recipe, starts: Sequence[int], *, original: nn.Module | No
     """Run the model whole, and in stages that begin with the blocks `starts`.
 
     Args:
-        original: the module that the recipe's is a copy of; it is the reference.
+        original: the module that the recipe's template is a copy of; it is the reference.
 
     Returns:
         The error with which the stages fail in evaluation mode, if they do.
 
     Raises:
-        UserError: they fail in training mode.
+        UserError: the stages fail in training mode.
     """
     compare = partial(_compare, recipe, starts, original)
     compare(training=True)
@@ -152,7 +152,7 @@ def _forward(trial: Trial, segment: Segment, inputs: Tensors, reseed: Callable[[
     reseed(0)
     with trial.forward(), without_collectives(segment.instance.plan.is_traced):
         outputs = segment(trial.on_device(inputs), UnitSeeds(reseed))
-        return tuple(output if is_host_data(output) else output.clone() for output in outputs)  # one may be a weight
+        return tuple(output if is_host_data(output) else output.clone() for output in outputs)  # may be a weight
 
 
 def _reseed(trial: Trial, forward: int, unit: int) -> None:
@@ -230,7 +230,7 @@ def _result_errors(expected: Outcome, actual: Outcome) -> Iterator[tuple[str, fl
 
 
 def relative_error(expected: Tensor, actual: Tensor) -> float:
-    """Return the norm of the difference over that of `expected`; infinity for other shapes, or NaN in one only."""
+    """Return |actual - expected| / |expected| in the L2 norm; infinity if the shapes differ, or only one has a NaN."""
     expected = expected.cpu()
     actual = actual.cpu()
     if expected.shape != actual.shape or bool(expected.isnan().any() != actual.isnan().any()):
@@ -265,13 +265,14 @@ def check_copy_is_private(recipe: Recipe, original: nn.Module, *, threads: bool)
     In `threads`, a hook must also not change what all copies share with the loss, or an object that was copied with it.
 
     Raises:
-        UserError: it does.
+        UserError: the copy or a hook makes such a change.
     """
     copy = recipe.module()
     of_copy = Reachable(copy)
     of_loss = Reachable(None, {"loss": recipe.loss})
     modules = {id(vars(part)) for part in original.modules()} | {id(part._buffers) for part in original.modules()}
-    of_code = _holder_ids(of_copy) - _holder_ids(Reachable(copy, functions=False))  # reached by hooks and closures
+    # state that only hooks and closures reach
+    of_code = _holder_ids(of_copy) - _holder_ids(Reachable(copy, functions=False))
     shared = _holder_ids(of_copy) & _holder_ids(of_loss) | of_code - _holder_ids(Reachable(original))
     reachable = Reachable(copy, {"loss": recipe.loss})
     ids = modules | shared if threads else modules

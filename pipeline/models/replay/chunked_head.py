@@ -50,11 +50,11 @@ def whole_logit_bytes(model: nn.Module, batch: Tensors) -> int:
 
 
 class ChunkedHead:
-    """Whether the loss of a model is computed in chunks; all its ways of being cut share this.
+    """Whether the loss of a model is computed in chunks; all cuts of the same model share this object.
 
     Attributes:
-        path: that of the head, once it is chunked.
-        obstacle: why it cannot be, once that has been tried.
+        path: the path of the head, once it is chunked.
+        obstacle: why the head cannot be chunked, once that has been tried.
     """
 
     def __init__(self) -> None:
@@ -70,7 +70,7 @@ class ChunkedHead:
         return self.path is not None and f"{self.path}.".startswith(f"{unit.path}.")
 
     def switch_on(self, model: nn.Module, loss: Loss, batches: BatchFormat, conditions: Conditions) -> None:
-        """Set `path` or `obstacle`, unless one is set."""
+        """Set `path` or `obstacle`, unless one of them is set already."""
         if self.path is not None or self.obstacle is not None:
             return
         head = find_head(model)

@@ -14,7 +14,7 @@ WEIGHT = "loss_weight"  # the key of the sum of the weights
 
 
 class WeightedMean:
-    """Weights each micro-batch's means by what they are means of, so that an update equals that of the whole batch.
+    """Weights each micro-batch's means by their token or sample count, so that an update equals the whole batch's.
 
     outputs: (loss, *metrics), all scalar means. targets: (weights (batch,),), whose sum is the number of tokens or
     samples that the micro-batch's loss is a mean of.

@@ -36,7 +36,7 @@ from pipeline.models.shared import with_all_ties
 
 logger = get_logger(__name__, rank_zero_only=True)
 
-MAX_CHECKED_STAGES = 16  # while the partition is unknown; the stages that train are checked again
+MAX_CHECKED_STAGES = 16  # limit while the partition is unknown; the stages that train are checked again
 REMEDY = "if a plain loop runs it, train it on one stage"
 
 
@@ -46,14 +46,14 @@ class CutOptions:
 
     Attributes:
         in_place: train the module itself, and not a copy.
-        split: find the possible cuts. Otherwise the model is one block, and nothing about it is refused.
-        splits_later: a relaunch may split the model, so `in_blocks` must find the cuts that it would.
+        split: find the possible cuts. Otherwise the model is one block, and no model is rejected as uncuttable.
+        splits_later: a relaunch may split the model, so `in_blocks` must find the cuts that the relaunch would.
         levels: split levels of layers too; see `find_units`.
         evaluates: whether the model may be evaluated.
         check: compare the stages with the whole model before they train.
         checks_now: for a copy: compare it with the original here, and also in stages if `partition_unknown`.
         threads: whether the workers will be threads of this process.
-        microbatch_size: that of a real batch, which is tried if the model fails on the small example.
+        microbatch_size: the size of a real micro-batch, which is tried if the model fails on the small example.
         max_logit_bytes: chunk the loss from the first trial on, if the example's logits would need this much.
         find_plan: may supply the plan without a trace. It gets the function that traces, the model, the loss, the
             conditions, and all else that the plan depends on.
@@ -132,10 +132,10 @@ def cut(
 
     Args:
         example: a small batch, or its `BatchFormat`: a dict of tensors, (input, label), or whatever `loss` takes.
-        loss: (model, batch) -> a scalar mean, or (that, {name: mean}). By default `model(**batch).loss` for a dict,
+        loss: (model, batch) -> a scalar mean, or (loss, {name: mean}). By default `model(**batch).loss` for a dict,
             and the cross-entropy for (input, label).
         stored: the initial values of parameters and buffers. A parameter is read when its block is built for training;
-            until then, trials use stand-ins for those on the meta device.
+            until then, trials use stand-ins for the parameters on the meta device.
 
     Raises:
         UserError: the model cannot be cut.
@@ -205,7 +205,7 @@ def _cut(
         question = (options.split, options.levels, options.evaluates, head.path, batches.form(), samples)
         return options.find_plan(partial(trace, example, conditions), template, loss, conditions, question)
 
-    # One block needs a trial only for the names of the loss function's further values, and on a GPU but the first.
+    # One block needs a trial only for the names of the loss function's further values, and on any GPU but the first.
     if options.split or loss is not default_loss or options.conditions.device.index:
         what = f"{name} cannot be traced" + (" without its weights" if stored else "")
         remedy = "build it with its weights" if stored else REMEDY
@@ -220,7 +220,7 @@ def _cut(
         plan = single_block(template)
         example = batches.example
         conditions = options.conditions
-    if plan.problem_type and options.in_place:  # only the last stage would note it, and any rank may save the config
+    if plan.problem_type and options.in_place:  # only the last stage would set it; any rank may save the config
         vars(template.config)["problem_type"] = plan.problem_type
     recipe = Recipe(
         template=template, in_place=options.in_place, plan=plan, batches=batches, loss=loss, stored=stored,

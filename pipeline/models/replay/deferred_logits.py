@@ -5,7 +5,7 @@
     F.cross_entropy(logits, labels)       -> computed in chunks from `hidden` and the head's weight
     any other function                    -> the real logits are computed, and used from then on
 
-So the result is the model's own, whatever it does with its logits; only the saving depends on that.
+So the result is the model's own, whatever it does with its logits; only the memory saving depends on what it does.
 """
 
 from __future__ import annotations
@@ -42,11 +42,11 @@ _CROSS_ENTROPY = inspect.signature(F.cross_entropy)
 
 @dataclass
 class LogitUses:
-    """What has become of the logits.
+    """How a forward has used the deferred logits.
 
     Attributes:
         losses: the sum of each loss that was computed in chunks; NaN for a mean of no labels.
-        whole: why logits were computed whole, each time.
+        whole: for each time that the full logits were computed, the reason.
     """
 
     losses: list[Tensor] = field(default_factory=list)
@@ -70,7 +70,7 @@ def why_not_bare(head: nn.Module) -> str | None:
 
 @contextmanager
 def deferring_logits(head: nn.Module | None) -> Iterator[LogitUses]:
-    """Make `head` return `DeferredLogits`, if it is a bare `nn.Linear`. Any that outlive the body are computed."""
+    """Make `head` return `DeferredLogits`, if it is a bare `nn.Linear`. Logits that outlive the body are computed."""
     uses = LogitUses()
     if head is None or why_not_bare(head) is not None:
         yield uses
@@ -117,7 +117,7 @@ class _HeadCall:
         self.uses = uses
         self.has_graph = torch.is_grad_enabled()
         self.steps: list[tuple[int, Callable[[Tensor], Tensor]]] = []  # (number of the input, function)
-        self.values: list[Tensor] = []  # of all results by number, once they are computed
+        self.values: list[Tensor] = []  # the real value of each result, by number, once they are computed
 
     def defer(self, hidden: Tensor, axis: int, dtype: torch.dtype) -> DeferredLogits:
         """Return the logits of `hidden`, whose features are along `axis`, as the result of the last step."""
@@ -129,7 +129,7 @@ class _HeadCall:
         return logits
 
     def compute(self, reason: str) -> list[Tensor]:
-        """Return the real values of all results, which share memory as they would have."""
+        """Return the real values of all results, which share memory as they would without deferring."""
         if not self.values:
             self.uses.whole.append(reason)
             with torch.set_grad_enabled(self.has_graph), torch.autocast(self.hidden.device.type, enabled=False):
@@ -191,7 +191,7 @@ class DeferredLogits(Tensor):
 
 
 def _rearranged(logits: DeferredLogits, function: Any, args: Any, kwargs: Any) -> DeferredLogits | None:
-    """Apply a function that leaves each token's logits as they are; return None for any other."""
+    """Apply a function that leaves each token's logits as they are; return None for any other function."""
     name = function_name(function)
     call = logits.call
     hidden = logits.hidden
@@ -227,7 +227,7 @@ def _rearranged(logits: DeferredLogits, function: Any, args: Any, kwargs: Any) -
 
 
 def _selects_tokens(index: Any, leading: int) -> bool:
-    """Whether an index of a tensor with `leading` dimensions before its last keeps that one whole and last."""
+    """Whether an index keeps a tensor's last dimension whole and last; `leading` dimensions come before it."""
     items = index if isinstance(index, tuple) else (index,)
     if items and isinstance(items[-1], slice) and items[-1] == slice(None):
         return True

@@ -1,4 +1,4 @@
-"""The splitter's error for which `fit` has one more remedy than a program under --split."""
+"""`CannotCut`, the splitter's error. It offers a caller of `fit` one more remedy than a program under --split."""
 
 from __future__ import annotations
 

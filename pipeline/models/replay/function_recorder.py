@@ -1,4 +1,4 @@
-"""Run another function of the model than its loss through the stages, although that may fail.
+"""Run a function of the model other than its loss through the stages, although that may fail.
 
 The function was never traced, so it may take a path that the stages cannot follow. A stage on which it fails passes an
 empty message on, so that the program ends as usual and the caller can try another way.
@@ -23,7 +23,7 @@ class FunctionRecorder(OutputRecorder):
     """Collects what `function` returns for each micro-batch, of a model whose loss has no further values.
 
     Attributes:
-        results: in host memory, on the last stage.
+        results: what `function` has returned, in host memory, on the last stage.
     """
 
     def __init__(self, function: Loss, device: torch.device, *, needs_outputs: bool) -> None:
@@ -35,7 +35,7 @@ class FunctionRecorder(OutputRecorder):
     def call(self, loss: Loss, model: nn.Module, batch: Any) -> Any:
         assert self._function is not None
         result = self._function(model, batch)
-        # Copied while the replay still watches, which refuses a tensor whose value is on another stage.
+        # Copy while the replay is still active, so that it rejects a tensor whose value is on another stage.
         self.results.append(tree_map_only(Tensor, lambda tensor: tensor.detach().to("cpu", copy=True), result))
         return self._zero()
 

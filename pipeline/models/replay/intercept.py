@@ -1,6 +1,6 @@
-"""Intercept the calls of a model's units for the length of one forward, and seed each unit.
+"""Intercept the calls of a model's units for the duration of one forward, and seed each unit.
 
-The modules stay the user's own. Nothing of an interception is in them between two forwards, or while they compute.
+The modules stay the user's own. An interception leaves nothing in them between two forwards, or while they compute.
 
 A stage cannot run a copy of the model instead, since closures, hooks and optimisers do not follow a copy.
 """
@@ -22,7 +22,7 @@ from pipeline.core import patches
 Handler = Callable[["Unit", Callable[..., Any], Any, Any], Any]  # (unit, function, args, kwargs) -> result
 Compute = Callable[["Unit", Callable[[], Any]], Any]  # runs a unit's call, and may act before and after it
 _CALL = "_compiled_call_impl"  # torch.nn.Module.__call__ prefers this attribute of an instance
-_OWN_CALL = "_intercepted_call"  # its counterpart for a class with a `__call__` of its own
+_OWN_CALL = "_intercepted_call"  # the counterpart of `_CALL` for a class with a `__call__` of its own
 INTERCEPTED = (_CALL, _OWN_CALL, "forward")  # the attributes that an interception overrides
 _ABSENT = object()
 
@@ -42,7 +42,7 @@ class Unit:
         self.call: Callable[..., Any] = module
         self._call = partial(dispatch, self, False)
         self._forward = partial(dispatch, self, True)
-        self._own: list[tuple[str, Any, Any]] = []  # (attribute, ours, what the module had)
+        self._own: list[tuple[str, Any, Any]] = []  # (attribute, our override, the module's original value)
         self._class: Any = type(module)
         patches.INTERCEPTED_LAYERS.check(module, _CALL)
 
@@ -81,7 +81,7 @@ def _intercepted_class(kind: type) -> Any:
 
 
 class Interceptor:
-    """The units of one module tree. A unit that another one calls is part of that one, and is not handled."""
+    """The units of one module tree. A unit that another unit calls is part of its caller, and is not handled."""
 
     def __init__(self, model: nn.Module, paths: Sequence[str]) -> None:
         self.units = {path: Unit(path, model.get_submodule(path), self._dispatch) for path in paths}
@@ -112,7 +112,7 @@ class Interceptor:
 
     @contextmanager
     def suspended(self, unit: Unit) -> Iterator[Handler | None]:
-        """Let a unit compute as it is, with whatever it calls; yield the handler that was in force."""
+        """Let a unit, and whatever it calls, compute without interception; yield the handler that was active."""
         if unit not in self._intercepted:
             yield None
             return
@@ -137,8 +137,8 @@ class UnitSeeds:
         reseed: seeds the generators for that number.
 
     Attributes:
-        in_checkpoints: (unit, the seed before it) -> its number, for calls inside torch.utils.checkpoint. That restores
-            the generators only at its own start, so `repeat` must seed them again.
+        in_checkpoints: (unit, the seed before it) -> its number, for calls inside torch.utils.checkpoint. A checkpoint
+            restores the generators only at its own start, so `repeat` must seed them again.
     """
 
     def __init__(self, reseed: Callable[[int], object]) -> None:

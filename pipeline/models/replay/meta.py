@@ -23,7 +23,7 @@ from pipeline.models.replay.adapters import adapters_of
 from pipeline.models.replay.released import Released, give_value
 from pipeline.models.replay.units import copy_modules, held_tensors
 
-Stored = Mapping[str, StoredTensor]  # by name in the model
+Stored = Mapping[str, StoredTensor]  # a tensor's name in the model -> its stored value
 
 
 def first_on_meta(model: nn.Module) -> str | None:
@@ -45,7 +45,7 @@ def fill_buffers(model: nn.Module, stored: Stored) -> None:
     """
     tensors = list(held_tensors(model))
     done = {id(tensor) for name, tensor in tensors if name in stored}
-    for name, tensor in (named for named in tensors if isinstance(named[1], Released)):  # by an earlier run
+    for name, tensor in (named for named in tensors if isinstance(named[1], Released)):  # released by an earlier run
         if isinstance(tensor, nn.Parameter) and id(tensor) not in done:
             raise UserError(f"{name} was trained on another stage, and `init` does not have it; build the model again")
         give_value(tensor, torch.empty(tensor.shape, dtype=tensor.dtype, device="meta"))
@@ -89,7 +89,7 @@ def _constructed_buffers(model: nn.Module) -> dict[str, Tensor]:
         try:
             with seeded(0), torch.device("cpu"), _parameters_on_meta():
                 again = construct(copy.deepcopy(module.config))
-        except TypeError:  # its constructor takes more than the config
+        except TypeError:  # the model's constructor takes more than the config
             continue
         buffers |= {prefix + name: tensor for name, tensor in held_tensors(again) if not tensor.is_meta}
     return buffers

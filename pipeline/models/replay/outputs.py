@@ -1,4 +1,4 @@
-"""Record what a model returns, and the labels beside it, while its loss function runs in an evaluation.
+"""Record a model's outputs and the batch's labels while the loss function runs in an evaluation.
 
 The outputs are the result of the loss function's first call of the model. For a batch without labels, the loss
 function is abandoned as soon as that call returns. The conventions are those of transformers' Trainer.
@@ -37,8 +37,8 @@ class Labels:
     """Finds the labels in batches that are formed like `example`.
 
     Args:
-        names: their keys in a dict; by default those that contain "label", else `_OTHER_LABELS`. In a tuple they are
-            the last item.
+        names: the labels' keys in a dict; by default the keys that contain "label", else `_OTHER_LABELS`. In a tuple
+            the labels are the last item.
     """
 
     def __init__(self, example: Any, names: Sequence[str] | None = None) -> None:
@@ -94,11 +94,11 @@ class OutputRecorder:
         metrics: the names of the loss function's further values.
         ignored: keys of the model's result to leave out; by default its `config.keys_to_ignore_at_inference`.
         function: (model, batch) -> the outputs, to run in place of the loss function.
-        keeps: false if only the loss is wanted, of batches that may have no labels.
+        keeps: false if only the loss is wanted, for batches that may have no labels.
 
     Attributes:
         has_loss: false once a batch had no labels.
-        error: the first failure to record. It is kept, so that no stage is left waiting.
+        error: the first failure to record. It is kept and not raised, so that no stage is left waiting.
         needs_outputs: whether the last stage must have all that the model returns, and not only what the loss reads.
     """
 
@@ -148,7 +148,7 @@ class OutputRecorder:
         elif self._labels.are_missing(batch):
             self._newest = [self._kept(model, unlabelled_output(loss, model, self._labels.filled(batch)))], None
         else:
-            labels = self._labels.of(batch)  # before the loss function, which may remove them
+            labels = self._labels.of(batch)  # read before the loss function, which may remove the labels
             with _first_output(model, stops=False) as outputs:
                 result = loss(model, batch)
             self._newest = [self._kept(model, output) for output in outputs], labels
@@ -200,7 +200,7 @@ class OutputRecorder:
 
 
 def unlabelled_output(loss: Loss, model: nn.Module, batch: Any) -> Any:
-    """Return the model's result for a batch without labels, by running the loss function until it has that."""
+    """Return the model's result for a batch without labels, by running the loss function until the model returns."""
     with _first_output(model, stops=True) as outputs:
         try:
             loss(model, batch)
@@ -278,7 +278,7 @@ def concatenated(parts: Sequence[Any]) -> Any:
     [[1, 2], [3, -100]]
 
     Raises:
-        UserError: they differ in their structure, or in a tensor's number of dimensions.
+        UserError: the results differ in their structure, or in a tensor's number of dimensions.
     """
     flat = [tree_flatten(part, is_leaf=_is_list) for part in parts]
     if any(structure != flat[0][1] for _, structure in flat):

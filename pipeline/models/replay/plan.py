@@ -17,7 +17,7 @@ class Origin(NamedTuple):
     """Where a tensor is made, in terms that hold for any batch.
 
     Attributes:
-        position: that of the latest unit called so far.
+        position: the position of the latest unit called so far.
         event: the path of the unit, or the name of the function.
         detail: the tensor's index in a unit's result, or the line of code that calls the function.
     """
@@ -36,7 +36,7 @@ class Contents:
 
 
 class Span(NamedTuple):
-    """Positions with no cut between them: none after `start` and up to `stop`. `reason` completes "because"."""
+    """A range of positions with no cut after `start` and up to `stop`. In messages, `reason` follows "because"."""
 
     start: int
     stop: int
@@ -53,24 +53,24 @@ class Plan:
         starts: the first position of each block.
         last_read: origin -> the last position at which such a tensor is read.
         contents: the state of each block.
-        shared_buffers: persistent buffers that several blocks read. The first block holds them, and they travel.
+        shared_buffers: persistent buffers that several blocks read. The first block holds them, and sends them on.
         attributes: unit -> (submodule, attribute) of the tensors that its forward leaves in attributes.
         classes: the container classes in the results of events, by name.
         random_functions: further functions that were seen to draw random numbers.
-        metrics: the names of the values that the loss function returns beside the loss.
+        metrics: the names of the values that the loss function returns in addition to the loss.
         recomputes: whether code outside the units uses torch.utils.checkpoint.
-        named_gpus: the GPUs that the forward's code names; a stage on any other must redirect it.
+        named_gpus: the GPUs that the forward's code names; a stage on any other GPU must redirect that code.
         views: the names of two parameters that share their memory.
         is_traced: false for the one block of a model that trains on one stage.
         joined: the spans that keep several units in one block, the longest first.
-        repeats: block -> an earlier one that computes the same on the same shapes.
+        repeats: block -> an earlier block that computes the same on the same shapes.
         changed: the Python state that a forward changes, as `PythonState.changes` gives it.
-        temporary: the state that a forward changes and then resets, which an abandoned one would leave behind.
+        temporary: the state that a forward changes and then resets, which an abandoned forward would leave behind.
         carried: the attributes in which code outside the units keeps values for the next forward.
-        assigned: an attribute that code outside the units assigns in every forward -> the last position of that.
+        assigned: an attribute that code outside the units assigns in every forward -> the last assignment's position.
         counters: the tensors of units, outside the state dict, that every forward changes.
         written: the tensors outside the state dict that a forward writes to.
-        written_state: those in the state dict, other than the statistics of norm layers.
+        written_state: the tensors in the state dict that a forward writes to, other than the statistics of norm layers.
         evaluation_error: why the model cannot be evaluated in stages, or "" if it can; None if that was not tried.
         problem_type: what a classifier of transformers has inferred from its labels, and noted in its config.
     """
@@ -103,7 +103,7 @@ class Plan:
 
     @property
     def outer_changes(self) -> list[str]:
-        """The state outside the units that a forward changes; the stages of one worker would each do so in turn."""
+        """The state outside the units that a forward changes; each stage of one worker would change it in turn."""
         inside = tuple(f"{path}." for path in self.units)
         return sorted(
             {*self.carried, *(name for name in (*self.changed, *self.written) if not name.startswith(inside))}

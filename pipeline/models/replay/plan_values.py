@@ -2,7 +2,7 @@
 
     Origin(3, "add", ("/venv/llama.py", 70))   ->   ["origin", 3, "add", "llama", 70]
 
-Files go by the names of their modules, since hosts have different paths. Reading imports nothing, and accepts only
+Files are identified by their module names, since hosts have different paths. Reading imports nothing, and accepts only
 classes that merely hold values.
 """
 
@@ -89,7 +89,7 @@ def _module_files() -> dict[str, str]:
 
 
 def _namespace(module_name: str) -> Mapping[str, Any]:
-    """Return the globals of an imported module, without loading a lazy one."""
+    """Return the globals of an imported module, without loading a lazy module."""
     module = sys.modules.get(module_name)
     if not issubclass(type(module), ModuleType):
         return {}

@@ -21,7 +21,7 @@ from pipeline.models.replay.units import find_units, has_extra_state, held_tenso
 from pipeline.models.tensor_access import views_of_others
 from pipeline.torch_internals import NormBase
 
-Positions = dict[str, set[int]]  # by the path of a unit, or by the full name of a parameter or buffer
+Positions = dict[str, set[int]]  # a unit's path, or a parameter's or buffer's full name -> its positions
 Trace = Callable[..., Tracer]
 
 
@@ -61,7 +61,7 @@ def make_plan(plan: Plan, trial: Trial, batches: BatchFormat, loss: Loss, exampl
             error = str(evaluation) if isinstance(evaluation, UserError) else ""
             plan.evaluation_error = error if evaluates else None
             tracers = tracers if isinstance(evaluation, UserError) else [evaluation, *tracers]
-        if plan.random_functions == known:  # else their first calls were not yet events
+        if plan.random_functions == known:  # else the first calls of new random functions were not yet events
             break
     trial.reset()
     _divide(ModuleTree(trial.model, plan), tracers, trial.probe.written)
@@ -141,7 +141,7 @@ def _divide(tree: ModuleTree, tracers: Sequence[Tracer], written: Collection[int
 
 
 def _merged_order(orders: Sequence[list[str]]) -> list[str]:
-    """Merge the orders of the modes: a unit that only a later one calls goes after its predecessor there."""
+    """Merge the orders of the modes: a unit that only a later mode calls goes after its predecessor in that mode."""
     merged = list(orders[0])
     for order in orders[1:]:
         for index, path in enumerate(order):
@@ -151,7 +151,7 @@ def _merged_order(orders: Sequence[list[str]]) -> list[str]:
 
 
 def _running_maximum(order: Iterable[str], positions: dict[str, int]) -> dict[int, int]:
-    """Map a trace's positions to those of the plan; like a run's position, they never decrease."""
+    """Map a trace's positions to the plan's positions; like a run's position, they never decrease."""
     moved = {}
     latest = 0
     for index, path in enumerate(order):
@@ -180,7 +180,7 @@ def _state_spans(tree: ModuleTree, calls: Positions, reads: Positions, changing:
 def _assign_state(tree: ModuleTree, calls: Positions, reads: Positions) -> None:
     """Give every unit, parameter and persistent buffer to the blocks that use it; what is unused joins a neighbour.
 
-    Extra state outside the units goes to the last block, which runs all of the code there.
+    Extra state outside the units goes to the last block, which runs all of the code outside the units.
     """
     plan = tree.plan
     model = tree.model
