@@ -123,4 +123,4 @@ def restore(stage: Stage, origins: Mapping[str, Origin]) -> None:
             origin = in_memory.origin
         entries, read_origin = reader.read(name, origin, value.device)
         value.data.copy_(entries[VALUE])
-        loaded[name] = finish_loading(layer, entries, read_origin)  # in another dtype, its bits will not match
+        loaded[name] = finish_loading(layer, entries, read_origin)  # in another dtype, the checksum will not match

@@ -439,7 +439,7 @@ class WriterGroup:
     def check_all(self, ask: Callable[[], object]) -> None:
         """Call `ask` on every rank; if it raises on any rank, raise on all."""
 
-        def ask_without_result() -> None:  # its result may not be JSON
+        def ask_without_result() -> None:  # the result of `ask` may not be JSON
             ask()
 
         self.each(ask_without_result)

@@ -19,7 +19,7 @@ from pipeline.zoo.registry import find_model
 
 logger = get_logger(__name__)
 
-GOOGLENET = "mxnet-googlenet"  # its exports record the pooling, see `googlenet_pooling.py`
+GOOGLENET = "mxnet-googlenet"  # this model's exports record the pooling, see `googlenet_pooling.py`
 MODEL_FILES = "files."  # name prefix of a checkpoint's tensors that hold the bytes of configs and tokenizers
 METADATA = {"format": "pt"}  # every export has this metadata; transformers looks for it
 

@@ -316,7 +316,7 @@ def _from_first_release(values: Mapping[str, Any], settings: Mapping[str, Any]) 
     if settings["microbatches"]:
         microbatches = settings["microbatches"]
     elif settings["pipeline"] in ("gpipe", "1f1b"):
-        microbatches = min(4, batch_size)  # that release's default
+        microbatches = min(4, batch_size)  # release caf1492's default
     else:
         microbatches = 1
     sampler = TrainSampler(

@@ -223,7 +223,7 @@ class LauncherClient:
         The function is called on the receiver thread, and only when the launcher asks.
         """
         self._status_providers.append(provider)
-        atexit.register(self._status_providers.clear)  # what that thread holds at exit is never finalised
+        atexit.register(self._status_providers.clear)  # what the receiver thread holds is never finalised
 
     def overdue(self) -> None:
         """Report a timeout in this process; blocks until the launcher has collected every worker's status."""

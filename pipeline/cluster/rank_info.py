@@ -127,7 +127,7 @@ def _from_heturun(environment: Mapping[str, str], hostname: str) -> RankInfo:
     text = environment.get("HETURUN_PLACEMENT")
     host = environment.get("HETURUN_HOST", hostname)
     placement = Placement.from_json(text) if text else None
-    if placement is not None and len(placement.hosts) == 1:  # among several, `localhost` is the launcher's host
+    if placement is not None and len(placement.hosts) == 1:  # with several hosts, `localhost` is the launcher's
         placement = placement.on_cluster([host])
     return _checked(
         RankInfo(

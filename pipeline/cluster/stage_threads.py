@@ -28,7 +28,7 @@ class StageThreads:
         self._values[stage] = value
         self._wait(stage)
         values = list(self._values)
-        self._wait(stage)  # before the next call overwrites them
+        self._wait(stage)  # the next call would overwrite the values
         for gathered in values:
             if isinstance(gathered, UserError):
                 raise UserError(str(gathered))

@@ -42,7 +42,7 @@ class Wheel(NamedTuple):
 
 WHEELS = (  # the wheels that a remedy names, in order of preference
     Wheel("cu130", (13, 0), OLDEST_FOR_CUDA_13),
-    Wheel("cu126", (12, 6), (5, 0), (9, 0)),  # its index ends with torch 2.14
+    Wheel("cu126", (12, 6), (5, 0), (9, 0)),  # the cu126 index ends with torch 2.14
 )
 KNOWN_WHEELS = (*WHEELS, Wheel("cu132", (13, 2), OLDEST_FOR_CUDA_13))
 

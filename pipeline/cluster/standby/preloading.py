@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 from pipeline.cluster.standby.recorder import READ_LATER, STARTS_MPI, SeedWatch, file_of, file_version, is_library
 
-NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"  # with it, `torch.cuda.is_available()` does not start CUDA
+NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"  # if set, `torch.cuda.is_available()` does not start CUDA
 _SHAREABLE_FILES = ("/dev/null", "/dev/urandom", "/dev/nvidia")  # NVML opens /dev/nvidia*
 _FORK_SAFE_THREADS = ("jemalloc_bg_thd",)  # threads of pyarrow's allocator, which a fork does not need
 
@@ -126,7 +126,7 @@ class Preloader:
                 new_file = file_of(sys.modules.get(new_name))
                 if new_file and not is_library(new_name, new_file):
                     return f"imports {new_file}"
-            has_drawn = random.getstate() != random_state  # as rich does
+            has_drawn = random.getstate() != random_state  # importing rich draws from `random`
             if self._seed_watch.is_seeded() or (has_drawn and name in self._recording.after_seed):
                 return "uses the generator of random"
             if problem := _side_effect(before, _ProcessState.now()):

@@ -33,8 +33,8 @@ READ_LATER = (
     "MV2_", "GLOO_", "NCCL_", "TORCH_NCCL_", "KINETO_", "TOKENIZERS_", "ACCELERATE_", "WANDB_", "MLFLOW_",
     "HF_DEACTIVATE_ASYNC_LOAD", "SSH_", "XDG_SESSION_",
 )  # fmt: skip
-STARTS_MPI = "mpi4py.MPI"  # its import connects to the other ranks
-_ADMITTING = ("HETURUN_KEY", "HETURUN_CONTROL", "MASTER_", "PMI", "PRTE_", "OMPI_")  # they let a process into the job
+STARTS_MPI = "mpi4py.MPI"  # importing this module connects to the other ranks
+_ADMITTING = ("HETURUN_KEY", "HETURUN_CONTROL", "MASTER_", "PMI", "PRTE_", "OMPI_")  # prefixes that admit to the job
 _STANDARD_LIBRARY = os.path.dirname(os.__file__) + os.sep
 
 
@@ -301,7 +301,7 @@ def start_recording() -> None:
     """Undo what `client.with_recorder` has done to the environment, and record if Python runs a script or a module."""
     directory = os.environ.pop(RECORD_IN)
     _, _, users_path = os.environ.pop("PYTHONPATH").partition(os.pathsep)
-    with open("/proc/self/environ", "rb") as file:  # as it was before any .pth file has run
+    with open("/proc/self/environ", "rb") as file:  # the environment before any .pth file has run
         entries = [os.fsdecode(entry).partition("=") for entry in file.read().split(b"\0") if entry]
     environment = {name: value for name, _, value in entries if not name.startswith((RECORD_IN, *_ADMITTING))}
     del environment["PYTHONPATH"]
