@@ -1,6 +1,6 @@
 """Weights that a model's layers use, but that the program keeps in another module, as kohya's LoRA networks do.
 
-Each belongs to the layers during whose calls it is used. It is registered there only while the model is being cut.
+Each such weight belongs to the layers whose calls use it. It is registered there only while the model is being cut.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class _UseRecorder(TorchFunctionMode):
 
 
 def find_outside_weights(model: nn.Module, call: Call, conditions: Conditions) -> list[OutsideWeight]:
-    """Return what a trial of this call uses of the `outside_state`; nothing, unless some of that is trained."""
+    """Return the tensors of `outside_state` that a trial of this call uses; none unless one of them is trained."""
     outside = outside_state(model)
     if not any(tensor.requires_grad for tensor in outside.values()):
         return []

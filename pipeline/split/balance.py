@@ -20,15 +20,15 @@ from pipeline.planning.device_types import resized
 from pipeline.planning.links import message_time
 from pipeline.planning.problem import DeviceKind, Problem, Strategy
 
-COPIES_OF_TRAINED = 3  # besides the weight: its gradient, and Adam's two moments
+COPIES_OF_TRAINED = 3  # extra copies per trained weight: its gradient, and Adam's two moments
 ACCUMULATING = Strategy("pipedream", 1, "allreduce", shared=True)  # calls follow each other as in 1F1B without a flush
 
 
 class StageDevice(NamedTuple):
-    """A stage's device: its speed, relative to any one of them, and the bytes that it has free.
+    """A stage's device: its speed, on a scale common to all stages, and its free memory.
 
     Attributes:
-        bytes_per_s: of the link to the program's host, if it is on another and that was measured.
+        bytes_per_s: measured bandwidth to the program's host; None on that host, or if it was not measured.
     """
 
     speed: float
@@ -46,7 +46,7 @@ def describe_device(device: torch.device) -> tuple[str, int]:
 
 
 def balanced_counts(costs: Sequence[BlockCost], devices: Sequence[StageDevice]) -> tuple[int, ...]:
-    """Return the blocks per stage. If no cut fits, it is the one that fills the fullest device least."""
+    """Return the blocks per stage. If no cut fits, choose the cut that fills the fullest device least."""
     problem = Problem(
         kinds=tuple(
             DeviceKind(name="", costs={1: resized(tuple(costs), 1, speed=device.speed / devices[-1].speed)})
@@ -86,7 +86,7 @@ def _sums(values: Sequence[float]) -> np.ndarray:
 
 
 def expected_gain(costs: Sequence[BlockCost], counts: Sequence[int], devices: Sequence[StageDevice]) -> float:
-    """Return how many times as fast as the last device alone the calls run, under much accumulation.
+    """Return the expected speed-up of the calls over the last device alone, with many accumulation steps.
 
     A forward passes all stages and links before the next one begins, so forwards overlap only with backwards.
     """

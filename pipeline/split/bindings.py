@@ -1,7 +1,7 @@
 """The globals and class attributes that a model's forward and backward reach in imported modules.
 
 A stage imports those modules afresh, and so lacks whatever the program has changed in them. Both sides take a digest of
-each binding. The program sends those that differ, and the digests must agree afterwards.
+each binding. The program sends the bindings that differ, and the digests must agree afterwards.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class Address(NamedTuple):
 
 
 def is_importable(name: object) -> bool:
-    """Whether a stage can import a module. The script, and a module whose import is what trains, are sent instead."""
+    """Whether a stage can import a module. The script, and a module that trains while being imported, are sent."""
     if not isinstance(name, str) or name == "__main__" or name not in sys.modules:
         return False
     namespace = getattr(sys.modules[name], "__dict__", {})
@@ -85,7 +85,7 @@ def has_importable_globals(namespace: dict[str, Any]) -> bool:
 
 
 def is_importable_by_name(value: Any) -> bool:
-    """Whether a function or a class is what its module has under its name."""
+    """Whether looking up the qualified name of a function or class in its module finds that same object."""
     if not is_importable(value.__module__):
         return False
     found: Any = sys.modules[value.__module__]
@@ -95,7 +95,7 @@ def is_importable_by_name(value: Any) -> bool:
 
 
 def address_of(variable: Variable) -> Address | None:
-    """Return where a stage has a variable; None if that travels with its owner, or holds one of heturun's patches."""
+    """Return a variable's address on a stage; None if it is sent with its owner, or holds one of heturun's patches."""
     owner, name = variable
     if isinstance(owner, type) and is_importable_by_name(owner):
         address = Address(owner.__module__, owner.__qualname__, name)
@@ -119,8 +119,8 @@ class ForwardSearch(CodeSearch):
 
     Attributes:
         variables: the globals and the class attributes that this code names.
-        names: all names in it.
-        read_globals: those that it reads as globals.
+        names: all names in this code.
+        read_globals: the names that this code reads as globals.
     """
 
     def __init__(self, model: nn.Module, call: Call) -> None:
@@ -163,7 +163,7 @@ class ForwardSearch(CodeSearch):
         self.names.update(names_in(code), code.co_freevars)
         for instruction in _instructions(code):
             name = instruction.argval
-            if instruction.opname == "LOAD_CONST" and type(name) is str and name.isidentifier():  # as for `getattr`
+            if instruction.opname == "LOAD_CONST" and type(name) is str and name.isidentifier():  # a name for `getattr`
                 self.names.add(name)
             elif instruction.opname == "LOAD_GLOBAL":
                 self.read_globals.add(name)
@@ -238,7 +238,7 @@ def digest(value: Any, names: Collection[str], salt: str = "") -> str:
         if kind is np.ndarray and value.dtype != object:
             return hashlib.sha256(value.tobytes()).hexdigest()
         if kind is CodeType:
-            lines = list(value.co_lines())  # the plan knows a tensor by the line that makes it
+            lines = list(value.co_lines())  # the plan identifies a tensor by the line that creates it
             return repr([value.co_code, value.co_names, lines, [text(constant, 2) for constant in value.co_consts]])
         parts = [text(part, depth - 1) for part in _parts(value, names)] if depth else []
         return f"{kind.__name__}({','.join(sorted(parts) if issubclass(kind, set | frozenset) else parts)})"

@@ -25,7 +25,7 @@ from pipeline.torch_internals import DisableTorchFunction
 
 _UNSENT = "the program has changed {name} since the model's first call, and the other stages cannot follow that change"
 
-Stamps = list[tuple[str, Tensor, object]]  # a tensor's name, itself, and what shows a write to it
+Stamps = list[tuple[str, Tensor, object]]  # a tensor's name, the tensor, and a value that changes on a write
 
 
 class Changed(NamedTuple):
@@ -56,7 +56,7 @@ class Agreement:
     """The state of the program's model as the serving stages know it.
 
     Args:
-        tensors: those that all stages know by their position in it.
+        tensors: the tensors that all stages identify by their position in this mapping.
 
     Attributes:
         is_as_traced: no switch outside the units has changed, so a forward needs what it needed in the trace.
@@ -73,10 +73,10 @@ class Agreement:
         modules = division.model.modules()
         self._structure = {id(table) for module in modules for table in (module._parameters, module._modules)}
         self.is_as_traced = True
-        self._copied: dict[int, tuple[Tensor, object]] = {}  # what serving stages have copies of, with its checksum
+        self._copied: dict[int, tuple[Tensor, object]] = {}  # tensors with copies on serving stages, and checksums
         self._members: set[int] = set()
         self._watched: set[int] = set()
-        self._weights = {  # by position, those that a serving stage has
+        self._weights = {  # the weights that a serving stage has, by position
             position: tensor
             for position, tensor in enumerate(self.tensors)
             if isinstance(tensor, nn.Parameter)
@@ -102,7 +102,7 @@ class Agreement:
     def _find_copied(self) -> None:
         division = self._division
         members = set(map(id, division.state()))
-        self._operations.model_tensors -= self._members  # other models' remain
+        self._operations.model_tensors -= self._members  # the tensors of other models remain
         self._operations.watched_tensors -= self._watched
         self._members = members
         self.local_tensors = []
@@ -110,7 +110,7 @@ class Agreement:
         for key, (name, tensor) in self.attributes.tensors.items():
             if isinstance(tensor, Remote | Absent) or tensor.grad_fn is not None or tensor.is_meta:
                 continue
-            if key in members or type(tensor) is Tensor:  # a waiting backward may need the values of any
+            if key in members or type(tensor) is Tensor:  # a waiting backward may need any of these tensors
                 self.local_tensors.append(tensor)
             owners = division.users(tensor) if isinstance(tensor, nn.Parameter) else division.owners(name)
             if owners != {division.last} and division.users(tensor) != {division.last}:
@@ -121,7 +121,7 @@ class Agreement:
         self._operations.watched_tensors |= self._watched
 
     def _checksum(self, tensor: Tensor) -> object:
-        """Outside the model, a large tensor and any weight are judged by their versions alone."""
+        """Return a value that changes on a write; only the version for weights and large tensors outside the model."""
         is_gpu_buffer = type(tensor) is Tensor and tensor.is_cuda and id(tensor) in self._members
         if is_gpu_buffer and not (tensor.requires_grad or tensor.is_inference() or self._operations.data_aliases):
             return tensor._version, self._operations.data_uses[id(tensor)]  # a checksum would wait for the GPU
@@ -131,7 +131,7 @@ class Agreement:
         return 0 if tensor.is_inference() else tensor._version
 
     def stamps(self) -> Stamps:
-        """Return what shows a write to this stage's tensors, also one through a view or a NumPy array."""
+        """Return stamps that reveal a write to this stage's tensors, even through a view or a NumPy array."""
         return [(self.attributes.tensors[id(tensor)][0], tensor, self._stamp(tensor)) for tensor in self.local_tensors]
 
     def _stamp(self, tensor: Tensor) -> object:
@@ -153,13 +153,13 @@ class Agreement:
                 )
 
     def check_unhooked(self) -> None:
-        """Refuse a hook that would see only this stage's part of a gradient, as of a tied weight."""
+        """Refuse a hook that would see only this stage's part of a gradient, for example on a tied weight."""
         for key, (tensor, _) in self._copied.items():
             if any(hook_tables(tensor)):
                 raise gradient_hook_refusal(self.attributes.tensors[key][0])
 
     def check_structure(self, entries: Changes) -> None:
-        """Refuse changes that give the model other layers or parameters. An empty place for one does not count."""
+        """Refuse changes that give the model other layers or parameters. An entry that is None does not count."""
         for name, (holder_name, key) in entries.items():
             holder = self.attributes.holders[holder_name]
             if id(holder) not in self._structure:
@@ -170,7 +170,7 @@ class Agreement:
                 )
 
     def changed(self, *, weights: bool = True) -> Changed:
-        """Look for changes; without `weights`, as after a forward, not in the values of tied ones."""
+        """Look for changes; `weights=False`, as after a forward, skips the values of tied weights."""
         entries = self.attributes.changes()
         if weights:
             self.check_structure(entries)
@@ -252,7 +252,7 @@ class Agreement:
         return self._servers.parcels[stage].add(fetch([tensor])[0])
 
     def after_forward(self, stages_with_effects: list[int]) -> list[tuple[int, Tensor]]:
-        """Accept what a forward has changed here and on these stages; return the inputs that those wrote to."""
+        """Accept what a forward has changed here and on these stages; return the inputs that the stages wrote to."""
         changed = self.changed(weights=False).entries
         changed_here = dict(changed)
         written = []
@@ -273,7 +273,7 @@ class Agreement:
         return written
 
     def after_backward(self, stages: Iterable[int]) -> bool:
-        """Wait for these stages' backwards, and carry what they have changed to all others; return whether anything."""
+        """Wait for these stages' backwards, and send their changes to all other stages; return True if there is any."""
         ask = self._servers.ask
         answers = {stage: ask(stage, "of_model", self._division.number, "effects_of_backward") for stage in stages}
         if not any(effects for effects, _ in answers.values()):
@@ -298,7 +298,7 @@ class Agreement:
                     raise _shared_by_backwards(self.attributes.tensors[id(tensor)][0].strip())
                 written[id(tensor)] = tensor
                 tensor.data.copy_(parcel.take(node))
-        self.changed(weights=False)  # it notes the new checksums
+        self.changed(weights=False)  # records the new checksums
         self.send(Changed(to_send, list(written.values()), is_frozen_anew=False))
         if self.attributes.accept(received):
             self._find_copied()

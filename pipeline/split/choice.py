@@ -1,7 +1,7 @@
 """Which of a program's modules are cut, and what each device then holds.
 
 The model is the first called module that holds a third of the trained weights, inside wrappers such as peft's or
-`DataParallel`. Without one, it is a frozen model whose inputs or outside adapters are trained.
+`DataParallel`. If there is no such module, the model is a frozen one whose inputs or outside adapters are trained.
 
 A larger model is cut too at its first call with gradients, if it existed when the optimiser was made; the stages then
 take turns. It stays whole under --partition or a repeated start, if it has the program's hooks, if its forward changes
@@ -30,11 +30,11 @@ from pipeline.torch_internals import DisableTorchFunction
 from pipeline.unchanged.mapped_loading import moves
 from pipeline.unchanged.mapped_loading.promised import Promised
 
-LEAST_SHARE = 1 / 3  # of the trained weights, in a module that may be the model
+LEAST_SHARE = 1 / 3  # smallest share of the trained weights that the model must hold
 
 
 def possible_models(modules: Collection[nn.Module], trained: Collection[Tensor]) -> list[nn.Module]:
-    """Return the modules that are split if the program calls one of them: the first that it does."""
+    """Return the candidates for the model; the first one that the program calls is split."""
     sizes = {id(weight): weight.numel() for weight in trained if weight.requires_grad and not is_lazy(weight)}
     models = []
     for module in modules:
@@ -59,8 +59,8 @@ def _has_forward(module: nn.Module) -> bool:
 
 
 def _is_wrapper(module: nn.Module) -> bool:
-    """Whether a module only passes calls on. It may do so twice, and the program may also call what it wraps."""
-    if isinstance(module, nn.DataParallel) or "_orig_mod" in module._modules:  # the latter is torch.compile's
+    """Whether a module only forwards calls. It may call the wrapped module twice, and the program may call that too."""
+    if isinstance(module, nn.DataParallel) or "_orig_mod" in module._modules:  # `_orig_mod` is from torch.compile
         return True
     if type(module).__name__.endswith("Loss"):
         return True
@@ -87,7 +87,7 @@ def _bytes_of(tensors: Iterable[Tensor]) -> int:
 
 
 def outermost_models(modules: Collection[nn.Module], apart_from: Collection[nn.Module]) -> list[nn.Module]:
-    """Return the outermost modules that can be called and cut, and that contain none of those `apart_from`."""
+    """Return the outermost modules that can be called and cut, and that contain no module of `apart_from`."""
     excluded = set(map(id, apart_from))
     children = {id(child) for module in modules for child in module.children()}
     pending = [module for module in modules if id(module) not in children]
@@ -118,7 +118,7 @@ def file_that_differentiates() -> str | None:
 
 
 def describe_memory(divisions: Sequence[Division], device: torch.device) -> str:
-    """Return the line that gives each device's weights over all models, and names the large ones that are whole."""
+    """Return the line that gives each device's weights over all models, and names the large models that are uncut."""
     modules = live_modules()
     last = divisions[0].last
     totals = [0] * (last + 1)

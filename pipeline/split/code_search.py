@@ -1,7 +1,7 @@
 """Find the functions, methods and attributes of libraries' objects that a model's forward names.
 
 `Reachable` looks at all of the program's own data, but not into libraries: a Lightning module refers to its trainer,
-and that to everything. This search opens only what the bytecode names, as in `self.trainer.global_step` or `F.gelu`.
+which refers to everything. This search opens only what the bytecode names, like `self.trainer.global_step` or `F.gelu`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from pipeline.core.program_code import is_users_file
 from pipeline.models.nested import SCALARS
 from pipeline.models.python_state import Variable, contents_of, is_ours, names_in
 
-MAX_ELEMENTS = 64  # of a list or dict whose elements are opened
+MAX_ELEMENTS = 64  # longest list or dict whose elements are opened
 
 Names = frozenset[str]
 _NO_NAMES = Names()
@@ -59,7 +59,7 @@ class CodeSearch:
             self._pending.popleft()()
 
     def _is_new(self, key: tuple[Any, ...], names: Names) -> bool:
-        """Whether something is met for the first time, or with further names."""
+        """Whether `key` is seen for the first time, or with new names."""
         before = self._followed.get(key)
         self._followed[key] = names | (before or _NO_NAMES)
         return self._followed[key] != before
@@ -108,7 +108,7 @@ class CodeSearch:
     def _read_global(self, namespace: dict[str, Any], name: str, names: Names, is_users: bool) -> None:
         value = namespace[name]
         full_name = f"{namespace.get('__name__')}:{name}"
-        is_of_torch = full_name.startswith(("torch.", "torch:"))  # `Modes` has its switches
+        is_of_torch = full_name.startswith(("torch.", "torch:"))  # `Modes` handles torch's switches
         is_setting = not is_of_torch and not name.startswith("__") and is_plain_data(value, MAX_ELEMENTS)
         if (callable(value) or is_setting) and not is_users:  # `Reachable` has all globals of the program
             self._add(self.code, full_name, Variable(namespace, name))
@@ -163,7 +163,7 @@ class CodeSearch:
             self._open(full_name, getattr(owner, name, None), names)
 
     def _read_method(self, path: str, kind: type, owner: Any, name: str, names: Names) -> None:
-        for base in kind.__mro__:  # all of them, since a method may call `super()`
+        for base in kind.__mro__:  # every base, since a method may call `super()`
             member = vars(base).get(name)
             function = function_of(member)
             if function is None or base in (nn.Module, Tensor) or is_infrastructure(str(base.__module__)):

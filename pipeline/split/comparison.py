@@ -1,7 +1,7 @@
 """Decide whether a stage computes what the program's own model does, and at which calls that is checked.
 
-Usually it is enough to compare what leaves the stage. But between unlike kernels, rounding grows from layer to layer.
-So if that differs, each layer is compared on equal inputs (`guide.py`), allowing for how much it amplifies rounding.
+Usually it is enough to compare the stage's outputs. But between different kernels, rounding errors grow by layer.
+So if the outputs differ, each layer is compared on equal inputs (`guide.py`), allowing for how it amplifies rounding.
 """
 
 from __future__ import annotations
@@ -20,25 +20,25 @@ from pipeline.split.stage_trial import Results, StageTrial
 
 LONGEST_INTERVAL = 256  # calls between two comparisons
 ROUNDINGS_PER_TOLERANCE = 16  # in bfloat16, a sixteenth of the tolerance is about one rounding
-DOUBTFUL_SHARE = 0.3  # of the error that ends a job
+DOUBTFUL_SHARE = 0.3  # an error above this share of the limit that ends a job is doubtful
 
 TryHere = Callable[[Guide], StageTrial]
-TryThere = Callable[[LayerResults], Results]  # it follows these results
+TryThere = Callable[[LayerResults], Results]  # the stage's trial, guided by these results
 
 
 class Tolerances(NamedTuple):
-    """The relative errors that count as rounding: between processes with the same arithmetic, and between others."""
+    """The relative errors that count as rounding, between processes with the same and with different arithmetic."""
 
     alike: float
     unlike: float
 
 
 class Verdict(NamedTuple):
-    """The outcome of a comparison; all are empty if the two sides are equal.
+    """The outcome of a comparison; all fields are empty if the two sides are equal.
 
     Attributes:
         difference: what differs, such as "the result of layers.3".
-        obstacle: why some or all of it cannot be compared. It completes "because".
+        obstacle: why some or all results cannot be compared, as a clause that follows "because".
         doubt: what differs by so little, or in so few elements, that rounding may be the cause.
     """
 
@@ -85,7 +85,7 @@ def compare(ours: Results, theirs: Results, tolerances: Tolerances, here: TryHer
 
 
 def _compare_layers(ours: Results, theirs: Results, rounded: Results, tolerance: float) -> Verdict:
-    """Judge a stage that has followed `ours`. In `rounded`, the program has done so too, with added rounding errors."""
+    """Judge a stage's trial that `ours` has guided. `rounded` is the program's guided trial, with added rounding."""
     errors_of_rounding = {(name, place): bulk for name, place, _, bulk in _guided_errors(ours, rounded)}
     doubt = ""
     for name, place, error, bulk_error in _guided_errors(ours, theirs):
@@ -98,7 +98,7 @@ def _compare_layers(ours: Results, theirs: Results, rounded: Results, tolerance:
 
 
 def _guided_errors(ours: Results, guided: Results) -> Iterator[tuple[str, object, float, float]]:
-    """Yield the name and the place of each result, its error, and that without the elements that differ most."""
+    """Yield each result's name, place and error, and its error without the elements that differ most."""
     our_paths = [path for path, _ in ours.layers]
     guided_paths = [path for path, _ in guided.layers]
     for number, (path, other_path) in enumerate(zip_longest(our_paths, guided_paths, fillvalue="")):

@@ -1,11 +1,11 @@
-"""Let the model's part of a backward wait for the next call, so that it runs beside the earlier stages' forward.
+"""Let the model's part of a backward wait for the next call, so that it overlaps the earlier stages' forward.
 
 The program gets outputs that are cut off from the model's graph. Its `backward` ends at them, and their gradients are
 kept. Until the stages have caught up, the tensors of this stage are `Watched`: any use of a weight, a buffer, a
 plain tensor or a gradient completes the backward first, as any use of a remote tensor does.
 
 This turns gradient accumulation into 1F1B. One lock serves all threads. A backward runs at once wherever the order
-could show, and the first one reveals whether it changes state.
+could be observed, and the first backward reveals whether backwards change state.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from pipeline.split.servers import Settle
 from pipeline.torch_internals import DisableTorchFunctionSubclass, tree_flatten, tree_unflatten
 
 COPIED_BYTES = 16 << 20  # an output up to this size is a copy, which the program may change after its backward
-_STATISTICS = ("running_mean", "running_var", "num_batches_tracked")  # of BatchNorm, whose backward needs none
+_STATISTICS = ("running_mean", "running_var", "num_batches_tracked")  # BatchNorm's buffers; its backward needs none
 
 Root = tuple[GradientEdge, Tensor]  # where a backward continues, and the gradient there
 
@@ -121,7 +121,7 @@ def nodes_below(outputs: Sequence[Any]) -> set[Any]:
 
 
 class Watched(Tensor):
-    """A tensor of this stage while a backward is incomplete; `settle` completes that, and gives it its class back."""
+    """A tensor of this stage while a backward is incomplete; `settle` completes the backward and restores the class."""
 
     settle: ClassVar[Settle]
 
@@ -161,7 +161,7 @@ class Watch:
         self._classes: list[tuple[Tensor, type]] = []
 
     def start(self, tensors: Iterable[Tensor]) -> bool:
-        """Watch these tensors; or return False if the program could use one of them unseen."""
+        """Watch these tensors; return False instead if the program could use one of them undetected."""
         watched = {}
         for tensor in tensors:
             if type(tensor) in _WATCHED_CLASS:

@@ -1,4 +1,4 @@
-"""A model that has been cut, and which stages have each of its tensors. Every stage derives the same."""
+"""A model that has been cut, and which stages have each of its tensors. Every stage derives the same division."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def named_tensors(model: nn.Module, attributes: Attributes, outside: Sequence[Ou
         if tensor.is_leaf and tensor.layout is torch.strided and not tensor.is_meta and id(tensor) not in seen:
             seen.add(id(tensor))
             unique_name = name
-            while unique_name in named:  # as in two closures of one function
+            while unique_name in named:  # names can repeat, as in two closures of one function
                 unique_name += " "
             named[unique_name] = tensor
     return named
@@ -101,8 +101,8 @@ def traced_of(cut_model: CutModel, outside: Sequence[OutsideWeight]) -> Traced:
 class Division:
     """The blocks of each stage, and what follows from them.
 
-    A tensor of one serving stage lives there alone. The program's stage has the values of all others: its own, tied
-    weights, and those that no stage owns, such as a table of positions. The stages that use them have copies.
+    A tensor that only one serving stage uses is stored only there. The program's stage has all other tensors: its own,
+    tied weights, and tensors that no stage owns, such as a table of positions. The stages that use them have copies.
 
     Attributes:
         ranges, blocks: the blocks of each stage, and of this one.
@@ -121,7 +121,7 @@ class Division:
         self.last = len(counts) - 1
         self.ranges = [range(*bounds) for bounds in stage_ranges(counts)]
         self.blocks = self.ranges[stage]
-        self._of_path = defaultdict[str, set[int]](set)  # of the units, and of the state outside them
+        self._of_path = defaultdict[str, set[int]](set)  # owners of each unit, and of state outside units
         for owner, blocks in enumerate(self.ranges):
             for block in blocks:
                 for path in (*self.plan.contents[block].units, *self.plan.contents[block].tensors):
@@ -149,7 +149,7 @@ class Division:
         return [*self.model.parameters(), *self.model.buffers(), *outside.values()]
 
     def owners(self, name: str) -> set[int]:
-        """Return the stages that compute the unit in which a module, tensor or attribute lies; none outside units."""
+        """Return the stages that compute the unit that contains a module, tensor or attribute; none outside units."""
         path = HolderKey.parse(name).name.partition("[")[0]
         while path and path not in self._of_path:
             path = path.rpartition(".")[0]
@@ -165,7 +165,7 @@ class Division:
         return min(users) if len(users) == 1 and self.last not in users else None
 
     def move_to(self, device: torch.device) -> None:
-        """Make the move that the program has asked for, of what this stage has."""
+        """Move this stage's tensors to the device that the program has asked for."""
         with keeping_views(self.model.parameters()):
             for tensor in self._movable():
                 is_here = self.stage in self.users(tensor)
@@ -174,7 +174,7 @@ class Division:
 
     def tune_malloc(self, device: torch.device) -> None:
         """Let a CPU stage keep the memory that it frees, unless dequantising would fragment its heap."""
-        trim_heap()  # of the other stages' weights
+        trim_heap()  # release the memory of the other stages' weights
         if device.type == "cpu" and not any(quantised_layers(self.model)):
             keep_freed_memory()
 

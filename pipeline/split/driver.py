@@ -79,7 +79,7 @@ def _unless_refused() -> Iterator[None]:
 
 @dataclass
 class _Graphs:
-    """The graphs that the serving stages keep of one call, back to the first stage that a gradient can reach."""
+    """The graphs of one call that the serving stages keep, back to the first stage that a gradient can reach."""
 
     handles: list[Handle]
     has_inputs: bool  # whether the program waits for the gradients of its inputs
@@ -87,7 +87,7 @@ class _Graphs:
 
 @refuse_node_hooks
 class _FromEarlierStages(torch.autograd.Function):
-    """Joins what the stage before has sent to the call's inputs."""
+    """Connects the tensors that the previous stage has sent to the call's inputs in the autograd graph."""
 
     @staticmethod
     @override
@@ -142,28 +142,28 @@ class Driver:
         self._weights = {id(weight) for weight in division.state() if isinstance(weight, nn.Parameter)}
         self._first_weight = next(division.model.parameters())
         self._local_calls = LocalCalls(division, agreement.tensors)
-        self._is_further = division.number > 0  # it would work whole, so the program runs any call that stages cannot
+        self._is_further = division.number > 0  # the model works uncut, so the program runs any call that stages cannot
         self.is_in_forward = False
-        self._depth = 0  # of `_at_work`
+        self._depth = 0  # nesting depth of `_at_work`
         self._calls = 0
         self.why_not_deferred = why_not_deferred(division.model, written)
         self._is_bypassed = False  # a loss has reached the model other than through its outputs
-        self._has_inner_hook = False  # the program has hooked a tensor of the model's graph, as one that a layer keeps
-        self._accumulates: list[bool] = []  # for each backward that is running: whether it is one for the weights
+        self._has_inner_hook = False  # the program has hooked a tensor inside the model's graph
+        self._accumulates: list[bool] = []  # per running backward: whether it accumulates weight gradients
         self._watch = Watch()
-        self._roots: list[Root] = []  # of the backward that waits
-        self._waiting: tuple[Modes, bool] | None = None  # its modes, and whether it keeps the graph
-        self._stamps: Stamps = []  # of this stage's tensors, when it began to wait
+        self._roots: list[Root] = []  # where the waiting backward continues
+        self._waiting: tuple[Modes, bool] | None = None  # the waiting backward's modes and `retain_graph`
+        self._stamps: Stamps = []  # this stage's tensors when the backward began to wait
         self._is_overlapping = False
-        self._unsent: list[tuple[int, Handle, list[Any]]] = []  # backwards, each with the call that it is to follow
+        self._unsent: list[tuple[int, Handle, list[Any]]] = []  # backwards, each with the call that it must follow
         self._with_gradients: set[int] = set()  # the stages whose gradients the program has not seen yet
-        self._training_thread = get_ident()  # the one that has asked for the last backward
+        self._training_thread = get_ident()  # the thread that has asked for the last backward
         self._has_effects = may_watch_gradients(division.model)  # whether a backward may change the model's state
         self._has_run_backward = False
-        self._awaited: set[int] = set()  # the stages that have not yet told what their backward has changed
+        self._awaited: set[int] = set()  # the stages that have not yet reported their backward's changes
 
     def stop_deferring(self) -> None:
-        """Let every backward run at once, since the stages must take those of several models in one order."""
+        """Let every backward run at once, since all stages must run several models' backwards in the same order."""
         self.settle()
         self._is_bypassed = True
 
@@ -191,7 +191,7 @@ class Driver:
         """Return the model's output."""
         raise_failure()
         check_transforms()
-        if self._is_overlapping:  # it would get the activations of the call that has begun
+        if self._is_overlapping:  # this call would get the activations of the call that has begun
             raise refusal("the backward of the model calls the model again; call it before the backward")
         if any(isinstance(tensor, Remote) for tensor in tensors_in(call)):
             call = tree_map_only(Remote, _brought_here, call)
@@ -234,11 +234,11 @@ class Driver:
             self.is_in_forward = False
 
     def _sends_all(self, inputs: Tensors) -> bool:
-        """Whether a call is not as the traced one was, so that the plan may not know what a later stage reads."""
+        """Whether a call differs from the traced one, so that the plan may not know what a later stage reads."""
         return not self.agreement.is_as_traced or (bool(inputs) and is_host_data(inputs[-1]))
 
     def _recheck(self, inputs: Tensors, modes: Modes) -> None:
-        if self._accumulates or not self._rechecks.count_call(modes):  # the former is a checkpoint's recomputation
+        if self._accumulates or not self._rechecks.count_call(modes):  # a call in a backward is a recomputation
             return
         self._run_waiting()
         self._send_backwards()
@@ -251,7 +251,7 @@ class Driver:
         self._run_waiting(overlaps=True)
         undo = Undo(self.agreement.attributes, self._device) if may_undo else None
         message, parcel = self._servers.receive(self._link.last - 1, ACTIVATIONS)
-        if not modes.grad:  # no answer of the first stage may come for long, so its inputs would be kept
+        if not modes.grad:  # the first stage may not answer for a long time, so its inputs would be kept
             self._link.flush()
         trained_inputs = [tensor for tensor in inputs if tensor.requires_grad and modes.grad]
         try:
@@ -299,7 +299,7 @@ class Driver:
     def _may_defer(self) -> bool:
         if self.why_not_deferred or self._is_bypassed or self._accumulates:
             return False
-        if checkpoint_region() is not None:  # its backward calls the model again
+        if checkpoint_region() is not None:  # the checkpoint's backward calls the model again
             return False
         return not any(table for tensor in self.agreement.local_tensors for table in hook_tables(tensor))
 
@@ -362,7 +362,7 @@ class Driver:
     # --- a backward
 
     def backward(self, engine: Callable[..., Any], outputs: Any, *args: Any, **kwargs: Any) -> Any:
-        """Stands for torch's `_engine_run_backward`, which both `backward` and `autograd.grad` call."""
+        """Replace torch's `_engine_run_backward`, which both `backward` and `autograd.grad` call."""
         with self._servers.turn():
             return self._backward(engine, outputs, *args, **kwargs)
 
@@ -383,7 +383,7 @@ class Driver:
             is_paused = any(map(is_pause, nodes))
             self._check_targets(targets, nodes, is_paused=is_paused, creates_graph=creates_graph)
             # A loss may also reach the model through a weight, or through a tensor that a layer has kept. Both parts of
-            # such a backward may need the same nodes. Later calls are not paused, and so need only one.
+            # such a backward may need the same nodes. Later calls are not paused, and so need only one part.
             has_two_parts = not targets and is_paused and any(map(self._is_of_model, nodes))
             if has_two_parts and self._has_inner_hook:
                 raise refusal(
@@ -404,7 +404,7 @@ class Driver:
         return result
 
     def _is_awaited(self) -> bool:
-        """Whether the program waits for a backward to end on all stages. The first shows if the others need that."""
+        """Whether the program waits for a backward on all stages. The first backward shows if later ones need this."""
         return self._has_effects or not self._has_run_backward
 
     def _await_backward(self) -> None:
@@ -476,12 +476,12 @@ class Driver:
         except Exception as error:
             if not overlaps or isinstance(error, UserError | PeerLost):
                 raise
-            # The earlier stages have begun the next call. If the program went on, each call would get the one before.
+            # The earlier stages have begun the next call. Continuing would give each call its predecessor's results.
             what = f"{type(error).__name__}: {first_line(error)}"
             raise refusal(f"a backward has failed while it ran beside the model's next call ({what})") from error
         finally:
             self._is_overlapping = False
-        if generator_state(self._device) != generator:  # the program's own draws must come after these
+        if generator_state(self._device) != generator:  # the program's own draws must follow the backward's
             if is_late and not self._is_bypassed:
                 logger.warning(
                     "warning: --split: random numbers were drawn during a delayed backward, and so in another order "
@@ -527,8 +527,8 @@ class Driver:
         """Complete the backwards that the program has asked for, so that every `.grad` is as in one process.
 
         Args:
-            read: the tensors whose values are about to be read, if that is all. A thread that saves in the background
-                then leaves the backward to the training thread, which would not wait for it with every tensor.
+            read: the tensors whose values are about to be read, if this is only a read. A background thread that saves
+                them then leaves the backward to the training thread, which would not wait for it with every tensor.
         """
         with self._servers.turn():
             if self._depth or not (self._roots or self._with_gradients):
@@ -554,7 +554,7 @@ class Driver:
 
 
 class _LastForward(StageForward):
-    """Also notes what the model's code does to the dicts, lists and objects among its arguments.
+    """The last stage's forward; also records how the model changes the dicts, lists and objects in its arguments.
 
     Attributes:
         programs_call: the arguments of which the model gets copies.
@@ -574,7 +574,7 @@ class _LastForward(StageForward):
 
 
 def flat_inputs(division: Division, call: Call) -> Tensors:
-    """Return the tensors of a call, and its structure unless that is the first call's."""
+    """Return the tensors of a call, and also its structure if that differs from the first call's."""
     try:
         return division.batches.flatten(call, any_form=True)
     except UserError as error:
@@ -615,7 +615,7 @@ def _brought_here(remote: Remote) -> Tensor:
 
 
 def _containers(original: Any, copy: Any, seen: set[int]) -> Iterator[tuple[Any, Any, Any]]:
-    """Yield each dict and list in an argument, its copy, and the present contents of that."""
+    """Yield each dict and list in an argument, its copy, and the copy's present contents."""
     if original is copy or type(original) is not type(copy) or isinstance(copy, Tensor) or id(copy) in seen:
         return
     seen.add(id(copy))
@@ -634,7 +634,7 @@ def _containers(original: Any, copy: Any, seen: set[int]) -> Iterator[tuple[Any,
 
 
 def _write_back(call: Call, forward: _LastForward, written: Sequence[tuple[int, Tensor]]) -> None:
-    """Do to the program's arguments what the model has done to its copies of them."""
+    """Apply to the program's arguments the changes that the model has made to its copies of them."""
     originals = tensors_in(call)
     for index, value in written:
         if originals[index].requires_grad:

@@ -20,9 +20,9 @@ SAVED_BYTES = 64 << 10  # a buffer up to this size, such as BatchNorm's, is copi
 
 
 def describe_error(error: Exception, stage: int) -> Node:
-    """Describe an error by the names of its classes, and by its values; objects among those become text."""
+    """Describe an error by the names of its classes, and by its values; values that are objects become text."""
     args = error.args
-    if isinstance(error, OSError):  # its `args` lack the names of its files
+    if isinstance(error, OSError):  # an OSError's `args` lack the file names
         args = tuple(OSError.__reduce__(error)[1])
     return {
         "classes": [class_name(kind) for kind in type(error).__mro__],
@@ -36,7 +36,7 @@ def rebuild_error(node: Node) -> Exception:
     kinds = (find_subclass(Exception, name) for name in node["classes"])
     kind: Any = next(filter(None, kinds), RuntimeError)
     args, attributes = decode(node["values"], not_sendable)
-    error: Exception = kind.__new__(kind, *args)  # its `__init__` may take other arguments
+    error: Exception = kind.__new__(kind, *args)  # the class's `__init__` may take other arguments
     with suppress(TypeError):
         next(base for base in kind.__mro__ if base.__module__ == "builtins").__init__(error, *args)
     vars(error).update(attributes)
@@ -45,7 +45,7 @@ def rebuild_error(node: Node) -> Exception:
 
 
 class Undo:
-    """One stage's state before a call without gradients, which the program repeats if the stages cannot follow it."""
+    """One stage's state before a call that the program repeats locally if the stages cannot follow it."""
 
     def __init__(self, attributes: Attributes, device: torch.device) -> None:
         self._attributes = attributes

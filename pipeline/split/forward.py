@@ -55,7 +55,7 @@ def _parts(value: Any) -> list[Any]:
 
 
 def loss_of_all_outputs(model: nn.Module, call: Call) -> Tensor:
-    """The loss that the splitter traces. It reads every output, since the program's own loss may."""
+    """The loss that the splitter traces. It reads every output, since the program's own loss may read any of them."""
     total = torch.zeros(())
     with muted():  # only trials call this
         output = call_model(model, call)
@@ -69,12 +69,12 @@ class StageForward(Run):
     """Computes one stage's part of a call.
 
     Args:
-        sends_all: send on every result that is still referred to. For a call that is not as the traced one was.
+        sends_all: pass on every result that is still referenced. Needed for a call that differs from the traced one.
         has_failed: an earlier stage has raised an error. The model's code then runs only as far as it did there.
 
     Attributes:
         call: the arguments that the model got on this stage.
-        output: its result, on the last stage.
+        output: the model's result, on the last stage.
         error: what the model has raised here. The stage then ends as if its last layer had been reached.
     """
 
@@ -108,7 +108,7 @@ class StageForward(Run):
             raise _Leave from None
 
     def before_model(self, call: Call) -> None:
-        """Is given the arguments before the model can change them."""
+        """Hook that receives the arguments before the model can change them."""
 
     def written_inputs(self) -> dict[int, Tensor]:
         """Return the inputs that this stage has changed in place, by their positions in `tensors_in(call)`."""
@@ -118,7 +118,7 @@ class StageForward(Run):
     def _unit_event(self, unit: Unit, call: Callable[[], Any], arguments: Sequence[Any]) -> Any:
         if self._replayed >= len(self._events):
             return super()._unit_event(unit, call, arguments)
-        with muted():  # its hooks run again, but its own stage has shown their output
+        with muted():  # the unit's hooks run again, but its own stage has already shown their output
             return super()._unit_event(unit, call, arguments)
 
     @override

@@ -1,4 +1,4 @@
-"""Give each stage one GPU, from those that the script names if it does. Does not import torch."""
+"""Give each stage one GPU, from the GPUs that the script names, if it names any. Does not import torch."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from pipeline.core.program_code import FRAMEWORKS, is_users_file
 logger = get_logger(__name__)
 
 VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
-SCRIPTS_GPUS = "HETURUN_SPLIT_SCRIPTS_GPUS"  # what the script has last assigned to that
-GIVEN_GPUS = "HETURUN_SPLIT_GIVEN_GPUS"  # what the worker was started with, for its children
+SCRIPTS_GPUS = "HETURUN_SPLIT_SCRIPTS_GPUS"  # the script's last assignment to CUDA_VISIBLE_DEVICES
+GIVEN_GPUS = "HETURUN_SPLIT_GIVEN_GPUS"  # the GPUs that the worker was started with, for its children
 
 
 def own_gpu(me: RankInfo, environment: Mapping[str, str], *, gpus: int) -> str | None:
-    """Return the value of CUDA_VISIBLE_DEVICES that leaves a worker its own GPU of these many; None keeps it."""
+    """Return the CUDA_VISIBLE_DEVICES that leaves a worker its own GPU out of `gpus`; None means no change."""
     if not gpus or me.own_gpu:
         return None
     position = me.local_rank if me.placement is None else me.placement.workers()[me.rank].device.index
@@ -31,7 +31,7 @@ def own_gpu(me: RankInfo, environment: Mapping[str, str], *, gpus: int) -> str |
 
 
 def gpu_for_script(me: RankInfo, wanted: str, given: str) -> str:
-    """Return a stage's GPU among the script's; or among those `given` to heturun, if the script has too few."""
+    """Return a stage's GPU among the script's GPUs, or among the GPUs `given` to heturun if the script has too few."""
     names = visible_devices({VISIBLE_GPUS: wanted})
     if not names:
         return wanted
@@ -63,7 +63,7 @@ def keep_to_own_gpu(me: RankInfo) -> None:
     def choose(wanted: str) -> None:
         cuda = sys.modules.get("torch.cuda")
         is_written_back = SCRIPTS_GPUS in os.environ and wanted == os.environ.get(VISIBLE_GPUS)
-        if is_written_back or getattr(cuda, "_initialized", False):  # the driver has read it by then
+        if is_written_back or getattr(cuda, "_initialized", False):  # the driver has already read the variable
             return
         os.environ[SCRIPTS_GPUS] = wanted
         put(gpu_for_script(me, wanted, given))
@@ -99,7 +99,7 @@ def keep_to_own_gpu(me: RankInfo) -> None:
         return environ[key]
 
     def get(environ: Any, key: Any, default: Any = None) -> Any:
-        """A script that falls back on its own GPUs must not take its stage's for the user's choice."""
+        """Hide the stage's GPU, which a script with default GPUs would mistake for the user's choice."""
         if key == VISIBLE_GPUS and key not in environ and _is_of_script(sys._getframe(1)):
             return default
         return stock_get(environ, key, default)

@@ -34,7 +34,7 @@ class GraphTrial:
     Attributes:
         leaves: how many tensors would get a gradient.
         backwards: by the name of a Function, the gradients that its backward has returned.
-        failed_backwards: likewise, why it has not run. It may need more than a trial has kept.
+        failed_backwards: by the name of a Function, why its backward failed. It may need more than a trial has kept.
     """
 
     def __init__(self, *, is_kept: bool) -> None:
@@ -100,7 +100,7 @@ class GraphTrial:
 
 
 def _has_other_hooks(node: Any) -> bool:
-    """Whether a node is known to have saved a tensor through other hooks than the trial's."""
+    """Whether a node is known to have saved a tensor through hooks other than the trial's."""
     if not saved_tensors_show_hooks():
         return False
     try:

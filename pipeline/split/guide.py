@@ -22,13 +22,14 @@ from pipeline.models.replay.trial import CPU
 from pipeline.split.link import Parcel
 from pipeline.torch_internals import DisableTorchFunction, has_storage
 
-OUTLIERS = 0.02  # of a result's elements. Rounding may change a few completely, as when a token takes another expert
+# Share of a result's elements to ignore. Rounding may change a few completely, as when a token takes another expert.
+OUTLIERS = 0.02
 
-LayerResults = list[list[Tensor]]  # of each call of a unit
+LayerResults = list[list[Tensor]]  # the results of each call of a unit
 
 
 class Guide:
-    """Leaves a trial to itself.
+    """The base class of guides, which does not change a trial.
 
     Attributes:
         deviations: a `Follower`'s relative error in each call of a unit, with and without the `OUTLIERS`.
@@ -43,7 +44,7 @@ class Guide:
         return inputs
 
     def after_layer(self, results: Iterable[Tensor]) -> None:
-        """Is given a unit's results before anything reads them."""
+        """Hook that receives a unit's results before anything reads them."""
 
 
 class Recorder(Guide):
@@ -63,7 +64,7 @@ class Follower(Guide):
     """Replaces each unit's results by recorded ones.
 
     Args:
-        rounding: a relative error to add to all that the units get, which shows how much each amplifies it.
+        rounding: a relative error to add to all inputs of the units, which shows how much each unit amplifies it.
     """
 
     def __init__(self, layers: LayerResults, *, rounding: float = 0.0) -> None:
@@ -113,7 +114,7 @@ class Follower(Guide):
 
 
 def _values_of(results: Iterable[Tensor]) -> list[Tensor]:
-    """Return writable views of the dense, real results, past autograd."""
+    """Return writable views of the dense, real results, bypassing autograd."""
     views = []
     for tensor in results:
         if has_storage(tensor) and not (
@@ -121,14 +122,14 @@ def _values_of(results: Iterable[Tensor]) -> list[Tensor]:
         ):
             view = tensor.data
             for dimension, stride in enumerate(view.stride()):
-                if stride == 0 and view.numel():  # it is expanded
+                if stride == 0 and view.numel():  # an expanded dimension
                     view = view.narrow(dimension, 0, 1)
             views.append(view)
     return views
 
 
 def _errors(expected: Tensor, actual: Tensor) -> tuple[float, float]:
-    """Return the relative error, and that without the `OUTLIERS`. Values that are not finite count as 0."""
+    """Return the relative error with and without the `OUTLIERS`. Values that are not finite count as 0."""
     expected, actual = (tensor.to(CPU).double().flatten().nan_to_num(0.0, 0.0, 0.0) for tensor in (expected, actual))
     scale = expected.norm().clamp(min=1e-12)
     differences = (actual - expected).abs_()

@@ -1,6 +1,6 @@
 """Keep the program's signal handlers, and so Ctrl-C, out of an exchange between the stages.
 
-An exchange that is left midway leaves its answer behind, and the next one would take that for its own.
+An interrupted exchange leaves its reply unread, and the next exchange would mistake that reply for its own.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ from threading import current_thread, main_thread
 from types import FrameType
 
 PROGRAMS_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1)
-_postponing: list[bool] = []  # not empty while they are postponed
+_postponing: list[bool] = []  # not empty while signals are postponed
 
 
 @contextmanager
 def signals_postponed() -> Iterator[None]:
-    """Run the handlers of the signals that arrive in the body after it."""
+    """Context that delays the handlers of arriving signals until its end."""
     if _postponing or current_thread() is not main_thread():  # no other thread runs handlers
         yield
         return

@@ -1,6 +1,6 @@
 """The encrypted connections over which the program hands a model to its stages. Does not import torch.
 
-A `Line` exists only after both ends have proved the key of their launcher. Nothing else may carry a pickle.
+A `Line` exists only after both ends have proved that they hold their launcher's key. Nothing else may carry a pickle.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ CHUNK_BYTES = 4 << 20
 
 
 class Line:
-    """One end of a connection; `peer` names the other in errors, and `host` is the stage's."""
+    """One end of a connection; `peer` names the other end in errors, and `host` is the stage's host."""
 
     def __init__(self, connection: channel.Channel, peer: str, host: str) -> None:
         connection.allow_pauses()  # the launcher notices a lost host
@@ -69,7 +69,7 @@ class Line:
 def _line_key(job_key: bytes) -> bytes:
     if not job_key:
         raise PermissionError("a model is sent only under the key of a launcher")
-    return hmac.digest(job_key, b"split model", "sha256")  # no other server of the job can pass for the program
+    return hmac.digest(job_key, b"split model", "sha256")  # no other server of the job can pose as the program
 
 
 def accept_stages(listener: socket.socket, job_key: bytes, count: int, *, timeout_s: float) -> list[Line]:

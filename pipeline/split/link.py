@@ -33,11 +33,11 @@ REPLIES = "W"
 EFFECTS = "N"
 
 CPU = torch.device("cpu")
-FRAME_BYTES = 8 << 10  # a frame has a multiple of this, and takes the tensors up to this size
+FRAME_BYTES = 8 << 10  # a frame's size is a multiple of this; tensors up to this size go inside the frame
 
 
 class NotSendable(Exception):
-    """A value has no description."""
+    """A value cannot be encoded for a message."""
 
 
 def not_sendable(value: Any) -> Node:
@@ -73,7 +73,7 @@ def class_name(kind: type) -> str:
 
 
 def find_subclass(base: type, name: str) -> Any:
-    """Return the newest subclass with this `class_name`, or None. Nothing is imported for it."""
+    """Return the newest subclass with this `class_name`, or None. No module is imported to find it."""
     kinds = [base]
     for kind in kinds:
         kinds += type.__subclasses__(kind)
@@ -182,7 +182,7 @@ class Link:
 
     Attributes:
         last: the stage that runs the program.
-        device: that of this stage, once the model has been called.
+        device: this stage's device, once the model has been called.
     """
 
     def __init__(self, transport: Transport, stage: int, hosts: Sequence[str]) -> None:

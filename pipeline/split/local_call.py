@@ -1,4 +1,4 @@
-"""Run a call that the stages cannot follow in the program, which fetches one layer's weights at a time."""
+"""Run a call in the program if the stages cannot follow it. The program fetches one layer's weights at a time."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ logger = get_logger(__name__)
 
 
 class LocalCalls:
-    """Such calls of one model, whose `tensors` are those that the stages know."""
+    """Runs one model's calls in the program; `tensors` are the model's tensors that the stages know."""
 
     def __init__(self, division: Division, tensors: Sequence[Tensor]) -> None:
         self._division = division
@@ -37,13 +37,13 @@ class LocalCalls:
                 f"--split: a call of {type(model).__name__} runs in the program and fetches the weights layer by "
                 f"layer, which is slow, because {reason}"
             )
-        if torch.is_grad_enabled():  # its graph must end at the remote weights, so each operator fetches its own
+        if torch.is_grad_enabled():  # the graph must end at the remote weights, so each operator fetches its own
             return call_model(model, call)
         with self._division.tree.interceptor.handling(self._call_unit):
             return call_model(model, call)
 
     def _call_unit(self, unit: Unit, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
-        is_inference = torch.is_inference_mode_enabled()  # a cache that was made in it can be written only in it
+        is_inference = torch.is_inference_mode_enabled()  # a cache made in this mode can be written only in this mode
         with signals_postponed(), torch.inference_mode(False), torch.no_grad(), brought_here(self._remotes_of(unit)):
             if any(isinstance(tensor, Remote) for tensor in tensors_in((args, kwargs))):
                 args, kwargs = tree_map_only(Remote, lambda remote: fetch([remote])[0], (args, kwargs))
@@ -52,6 +52,6 @@ class LocalCalls:
 
     def _remotes_of(self, unit: Unit) -> list[Remote]:
         tensors = [tensor for _, tensor in held_tensors(unit.module)]
-        prefix = f"{unit.path}."  # of scales and of outside weights too
+        prefix = f"{unit.path}."  # also matches the unit's scales and outside weights
         tensors += [tensor for tensor in self._tensors if vars(tensor).get("weight_name", "").startswith(prefix)]
         return list({id(tensor): tensor for tensor in tensors if isinstance(tensor, Remote)}.values())

@@ -1,4 +1,4 @@
-"""What torch itself knows of a call: the grad mode, autocast, its global switches, and its random generators."""
+"""Torch's own state during a call: the grad mode, autocast, the global switches, and the random generators."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def _attribute(owner: Any, name: str) -> tuple[Callable[[], Any], Callable[[Any]
     return lambda: getattr(owner, name), lambda value: setattr(owner, name, value)
 
 
-_SWITCHES: tuple[tuple[Callable[[], Any], Callable[[Any], object]], ...] = (  # how to read and set each
+_SWITCHES: tuple[tuple[Callable[[], Any], Callable[[Any], object]], ...] = (  # each switch's getter and setter
     (lambda: dtype_name(torch.get_default_dtype()), lambda name: torch.set_default_dtype(getattr(torch, name))),
     (cuda.flash_sdp_enabled, cuda.enable_flash_sdp),
     (cuda.mem_efficient_sdp_enabled, cuda.enable_mem_efficient_sdp),
@@ -84,7 +84,7 @@ def pack_generators(device: torch.device, parcel: Parcel) -> dict[str, Node]:
 
 
 def generator_state(device: torch.device) -> bytes:
-    """Return what changes when a random number is drawn on a device."""
+    """Return the state of a device's generator, which changes when a random number is drawn."""
     state = torch.cuda.get_rng_state(device) if device.type == "cuda" else torch.get_rng_state()
     return state.numpy().tobytes()
 
@@ -121,7 +121,7 @@ def starting_switches() -> list[Any]:
 
 
 def set_starting_switches(values: list[Any]) -> None:
-    """Do to torch what the program's start has done."""
+    """Set torch's switches to the values that the program has set at its start."""
     for (read, write), value in zip((*_SWITCHES, *_SET_AT_THE_START), values, strict=True):
         if read() != value:
             write(value)

@@ -1,8 +1,8 @@
 """Hide the output of code that runs more often than it would in one process. Does not import torch.
 
-That is a trial call, and on a serving stage the code between the layers, which the program runs again. Only the muted
-thread is affected, so another may go on saving and logging. Files that are written anew are left alone: the real call
-overwrites them, and a compiler must find the sources that Python writes for it.
+Such code is a trial call, and on a serving stage the code between the layers, which the program runs again. Only the
+muted thread is affected, so other threads continue to save and log. Files that are written anew are left alone: the
+real call overwrites them, and a compiler must find the sources that Python writes for it.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def _is_muted() -> bool:
 
 @contextmanager
 def muted(is_muted: bool = True) -> Iterator[None]:
-    """Mute this thread in the body, or let it be heard again. It has an effect while an `Outputs` is `gated`."""
+    """Mute or unmute this thread in the body. This has an effect only while an `Outputs` is `gated`."""
     before = _is_muted()
     _thread.is_muted = is_muted
     try:
@@ -71,7 +71,7 @@ class Outputs:
                 gate(file.buffer, "write", _drop_bytes)
             gate(builtins, "open", _open_without_appending)
             gate(io, "open", _open_without_appending)
-            accessor = getattr(pathlib, "_normal_accessor", None)  # of Python 3.10, which keeps its own `io.open`
+            accessor = getattr(pathlib, "_normal_accessor", None)  # Python 3.10 keeps its own `io.open` here
             if accessor is not None:
                 gate(accessor, "open", _open_without_appending)
             gate(logging.Logger, "callHandlers", self._handle_record)
@@ -81,7 +81,7 @@ class Outputs:
                 if name in sys.modules and isinstance(sys.modules[name].FileWriter, type):
                     gate(sys.modules[name].FileWriter, "add_event", _drop)
             wandb_run = getattr(sys.modules.get("wandb.sdk.wandb_run"), "Run", None)
-            if hasattr(wandb_run, "_log"):  # `wandb.log` keeps the public method from before
+            if hasattr(wandb_run, "_log"):  # `wandb.log` keeps the unpatched public method
                 gate(wandb_run, "_log", _drop)
             yield
 
@@ -96,7 +96,7 @@ class Outputs:
         files = {id(file): file for file in (*self._files, *streams) if isinstance(file, io.TextIOWrapper)}
         writable = []
         for file in files.values():
-            with suppress(ValueError):  # it is closed or detached
+            with suppress(ValueError):  # the file is closed or detached
                 expects_no_answer = file in streams or file.seekable()  # unlike a pipe to another program
                 if file.writable() and expects_no_answer and hasattr(file.buffer, "__dict__"):
                     writable.append(file)
@@ -119,7 +119,7 @@ def _gated(stock: Callable[..., Any], when_muted: Callable[..., Any], *, is_meth
 
 
 def _write_through(file: io.TextIOWrapper, is_on: bool) -> None:
-    with suppress(ValueError, OSError):  # it has been closed, or its flush fails as the program's own will
+    with suppress(ValueError, OSError):  # the file is closed, or its flush fails as the program's own flush will
         file.reconfigure(write_through=is_on)
 
 

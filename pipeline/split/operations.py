@@ -2,10 +2,10 @@
 
     the operator                                       runs
     draws random numbers                               in the program, with its generators
-    is registered only in the program, or quantises    there
+    is registered only in the program, or quantises    in the program
     writes to a tensor                                 where that tensor is
     reads one stage's tensors, and single numbers      on that stage, and its results stay there
-    reads any others                                   in the program
+    reads any other mix of tensors                     in the program
     takes lists, as `_foreach_add_` does               by these rules, for each position in the lists
 
 Operands travel to that place as copies, and what is written to a copy travels back. The program does not wait for a
@@ -47,18 +47,18 @@ DATA = TensorBase.data  # torch's own `Tensor.data`
 _QUANTISED = (torch.qint8, torch.quint8, torch.qint32, torch.quint4x2, torch.quint2x4)  # such tensors cannot travel
 _COPY = torch.ops.aten.copy_.default
 
-Arguments = dict[str, Any]  # by name
+Arguments = dict[str, Any]  # an operator's arguments, by name
 
 
 class Traits(NamedTuple):
     """What an operator's schema and tags say.
 
     Attributes:
-        names: of its arguments.
+        names: the names of its arguments.
         written: the arguments that it writes to.
-        returned: those that it returns, if it returns nothing else; otherwise None.
-        has_fixed_layout: whether the layouts of its results follow from those of its operands.
-        is_elementwise: whether they do so whatever real numbers it is given.
+        returned: the written arguments that it returns, if it returns nothing else; otherwise None.
+        has_fixed_layout: whether the layouts of its results follow from the layouts of its operands.
+        is_elementwise: whether the results' layouts are also independent of the values of its scalar arguments.
         changes_layout: whether it gives an operand another shape or other memory.
     """
 
@@ -82,7 +82,7 @@ def traits_of(operator: Any) -> Traits:
     names = tuple(argument.name for argument in schema.arguments)
     writable = [argument for argument in schema.arguments if argument.alias_info and argument.alias_info.is_write]
     written = tuple(argument.name for argument in writable)
-    if "running_mean" in names and "backward" not in name:  # their schemas do not say so
+    if "running_mean" in names and "backward" not in name:  # the norm operators' schemas omit these writes
         written += ("running_mean", "running_var")
     returns_written = all(result.alias_info and result.alias_info.is_write for result in schema.returns)
     takes_lists = name.startswith(("_foreach_", "_fused_ada", "_fused_sgd", "_amp_foreach_"))
@@ -102,7 +102,7 @@ def traits_of(operator: Any) -> Traits:
 
 
 def place_of(operands: Sequence[Tensor], written: Sequence[Tensor]) -> int | None:
-    """Return the serving stage on which an operator runs, or None for the program's own."""
+    """Return the serving stage on which an operator runs, or None for the program's stage."""
     if written:
         return stage_of(max(written, key=Tensor.numel))
     large = [tensor for tensor in operands if tensor.numel() > 1]
@@ -115,9 +115,9 @@ class Operations:
 
     Attributes:
         model_tensors: the ids of the model's tensors that are here, and must stay here.
-        watched_tensors: the ids of those, and of the plain tensors that the model's code can reach.
-        data_uses: how often the program has taken or assigned the `.data` of each of them.
-        data_aliases: has the living results of their `.data` as its keys; a write to one leaves no trace.
+        watched_tensors: the ids of `model_tensors`, and of the plain tensors that the model's code can reach.
+        data_uses: how often the program has taken or assigned the `.data` of each watched tensor.
+        data_aliases: its keys are the live results of watched tensors' `.data`; a write to such a key leaves no trace.
         array_source: describes the last tensor of which the program has got a read-only array.
     """
 
@@ -128,10 +128,10 @@ class Operations:
         self.data_uses = Counter[int]()
         self.data_aliases: Any = WeakIdKeyDictionary()
         self.array_source = ""
-        self._layouts: dict[Any, Node] = {}  # of results, by the operator and its operands' layouts
-        self._custom_operators: dict[str, bool] = {}  # whether the stages have each
+        self._layouts: dict[Any, Node] = {}  # layouts of results, by operator and operands' layouts
+        self._custom_operators: dict[str, bool] = {}  # by operator name: whether all stages have it
         self._snapshots: dict[Any, Tensor] = {}
-        self._assigned: dict[int, tuple[str, Tensor, int]] = {}  # by the target's id: its name, the value, its version
+        self._assigned: dict[int, tuple[str, Tensor, int]] = {}  # target's id -> its name, value, value's version
 
     @contextmanager
     def unwatched(self) -> Iterator[None]:
@@ -145,7 +145,7 @@ class Operations:
 
     def run(self, operator: Any, args: Sequence[Any], kwargs: Arguments) -> Any:
         traits = traits_of(operator)
-        if traits.is_composite:  # in inference mode, torch has not taken it apart
+        if traits.is_composite:  # in inference mode, torch has not decomposed the operator
             return operator._op_dk(DispatchKey.CompositeImplicitAutograd, *args, **kwargs)
         arguments = dict(zip(traits.names, args, strict=False)) | kwargs
         if traits.changes_layout:
@@ -159,7 +159,7 @@ class Operations:
         if traits.takes_lists:
             return self._run_by_position(operator, arguments)
         stage = _common_stage(arguments)
-        if stage is not None and not traits.is_random:  # as nearly all of an optimiser's operators
+        if stage is not None and not traits.is_random:  # the case for nearly all of an optimiser's operators
             return _returned(traits, arguments, self._run_on_stage(stage, operator, arguments))
         operands = tensors_in(arguments)
         place = place_of(operands, tensors_in([arguments.get(name) for name in traits.written]))
@@ -185,10 +185,10 @@ class Operations:
             row = {name: value[position] for name, value in lists.items() if isinstance(value[position], Tensor)}
             written = [row[name] for name in traits.written if name in row]
             positions[place_of(list(row.values()), written)].append(position)
-        if traits.written and operator._opname.startswith("_foreach_"):  # their kernels count the writes themselves
+        if traits.written and operator._opname.startswith("_foreach_"):  # these kernels bump versions themselves
             increment_version([tensor for tensor in arguments[traits.written[0]] if isinstance(tensor, Remote)])
         results: dict[int, Tensor] = {}
-        for place in sorted(positions, key=lambda stage: stage is None):  # the stages compute beside the program
+        for place in sorted(positions, key=lambda stage: stage is None):  # the stages overlap with the program
             chosen = positions[place]
             part = arguments | {name: [value[position] for position in chosen] for name, value in lists.items()}
             if isinstance(arguments.get("scalars"), Tensor):
@@ -258,7 +258,7 @@ class Operations:
         return new_remote(handle, [dtype_name(tensor.dtype), node[3], node[4], 0, on_host], link.device)
 
     def before_write(self) -> None:
-        """Drop what a write to any remote tensor outdates."""
+        """Drop the snapshots, which a write to any remote tensor makes stale."""
         self._snapshots.clear()
 
     def snapshot(self, remote: Remote) -> Tensor:
@@ -270,14 +270,14 @@ class Operations:
             # Keeping the handle keeps the stage from using the address again.
             (self._snapshots[key],) = fetch([remote], CPU)
             vars(self._snapshots[key])["source"] = handle
-        if current_thread() is not main_thread():  # training may go on while this thread still reads the memory
+        if current_thread() is not main_thread():  # training may continue while this thread still reads the memory
             vars(remote)["snapshot_in_use"] = self._snapshots[key]
         return self._snapshots[key]
 
     # --- tensor.data = value
 
     def assign(self, target: Tensor, value: Tensor) -> None:
-        """Give `target` the memory of `value`, one of which is remote."""
+        """Give `target` the memory of `value`; at least one of the two is remote."""
         self.servers.settle()
         self._snapshots.clear()
         self._assigned.pop(id(target), None)
@@ -305,7 +305,7 @@ class Operations:
         return self.upload(value, stage)
 
     def before_call(self, *, trains: bool) -> None:
-        """Drop what a call of the model outdates, and refuse if it matters that `adopt` has made a copy."""
+        """Drop the snapshots before a call of the model, and refuse if it matters that `adopt` has made a copy."""
         self._snapshots.clear()
         for key, (name, value, version) in list(self._assigned.items()):
             has_changed = not value.is_inference() and value._version != version
@@ -335,7 +335,7 @@ def _common_stage(arguments: Arguments) -> int | None:
 
 
 def _returned(traits: Traits, arguments: Arguments, result: Any) -> Any:
-    """Return an operator's result; if that consists of its arguments, they are not their copies."""
+    """Return an operator's result; if it returns its arguments, return the originals instead of the copies."""
     if traits.returned is None:
         return result
     returned = tuple(arguments[name] for name in traits.returned)
@@ -343,7 +343,7 @@ def _returned(traits: Traits, arguments: Arguments, result: Any) -> Any:
 
 
 def _destination(operator: Any, arguments: Arguments) -> torch.device | None:
-    """Return the CPU if the operator only copies its operand there, which then need not visit the program's GPU."""
+    """Return the CPU if the operator only copies its operand there, so that the copy can skip the program's GPU."""
     return CPU if operator._opname == "_to_copy" and arguments.get("device") == CPU else None
 
 

@@ -1,7 +1,7 @@
 """`nn.TransformerEncoder`'s results at padded positions, as one process gets them.
 
-Without gradients, torch drops the padding from a batch, and fills its positions with zeros afterwards. It does not if
-anything overrides torch's functions, as replay and remote tensors do, and its nested tensors could not travel.
+Without gradients, torch drops the padding from a batch, and fills its positions with zeros afterwards. It skips this if
+anything overrides torch's functions, as replay and remote tensors do. Its nested tensors could not be sent anyway.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def zeroing_padding() -> AbstractContextManager[None]:
 
 
 def _would_drop_padding(encoder: Any, inputs: Tensor, padding: Tensor) -> bool:
-    """Whether torch's conditions hold, except that nothing overrides its functions."""
+    """Whether torch would drop the padding if nothing overrode its functions."""
     first_layer = encoder.layers[0]
     if first_layer.training or not getattr(encoder, "use_nested_tensor", False):
         return False
@@ -52,7 +52,7 @@ def _would_drop_padding(encoder: Any, inputs: Tensor, padding: Tensor) -> bool:
     if inputs.dim() != 3 or inputs.is_nested:
         return False
     tensors = [inputs, *first_layer.parameters()]
-    if not torch.overrides.has_torch_function(tensors):  # torch drops it itself
+    if not torch.overrides.has_torch_function(tensors):  # torch drops the padding itself
         return False
     if torch.is_grad_enabled() and any(tensor.requires_grad for tensor in tensors):
         return False

@@ -1,4 +1,4 @@
-"""A model's structure as a pickle: the one that heturun sends, from the program to its own stages over a `Line`.
+"""Pickle a model's structure. It is the only pickle that heturun sends: from the program to its stages, over a `Line`.
 
 code of the script                             by value
 code and objects of an imported module         by name; see `bindings.py`
@@ -50,7 +50,7 @@ _LOCKS = {type(threading.Lock()): threading.Lock, type(threading.RLock()): threa
 
 
 class _Ordinary:
-    """Has the size of an object whose whole state is in its `__dict__`."""
+    """A reference class: its instances have the size of any object whose whole state is in its `__dict__`."""
 
 
 def is_ordinary(value: Any) -> bool:
@@ -66,8 +66,8 @@ class ModelPickler(cloudpickle.Pickler):  # type: ignore[misc]
 
     Attributes:
         residents: id -> the address at which the stages have their own instance of an object.
-        patches: the ids of the functions that are sent by value, although a stage has one of their name.
-        tensors: those that it has replaced with placeholders.
+        patches: the ids of the functions that are sent by value, although a stage has a function of the same name.
+        tensors: the tensors that have been replaced with placeholders.
     """
 
     def __init__(self, search: ForwardSearch, attributes: Attributes) -> None:
@@ -106,9 +106,9 @@ class ModelPickler(cloudpickle.Pickler):  # type: ignore[misc]
             if is_importable(value.__name__):
                 return Address.owner, (Address(value.__name__, "", ""),)
             return Unavailable, (_only_in_program(value.__name__),)
-        if kind is CodeType:  # cloudpickle drops its file's name, by which the plan knows where a tensor is made
+        if kind is CodeType:  # cloudpickle drops the file name, by which the plan knows where a tensor is made
             return marshal.loads, (marshal.dumps(value),)
-        if kind is CellType:  # its function fills it, and may be its content
+        if kind is CellType:  # the cell's function fills it, and may itself be the cell's content
             return CellType, ()
         if kind is weakref.ref:
             return _weak_reference, (value(),)
@@ -118,7 +118,7 @@ class ModelPickler(cloudpickle.Pickler):  # type: ignore[misc]
             return cached_property, (value.func,), {"attrname": value.attrname}
         if kind is _lru_cache_wrapper and not is_importable_by_name(value):
             return _cached, (value.__wrapped__, value.cache_parameters())
-        if is_ordinary(value):  # not by its `__getstate__`, which is for files, and may drop hooks or refuse
+        if is_ordinary(value):  # skips `__getstate__`, which is for files, and may drop hooks or refuse
             return object.__new__, (kind,), self.attributes_of(value), None, None, _set_attributes
         return NotImplemented
 
@@ -204,7 +204,7 @@ class ModelPickler(cloudpickle.Pickler):  # type: ignore[misc]
         if "__slots__" in vars(kind) and not issubclass(kind, tuple):  # cloudpickle would give it a `__dict__` instead
             namespace = {**namespace, "__slots__": kind.__slots__}
         in_order = {name: members[name] for name in vars(kind) if name in members}  # holders are named in this order
-        in_order["__qualname__"] = kind.__qualname__  # errors and tensors travel under it
+        in_order["__qualname__"] = kind.__qualname__  # errors and tensors are sent under this name
         # Without an id to track it by, each model gets a class of its own, with the globals that it keeps up to date.
         arguments += [namespace, None, extra]
         return make, tuple(arguments), (self._pruned(in_order, self._search.names), slots), *rest
@@ -225,7 +225,7 @@ def _only_in_program(name: str) -> str:
 
 # --- on a stage
 
-_weakly_referred: list[Any] = []  # the program's own references keep these alive
+_weakly_referred: list[Any] = []  # keeps alive what the program's own references keep alive
 
 
 class _Unpickler(pickle.Unpickler):

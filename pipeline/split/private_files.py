@@ -1,7 +1,7 @@
 """Keep a serving stage that runs the program's code from changing the program's files. Does not import torch.
 
-Python's file functions write to copies in a private directory, and read those from then on. Native code and other
-programs do not pass through them, so in a repeated start the kernel refuses their writes, if it has Landlock.
+Python's file functions write to copies in a private directory, and read the copies from then on. Native code and other
+programs bypass these functions, so in a repeated start the kernel refuses their writes, if it has Landlock.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def _apart_from_program(directories: list[str]) -> list[str]:
 
 
 def _is_of_kernel(path: str) -> bool:
-    return path.startswith(("/dev/", "/proc/")) and not _is_within(path, "/dev/shm")  # programs keep data there
+    return path.startswith(("/dev/", "/proc/")) and not _is_within(path, "/dev/shm")  # programs keep data in /dev/shm
 
 
 def _is_within(path: str, directory: str) -> bool:
@@ -59,7 +59,7 @@ def _is_within(path: str, directory: str) -> bool:
 
 
 class _Overlay:
-    """Says which file stands for a path. Its methods run with the stock functions.
+    """Maps a path to the program's file or to this stage's copy. Its methods run with the stock functions.
 
     Args:
         hidden_since: files that were created after this time seem not to exist.
@@ -89,7 +89,7 @@ class _Overlay:
         return real
 
     def _resolved(self, path: str) -> str:
-        """Follow the program's links, and then this stage's, which may lead back to the program's files."""
+        """Follow the program's links, and then this stage's links, which may lead back to the program's files."""
         real = os.path.realpath(path).removeprefix(self.copies)
         return os.path.realpath(self.copies + real).removeprefix(self.copies) or "/"
 
@@ -129,7 +129,7 @@ class _Overlay:
             os.unlink(copy)
 
     def move(self, source: str, target: str) -> None:
-        """Rename the file of a real path to `target`, which may be written."""
+        """Rename the file at the real path `source` to `target`, a path that may be written."""
         if os.path.isdir(source) and not self._is_hidden(source):
             shutil.copytree(source, self.copies + source, dirs_exist_ok=True, copy_function=self._copy_if_missing)
         shutil.move(self.for_writing(source), target)
@@ -151,7 +151,7 @@ def _birth_time(path: str) -> float:
     return float(seconds + nanoseconds / 1e9)
 
 
-# --- what stands for each function; it gets the overlay, the stock function, the real path and the other arguments
+# --- replacements of functions; each gets the overlay, the stock function, the real path and the other arguments
 
 
 def _read(overlay: _Overlay, stock: Any, real: str, *args: Any, **kwargs: Any) -> Any:
@@ -166,12 +166,12 @@ def _change(overlay: _Overlay, stock: Any, real: str, *args: Any, **kwargs: Any)
 
 
 def _create(overlay: _Overlay, stock: Any, real: str, *args: Any, **kwargs: Any) -> Any:
-    """It succeeds even if the program has created the same."""
+    """Create a private file or directory; this succeeds even if the program has created the same path."""
     return stock(overlay.for_writing(real, keeps_contents=False), *args, **kwargs)
 
 
 def _open(overlay: _Overlay, stock: Any, real: str, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
-    if kwargs.get("opener") is not None:  # which calls `os.open`
+    if kwargs.get("opener") is not None:  # the opener calls `os.open`
         return NotImplemented
     if "w" in mode or "x" in mode:
         return _create(overlay, stock, real, mode, *args, **kwargs)
@@ -207,7 +207,7 @@ class _Entries:
         return next(self._entries)
 
     def close(self, *_: Any) -> None:
-        """Nothing is open."""
+        """Do nothing, since nothing is open."""
 
     __enter__ = __iter__
     __exit__ = close
@@ -276,7 +276,7 @@ def _rename(stock: Any, /, src: Any, dst: Any, **directories: Any) -> None:
 
 
 def _link(stock: Any, /, src: Any, dst: Any, **options: Any) -> None:
-    """A write to a hard link would change the program's file."""
+    """Copy instead of linking, since a write to a hard link would change the program's file."""
     with _overlay_at_work() as overlay:
         is_private = overlay and (overlay.locate(src) or overlay.locate(dst))
     if is_private:
@@ -286,7 +286,7 @@ def _link(stock: Any, /, src: Any, dst: Any, **options: Any) -> None:
 
 
 def _make_scratch_directory(stock: Any, /, suffix: Any = None, prefix: Any = None, dir: Any = None) -> Any:
-    """Its name is new, and a compiler must find the sources that Python writes there, as for Triton's kernels."""
+    """Make a directory without redirection: its name is new, and compilers such as Triton's must find its sources."""
     if dir is not None:
         return stock(suffix, prefix, dir)
     with _overlay_at_work() as overlay:
@@ -300,7 +300,7 @@ def _patch_kept_functions() -> None:
     """Patch the references that Python's own modules have taken when they were imported."""
     when_imported("tarfile", lambda module: _redirect(module, "bltn_open", _open))
     when_imported("bz2", lambda module: _redirect(module, "_builtin_open", _open))
-    accessor = getattr(pathlib, "_NormalAccessor", None)  # of Python 3.10
+    accessor = getattr(pathlib, "_NormalAccessor", None)  # only Python 3.10 has it
     if accessor is not None:
         names = vars(accessor).keys() & set(patches.PRIVATE_FILES.attributes) - {"open"}
         patches.PRIVATE_FILES.set(accessor, open=io.open, **{name: getattr(os, name) for name in names})
@@ -355,11 +355,11 @@ def forbid_other_writes(root: str) -> None:
     no_new_privileges = 38
     libc = ctypes.CDLL(None)
     version = libc.syscall(create_ruleset, None, ctypes.c_size_t(0), 1)
-    if version < 2:  # the first cannot allow a move between directories
+    if version < 2:  # Landlock version 1 cannot allow a move between directories
         return
-    rights = 0b11_0001_1011_0010  # to write, remove and move files, and to make files, directories and links
+    rights = 0b11_0001_1011_0010  # write, remove and move files; make files, directories and links
     if version >= 3:
-        rights |= 1 << 14  # to truncate
+        rights |= 1 << 14  # the right to truncate
     ruleset = libc.syscall(create_ruleset, struct.pack("=Q", rights), ctypes.c_size_t(8), 0)
     homes = _apart_from_program([_cache_home()])  # native libraries have further caches there
     others = [path for path in _shared_directories(root) if not any(_is_within(path, home) for home in homes)]

@@ -78,15 +78,15 @@ def receive_and_serve(line: Line, peers: Peers, leave: Leave) -> Node:
 
 
 class Program:
-    """One run of a program: on the last stage, or on one that repeats its start.
+    """One run of a program: on the last stage, or on a serving stage that repeats the program's start.
 
     Args:
         partition: as in --partition.
 
     Attributes:
-        model: the first that was cut.
+        model: the first model that was cut.
         drivers: one for each model that is cut.
-        has_run_whole: whether a call has come before the cut, since it could not serve as the example for that.
+        has_run_whole: whether a call ran before the cut, because it could not serve as the cut's example.
     """
 
     def __init__(self, peers: Peers, leave: Leave, partition: str | None) -> None:
@@ -95,8 +95,8 @@ class Program:
         self._partition = partition
         self._patches = ExitStack()
         self._optimizers = WeakSet[Optimizer]()
-        self._possible = WeakSet[nn.Module]()  # they hold the trained weights
-        self._further = WeakSet[nn.Module]()  # they are cut if they are larger, and gradients pass through them
+        self._possible = WeakSet[nn.Module]()  # candidates for the model; they hold the trained weights
+        self._further = WeakSet[nn.Module]()  # other models; cut if they are larger, and gradients pass through them
         self._entries: set[tuple[type, str]] = set()
         self._startup: Startup | None = None
         self._adapters = WeakKeyDictionary[nn.Module, set[int]]()
@@ -134,7 +134,7 @@ class Program:
                     self._startup.close()
 
     def explain(self, error: BaseException) -> None:
-        """Raise the refusal that has caused an error which ends the program, if there is one."""
+        """If a refusal has caused the error that ends the program, raise that refusal."""
         if isinstance(error, UserError | SystemExit | KeyboardInterrupt):
             return
         if self.drivers:
@@ -159,7 +159,7 @@ class Program:
         if self.model is not None:
             weights = [weight for group in optimizer.param_groups for weight in group["params"]]
             if self.drivers and len(weights) > 1 and not any(isinstance(weight, Remote) for weight in weights):
-                self._report_memory()  # a new model, as of the next fold
+                self._report_memory()  # a new model, for example for the next fold
             return
         self._has_optimizer = True
         self._optimizers.add(optimizer)
@@ -168,7 +168,7 @@ class Program:
         trained = [weight for group in groups for weight in group["params"]]
         modules = live_modules()
         possible = possible_models(modules, trained)
-        if not possible and gc.get_freeze_count():  # which hides the objects that existed then
+        if not possible and gc.get_freeze_count():  # `gc.freeze` hides the objects that existed when it was called
             gc.unfreeze()
             modules = live_modules()
             gc.freeze()
@@ -180,7 +180,7 @@ class Program:
         moves.await_split(self._possible | self._further)
         for module in self._possible | self._further:
             self._take_over(type(module), "forward")
-            if "forward" in vars(module):  # it may hold the class's forward from before, as Accelerate's does
+            if "forward" in vars(module):  # may wrap the class's unpatched forward, as Accelerate's does
                 self._take_over(type(module), "__call__")
 
     def _take_over(self, kind: type, method: str) -> None:
@@ -217,7 +217,7 @@ class Program:
             self._runs_whole = before
 
     def _driver_for(self, module: nn.Module, call: Call) -> Driver | None:
-        """Return the driver that runs a call, after cutting its module if that is due; None to run it as it is."""
+        """Return the driver of a call, after cutting its module if that is due; None if the call runs unchanged."""
         if self._is_in_trial or self._runs_whole or any(driver.is_in_forward for driver in self.drivers):
             return None
         if module in self._possible or (module in self._further and self._may_be_cut(module, call)):
@@ -226,7 +226,7 @@ class Program:
 
     def _may_be_cut(self, module: nn.Module, call: Call) -> bool:
         """Whether gradients may pass through this call of a further model, and no other model comes before it."""
-        if not torch.is_grad_enabled() and not self._possible:  # else its call would cut one of its adapters
+        if not torch.is_grad_enabled() and not self._possible:  # else the call would cut one of its adapters
             return False
         if checkpoint_region() is not None or any(isinstance(tensor, Remote) for tensor in tensors_in(call)):
             return False
@@ -254,7 +254,7 @@ class Program:
         device = moves.take_for_split(model)
         modes = Modes.current(device)
         self._further.discard(model)
-        # A handler that saved during a trial would find placeholders in place of the weights.
+        # A signal handler that saved during a trial would find placeholders in place of the weights.
         with signals_postponed():
             self._is_in_trial = True
             try:
@@ -329,7 +329,7 @@ class Program:
             driver.settle(read)
 
     def _guard_tensors(self) -> None:
-        """Patch what must know of remote tensors."""
+        """Patch the torch functions that must be aware of remote tensors."""
         Remote.operations.servers.settle = self._settle
         Watched.settle = self._settle
         self._patches.enter_context(register_optimizer_step_pre_hook(self._before_step))
@@ -375,7 +375,7 @@ class Program:
         return engine(*args, **kwargs)
 
     def _before_step(self, optimizer: Optimizer, *_: Any) -> None:
-        if self._further and not self._has_stepped:  # a model that no gradient has passed by now waits no longer
+        if self._further and not self._has_stepped:  # stop waiting to cut models that no gradient has passed through
             moves.settle_for_split(live_modules(), ())
         self._has_stepped = True
         self._settle()  # another thread may be completing the backward
@@ -477,7 +477,7 @@ def _script_if_whole(script: Callable[..., Any], module: nn.Module, *args: Any, 
 
 
 def _without_reentry(apply: Callable[..., Any], function: Callable[..., Any], keeps_rng: bool, *args: Any) -> Any:
-    """A reentrant checkpoint as one that is not, which gives the same gradients and can be cut after."""
+    """Run a reentrant checkpoint as a non-reentrant one, which gives the same gradients and allows a cut after it."""
     if not any(isinstance(argument, Tensor) and argument.requires_grad for argument in args):
         return apply(function, keeps_rng, *args)  # no gradient reaches its weights
     with set_checkpoint_early_stop(False):

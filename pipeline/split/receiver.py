@@ -113,7 +113,7 @@ class Receiver(ModelSource):
             self.device = torch.device("cuda", torch.cuda.current_device())
         elif not program_has_gpu and torch.cuda.is_available():
             raise UserError("there is a GPU, which the program's host lacks")
-        import_dynamo()  # the first optimiser would, for seconds in the middle of an update
+        import_dynamo()  # otherwise the first optimiser imports it, for seconds in the middle of an update
         for name in modules:
             import_module(name)
         set_starting_switches(switches)
@@ -134,7 +134,7 @@ class Receiver(ModelSource):
                 fill(address.value(), contents)
             elif way == "update":
                 vars(address.value()).update(contents)
-            elif vars(address.owner()).get(address.name, MISSING) is not contents:  # an Enum refuses even that
+            elif vars(address.owner()).get(address.name, MISSING) is not contents:  # Enums refuse even a no-op
                 setattr(address.owner(), address.name, contents)
 
     def names_of_state(self, plain_values: Node) -> list[str]:
@@ -167,9 +167,9 @@ class OwnModel(ModelSource):
         self.device = device
 
     def trace(self, tree: Node, tensors: list[Tensor], modes: Modes, plain_values: Node) -> int:
-        """Cut the model for the program's first call, since this stage's may differ; return its `fingerprint`."""
+        """Cut the model for the program's first call, since this stage's call may differ; return its `fingerprint`."""
         model = self._model
-        torch.clear_autocast_cache()  # it refers to the other models' weights
+        torch.clear_autocast_cache()  # the cache refers to the other models' weights
         attributes = Attributes(model)
         _free_all_but(named_tensors(model, attributes), attributes)
         call = self._first_batches.build(tree, tuple(tensors))
@@ -189,7 +189,7 @@ def _reserve_hook_numbers() -> None:
 
 
 def _free_all_but(tensors: dict[str, Tensor], attributes: Attributes) -> None:
-    """Free the program's data, its other models and its optimisers' state. Its variables still refer to them."""
+    """Free the program's data, other models and optimiser state, although its variables still refer to them."""
     needed = {id(tensor) for tensor in tensors.values()}
     promised.withdraw(tensor for tensor in promised.all_promised() if id(tensor) not in needed)
     promised.fulfil(promised.all_promised())

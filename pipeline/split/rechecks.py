@@ -30,11 +30,11 @@ SAME_CPU_TOLERANCE = 1e-5
 
 
 class _NoTrial(Exception):
-    """A trial cannot run. The text completes "because"."""
+    """A trial cannot run. The message is a clause that follows "because"."""
 
 
 class Rechecks:
-    """The comparisons of one model. Calls with and without gradients are counted apart, so that both are compared.
+    """The comparisons of one model. Calls with and without gradients are counted separately, so both are compared.
 
     Args:
         tolerance: for a GPU, whose kernels two processes may choose differently, and for another kind of CPU.
@@ -49,9 +49,9 @@ class Rechecks:
         self._outputs = outputs
         is_on_cpu = division.conditions.device.type == "cpu"
         self._tolerances = Tolerances(SAME_CPU_TOLERANCE if is_on_cpu else tolerance, tolerance)
-        self._counts = Counter[bool]()  # by whether the calls have gradients
+        self._counts = Counter[bool]()  # number of calls with and without gradients
         self._last_equal = 0 if first is None else 1
-        self._failure = ""  # of the present call's trial
+        self._failure = ""  # why the present call's trial has failed
         self._has_told = False
         self._has_doubted = False
         if first is not None and first.obstacle:
@@ -63,15 +63,15 @@ class Rechecks:
         """Count a call, and return whether it is to be compared."""
         self._counts[modes.grad] += 1
         self._failure = ""
-        if self._division.conditions.keeps and checkpoint_region() is not None:  # it would keep the trial's tensors
+        if self._division.conditions.keeps and checkpoint_region() is not None:  # the region would keep trial tensors
             return False
         return is_due(self._counts[modes.grad]) and self._counts.total() > self._last_equal
 
     def run(self, attributes: Attributes, inputs: Tensors, modes: Modes, *, sends_all: bool) -> None:
-        """Compare each serving stage's part of a call, before that is made.
+        """Compare each serving stage's part of a call, before the call is made.
 
         Raises:
-            UserError: one differs.
+            UserError: a stage's results differ from the program's.
         """
         inputs = tuple(tensor.detach().requires_grad_(tensor.requires_grad and modes.grad) for tensor in inputs)
         servers = self._operations.servers
@@ -98,7 +98,7 @@ class Rechecks:
         self._last_equal = self._counts.total()
 
     def after_call(self) -> None:
-        """Say if the trial of a call has failed, although the stages could make the call itself."""
+        """Warn if the trial of a call has failed, although the stages could make the call itself."""
         if self._failure:
             self._tell(self._failure)
 

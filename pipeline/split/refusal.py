@@ -20,7 +20,7 @@ _failures: list[Exception] = []
 
 
 class Refusal(UserError):
-    """Something that --split would not do as one process does. Stages send it to the program as its `args`."""
+    """Something that --split would not do as one process does. Stages send the program this error's `args`."""
 
     def __init__(self, reason: str, remedy: str) -> None:
         super().__init__(reason, remedy)
@@ -67,7 +67,7 @@ def describe_failure(error: BaseException) -> str:
 
 @contextmanager
 def tentatively() -> Iterator[None]:
-    """Context whose refusal does not last, since the caller has another way."""
+    """Context whose refusal is not raised again later, since the caller has a fallback."""
     count = len(_failures)
     try:
         yield

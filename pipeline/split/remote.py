@@ -60,8 +60,8 @@ class Remote(Tensor):
     """A tensor on another stage.
 
     Attributes:
-        operations: runs its operators; an `Operations`.
-        weight_name: the model's tensor whose memory it shares, or "".
+        operations: the `Operations` that runs the operators of all remote tensors.
+        weight_name: name of the model's tensor whose memory this tensor shares, or "".
     """
 
     operations: ClassVar[Any]
@@ -97,7 +97,7 @@ class Remote(Tensor):
 
     @property  # type: ignore[explicit-override]
     def grad(self) -> Any:
-        """As torch's, without the detour through `__torch_function__`: loops read it for every weight."""
+        """Torch's `grad`, without the detour through `__torch_function__`: loops read it for every weight."""
         self.operations.servers.settle()
         with DisableTorchFunctionSubclass():
             return GRAD.__get__(self)
@@ -140,7 +140,7 @@ def _attributes(remote: Remote) -> dict[str, Any]:
 
 @cache
 def remote_class(kind: type) -> Any:
-    """Return the class of a remote tensor that was a `kind`. It keeps the name, by which peft knows quantised ones."""
+    """Return the remote subclass of `kind`. It keeps the class name, by which peft recognises quantised weights."""
     if kind is Tensor:
         return Remote
     return type(kind)(kind.__name__, (Remote, kind), {"to": Tensor.to, "cuda": Tensor.cuda, "cpu": Tensor.cpu})
@@ -165,7 +165,7 @@ def received_remote(servers: Servers, stage: int, node: Node) -> Remote:
 
 
 def become(tensor: Tensor, remote: Remote) -> None:
-    """Turn a leaf into `remote`, which is used up. Optimisers and closures keep the object."""
+    """Turn a leaf into `remote` in place, consuming `remote`. Optimisers and closures keep their references."""
     gradient = tensor.grad
     remote.requires_grad_(tensor.requires_grad)
     swap_tensor_impl(tensor, remote)
@@ -187,7 +187,7 @@ def describe(remote: Remote) -> str:
 
 
 def fetch(tensors: Sequence[Tensor], device: torch.device | None = None) -> list[Tensor]:
-    """Return the tensors, with a copy in place of each remote one: on `device`, or else on its own."""
+    """Return the tensors, with a local copy of each remote one: on `device`, or else on that tensor's device."""
     copies = {}
     for stage in {stage_of(tensor) for tensor in tensors} - {None}:
         remotes: list[Any] = list({id(tensor): tensor for tensor in tensors if stage_of(tensor) == stage}.values())
@@ -210,7 +210,7 @@ def brought_here(remotes: Sequence[Remote]) -> Iterator[None]:
     try:
         yield
     finally:
-        torch.clear_autocast_cache()  # it would keep every layer's weights
+        torch.clear_autocast_cache()  # the cache would keep every layer's weights
         with DisableTorchFunction(), torch.no_grad():
             for remote, value, kind in zip(remotes, values, kinds, strict=True):
                 swap_tensor_impl(remote, value)

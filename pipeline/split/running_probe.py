@@ -40,13 +40,13 @@ class _RunningProbe(Probe):
     No tensor becomes a placeholder, since a thread of the program may be saving it.
 
     Args:
-        is_used: whether the stage that is tried may use a tensor. All others are left alone.
+        is_used: whether the stage under trial may use a tensor. All other tensors are left alone.
     """
 
     def __init__(self, model: nn.Module, device: torch.device, is_used: Callable[[Tensor], bool]) -> None:
         super().__init__(model, device)
         self._is_used = is_used
-        self._twins: dict[int, Tensor] = {}  # by a remote tensor's id, the leaf with which it changes places
+        self._twins: dict[int, Tensor] = {}  # by a remote tensor's id, the local leaf that it is swapped with
         self._fetched: list[tuple[Tensor, type]] = []  # the remote tensors that are here, with their classes
 
     def _is_probed(self, tensor: Tensor) -> bool:
@@ -54,7 +54,7 @@ class _RunningProbe(Probe):
 
     @override
     def _kept_generators(self) -> AbstractContextManager[None]:
-        return kept_torch_generators(self.device)  # a stage's forward uses no others, but a thread of the program may
+        return kept_torch_generators(self.device)  # stages use only torch's; the program's threads may use others
 
     @override
     def _take_stock(self) -> dict[int, _Original]:
@@ -65,7 +65,7 @@ class _RunningProbe(Probe):
         }
         for original in originals.values():
             if original.value is not None and original.value.nbytes >= LARGE_BUFFER:
-                original.is_weight = True  # it is copied only while it is read
+                original.is_weight = True  # a weight is copied only while it is read
         self.stop_sketching()
         return originals
 

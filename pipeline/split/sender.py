@@ -1,4 +1,4 @@
-"""The program's side of handing a model to the serving stages; `receiver.py` is theirs.
+"""The program's side of handing a model to the serving stages; `receiver.py` is the stages' side.
 
 The model is sent, since a program that started on every stage would write its files more than once.
 """
@@ -41,7 +41,7 @@ from pipeline.split.stage_trial import Results, pack_inputs, try_first_call
 from pipeline.torch_internals import DisableTorchFunction
 
 SAME_DEVICE_TOLERANCE = 1e-6
-BATCH_BYTES = 16 << 20  # of weights in one message
+BATCH_BYTES = 16 << 20  # size of the weights in one message
 TIMED_BYTES = 4 << 20
 _GENERATORS = (torch.Generator, random.Random, np.random.RandomState, np.random.Generator)
 _WITHOUT_IDENTITY: tuple[Any, ...] = (
@@ -58,7 +58,7 @@ _WITHOUT_IDENTITY: tuple[Any, ...] = (
 
 
 class NotSent(Exception):
-    """A model cannot be sent faithfully. The text completes "because"."""
+    """A model cannot be sent faithfully. The message is a clause that follows "because"."""
 
 
 class Sender:
@@ -131,10 +131,10 @@ class Sender:
     def _updates(
         self, values: dict[Address, Any], of_state: set[Address], pickler: ModelPickler, names: set[str]
     ) -> list[tuple[Address, str, Any]]:
-        """Return what gives the stages these values; each as its address, how it is installed, and its contents.
+        """Return the updates that give the stages these values, each as (address, how it is installed, contents).
 
         Args:
-            of_state: sent even if they are equal, since the model may refer to the same objects.
+            of_state: addresses whose values are sent even if equal, since the model may refer to the same objects.
         """
         answers = self._ask_all("digests", list(values), list(names), "a stage's")
         updates = []
@@ -143,7 +143,7 @@ class Sender:
             has_same_class = all(other.startswith(f"{class_name(type(value))} ") for other in theirs)
             is_equal = set(theirs) == {digest(value, names, "the program's")}
             can_be_filled = isinstance(value, dict | list | set) or is_ordinary(value) or _is_namespace(value)
-            # Its import has registered a custom operator.
+            # The import that creates a custom operator's object has also registered the operator.
             can_be_filled &= not isinstance(value, torch.library.CustomOpDef)  # type: ignore[attr-defined]
             has_identity = function is None and not isinstance(value, _WITHOUT_IDENTITY)
             is_resident = has_identity and has_same_class and (is_equal or can_be_filled)
@@ -167,7 +167,7 @@ class Sender:
     # --- the values
 
     def send_values(self, division: Division) -> None:
-        """Send each stage the values of its own tensors. Those that share memory do so there too."""
+        """Send each stage the values of its own tensors. Tensors that share memory here share it there too."""
         tensors = self._tensors
         with DisableTorchFunction():
             regions = _regions(tensors)
@@ -180,7 +180,7 @@ class Sender:
                         continue
                     memory = tensors[members[0]].detach().as_strided([stop - start], [1], start)
                     nodes.append([[at, tensors[at].stride(), tensors[at].storage_offset() - start] for at in members])
-                    blobs.append(as_bytes(memory.to("cpu", copy=True)).numpy())  # `numpy` would mark the weight's own
+                    blobs.append(as_bytes(memory.to("cpu", copy=True)).numpy())  # `numpy` would mark a weight's storage
                     batch_bytes += memory.nbytes
                     if batch_bytes >= BATCH_BYTES:
                         self.ask(stage, "fill", nodes, blobs=blobs)
@@ -195,10 +195,10 @@ class Sender:
         """Compare what each stage computes for the first call, in both modes, with what the program would.
 
         Args:
-            tolerance: for a stage with another kind of device.
+            tolerance: the relative error allowed for a stage with another kind of device.
 
         Raises:
-            NotSent: it differs.
+            NotSent: a stage's results differ from the program's.
         """
         example = list(traced.batches.example)
         for position, given in enumerate(traced.batches.flatten(call)):
@@ -234,7 +234,7 @@ class Sender:
         return Results(*self.ask(stage, "try_call", counts, stage, nodes, training, guide, blobs=blobs))
 
     def finish(self) -> None:
-        """Let the stages go on to serve."""
+        """Let the stages start serving."""
         self._tensors = []
         self.post("serve")
 
@@ -244,7 +244,7 @@ def _bindings(variables: Iterable[Variable]) -> dict[Address, Any]:
 
 
 def _is_sent_by_value(function: FunctionType) -> bool:
-    """Whether a stage may have other code under a function's name: that of a wrapped one, or of an edited file."""
+    """Whether a stage may have other code under a function's name: it is a wrapper, or its file may be edited."""
     return function.__module__ != function.__globals__.get("__name__") or is_users_file(function.__code__.co_filename)
 
 
@@ -253,7 +253,7 @@ def _is_namespace(value: Any) -> bool:
 
 
 class _Region(NamedTuple):
-    """Elements of a storage, and the indices of the tensors that lie in them."""
+    """A range of a storage's elements, and the indices of the tensors that are stored in it."""
 
     start: int
     stop: int

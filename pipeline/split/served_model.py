@@ -74,7 +74,7 @@ class ServedModel:
     """Keeps this stage's share of a model, and frees the rest. Each public method is a command of the program's stage.
 
     Args:
-        tensors: those that all stages know by their position in it; None for one that this stage lacks.
+        tensors: the tensors that all stages identify by their position in this mapping; None if this stage lacks one.
     """
 
     def __init__(self, link: Link, kept: Kept, division: Division, tensors: Mapping[str, Tensor | None]) -> None:
@@ -83,7 +83,7 @@ class ServedModel:
         self._device = link.device
         self._division = division
         self._undo: Undo | None = None
-        torch.clear_autocast_cache()  # it refers to the weights
+        torch.clear_autocast_cache()  # the cache refers to the weights
         self._named = list(tensors.values())
         self._positions = {id(tensor): position for position, tensor in enumerate(self._named) if tensor is not None}
         for name, tensor in tensors.items():
@@ -94,8 +94,8 @@ class ServedModel:
         self._attributes = Attributes(division.model)
         self._caches = _caches_of_packages(self._attributes.holders)
         self._changed_by_forwards: set[str] = set()
-        self._written_by_backward: set[int] = set()  # positions
-        self._copies = {  # the program has values of its own for these
+        self._written_by_backward: set[int] = set()  # positions in `_named`
+        self._copies = {  # names of the tensors that the program has copies of, by position
             position: name
             for position, (name, tensor) in enumerate(tensors.items())
             if tensor is not None
@@ -147,7 +147,7 @@ class ServedModel:
                     tensor.requires_grad = flag
 
     def count_writes(self, positions: list[int]) -> None:
-        """Raise the versions of weights that the program has written to, by which a layer may find a cache stale."""
+        """Increment the versions of weights that the program has written to, so a layer can detect a stale cache."""
         weights = [self._named[position] for position in positions]
         increment_version([weight for weight in weights if weight is not None])
 
@@ -161,7 +161,7 @@ class ServedModel:
     # --- calls
 
     def forward(self, options: list[Any], message: Node, parcel: Parcel) -> Node:
-        """Return the message for the next stage, given that of the stage before."""
+        """Return the message for the next stage, given the message from the previous stage."""
         number, modes, sends_all, may_undo = options
         self._undo = Undo(self._attributes, self._device) if may_undo else None
         if "refusal" in message:
@@ -182,7 +182,7 @@ class ServedModel:
                 trial = try_later_call(
                     division, self._attributes, division.stage, inputs, Modes(*modes), sends_all, guide
                 )
-        except Exception as error:  # the call itself shows whether that is the model's fault
+        except Exception as error:  # the real call shows whether the model is at fault
             return describe_failure(error)
         return trial.results
 
@@ -208,7 +208,7 @@ class ServedModel:
                 Unavailable.in_forward = False
         if self._run.error is not None:
             error = error or describe_error(self._run.error, division.stage)
-            traceback.clear_frames(self._run.error.__traceback__)  # they hold the activations
+            traceback.clear_frames(self._run.error.__traceback__)  # the frames hold the activations
         with_graphs = [tensor for tensor in outputs if tensor.requires_grad and Modes(*modes).grad and not error]
         if with_graphs:
             self._kept.objects[number] = [tensor for tensor in received if tensor.requires_grad], with_graphs
@@ -225,7 +225,7 @@ class ServedModel:
     def _compute(self, unit: Unit, call: Callable[[], Any]) -> Any:
         """Compute a unit, which must not change what the program and the later stages have their own copies of."""
         before = PythonState(self._outside | self._run.arguments)
-        with muted(False):  # unlike the code between the layers, it runs only here
+        with muted(False):  # unlike the code between the layers, a unit runs only here
             result = call()
         for name in before.changes():
             raise refusal(
@@ -261,7 +261,7 @@ class ServedModel:
 
     @contextmanager
     def watching_backward(self, *, is_awaited: bool) -> Iterator[None]:
-        """Context of a backward. Unless the program waits for its `effects_of_backward`, it must have none."""
+        """Context of a backward, which must change no state unless the program waits for `effects_of_backward`."""
         generators = generator_state(self._device), _other_generators()
         stamps = self._stamps(by_value=is_awaited)
         try:
@@ -285,7 +285,7 @@ class ServedModel:
         if is_awaited:
             self._written_by_backward |= written
             return
-        # A checkpoint's recomputation repeats the changes of a forward. They travel with the next one.
+        # A checkpoint's recomputation repeats the changes of a forward. They are sent with the next forward.
         changed = self._changes_of_backward().keys() - self._changed_by_forwards
         for name in (*changed, *map(self._copies.__getitem__, written)):
             raise refusal(
@@ -294,7 +294,7 @@ class ServedModel:
             )
 
     def _stamps(self, *, by_value: bool) -> dict[int, int]:
-        """Return what shows a write to each of the copied tensors; `by_value`, also one through `.data`."""
+        """Return stamps that reveal a write to each copied tensor; with `by_value`, even a write through `.data`."""
         stamps = {}
         with DisableTorchFunction():
             for position in self._copies:
@@ -310,7 +310,7 @@ class ServedModel:
             if holder_name in attributes.of_process or holder_name in self._caches or is_hook_table(holder_name):
                 continue
             value = attributes.value(holder_name, key)
-            if not (issubclass(type(value), Tensor) and value.grad_fn is not None):  # that would stay here anyway
+            if not (issubclass(type(value), Tensor) and value.grad_fn is not None):  # such tensors stay here
                 changes[name] = holder_name, key
         return changes
 
@@ -337,7 +337,7 @@ class ServedModel:
 
 
 class _ServedForward(StageForward):
-    """Also finds the containers among the model's arguments."""
+    """A serving stage's forward; also finds the containers among the model's arguments."""
 
     @override
     def before_model(self, call: Call) -> None:

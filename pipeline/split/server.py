@@ -1,4 +1,4 @@
-"""A serving stage: it computes its layers, and what the program does with their tensors."""
+"""A serving stage: it computes its layers, and the program's operations on their tensors."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from pipeline.split.served_model import Kept, ServedModel
 from pipeline.split.updates import step_on_stage
 from pipeline.torch_internals import DisableTorchFunction
 
-LIBRARIES_OF_OPERATORS = ("bitsandbytes", "torchao")  # of optimisers, which the model itself may not import
+LIBRARIES_OF_OPERATORS = ("bitsandbytes", "torchao")  # optimisers' libraries, which the model itself may not import
 
 
 class Server:
@@ -104,7 +104,7 @@ class Server:
 
     def receive_model(self) -> None:
         assert isinstance(self._source, Receiver)
-        with muted():  # it imports the program's modules
+        with muted():  # `listen` imports the program's modules
             self._source.listen()
 
     def trace(self, tree: Node, nodes: list[Node], modes: list[Any], plain_values: Node) -> None:
@@ -156,7 +156,7 @@ class Server:
         return False
 
     def operate(self, name: str, nodes: dict[str, Node], numbers: list[int] | None) -> Node:
-        """Run an operator. Its results get these numbers; without any, they are described."""
+        """Run an operator. Keep its results under `numbers`; if that is None, return their description."""
         with DisableTorchFunction():
             # The program may have written through `.data`, which autograd does not count as a change.
             arguments = {key: decode(node, lambda leaf: self._kept.tensor(leaf).data) for key, node in nodes.items()}
@@ -185,7 +185,7 @@ class Server:
         )
 
     def clip(self, numbers: list[int], max_norm: float, norm: float, dtype: str) -> None:
-        holders = [self._objects[number].data for number in numbers]  # torch takes the weights of the gradients
+        holders = [self._objects[number].data for number in numbers]  # torch clips parameters, not bare gradients
         for holder in holders:
             holder.grad = holder.data
         total = torch.full((), norm, dtype=getattr(torch, dtype), device=self._device)

@@ -81,14 +81,14 @@ class Servers:
         return os.getpid() != self._process
 
     def check_reachable(self) -> None:
-        """Refuse to work after the end, or in a fork; the program then learns of that in `check_forks`."""
+        """Refuse to work after the end, or in a fork; `check_forks` then reports the fork's refusal to the program."""
         if self.is_in_fork():
             self._used_in_fork[0] = 1
         if self._has_ended or self.is_in_fork():
             raise refusal(_OUTSIDE_PROGRAM)
 
     def check_forks(self) -> None:
-        """Refuse if a fork has been refused, since the program may not look at how that has ended."""
+        """Refuse if a fork has been refused, since the program may not check the fork's exit status."""
         if self._used_in_fork[0]:
             raise refusal(_OUTSIDE_PROGRAM)
 

@@ -1,6 +1,6 @@
 """The process of a serving stage, until it has its model. Does not import torch.
 
-It waits for the program's first call, and takes on the program's surroundings. If the model cannot be sent, a child
+It waits for the program's first call, and adopts the program's environment. If the model cannot be sent, a child
 process repeats the program's start.
 
 A repeated start has its output hidden and its trackers off, and `input()` gets the answers that the program got. The
@@ -32,10 +32,10 @@ from pipeline.errors import UserError
 from pipeline.split.gpu_choice import SCRIPTS_GPUS, VISIBLE_GPUS
 from pipeline.split.muting import TENSORBOARD_WRITERS
 
-FIRST_VARIABLES = "HETURUN_SPLIT_FIRST_VARIABLES"  # checksums of those that the program was started with
+FIRST_VARIABLES = "HETURUN_SPLIT_FIRST_VARIABLES"  # checksums of the program's initial environment variables
 REPEAT = "HETURUN_SPLIT_REPEAT"  # a `Repeat`
 TO_REPEAT = "HETURUN_SPLIT_TO_REPEAT"  # the arguments of `repeat_start`, for a stage that has replaced its process
-LAST_OUTPUT_S = 1.0  # to wait for a repeated start's last output; a process that it leaves behind may hold the pipe
+LAST_OUTPUT_S = 1.0  # time to wait for a repeated start's last output; a leftover process may hold the pipe
 _SILENT_TRACKERS = {
     "WANDB_MODE": "disabled",
     "SWANLAB_MODE": "disabled",
@@ -77,7 +77,7 @@ def take_on(surroundings: Mapping[str, Any]) -> None:
             os.environ.pop(name, None)
         else:
             os.environ[VISIBLE_GPUS if name == SCRIPTS_GPUS else name] = value
-    with suppress(OSError):  # the program has made it on its own host
+    with suppress(OSError):  # the directory may exist only on the program's host
         os.chdir(surroundings["directory"])
     sys.argv = surroundings["arguments"]
     sys.path[:] = dict.fromkeys([*surroundings["path"], *sys.path])
@@ -122,7 +122,7 @@ class Repeat(NamedTuple):
                 path = self._pipe_to(descriptor)
                 os.mkfifo(path)
                 reader = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
-                writer = os.open(path, os.O_WRONLY)  # without one, the reader would see the end at once
+                writer = os.open(path, os.O_WRONLY)  # without a writer, the reader would see EOF at once
                 os.set_blocking(reader, True)
                 copier = threading.Thread(target=_copy_output, args=(reader, descriptor), daemon=True)
                 copier.start()
@@ -145,7 +145,7 @@ def _copy_output(reader: int, descriptor: int) -> None:
 def repeat_start(stage: int, typed_answers: list[str], started_at: float) -> int:
     """Run this worker's command in a child, which then serves; return its exit status.
 
-    It first sees what the program has prepared. Some programs refuse to start then, so a second attempt hides that.
+    The child first sees the files that the program has made. If it refuses to start then, a second attempt hides them.
     """
     for hidden_since in (inf, started_at):
         with tempfile.TemporaryDirectory(prefix="heturun.stage.", ignore_cleanup_errors=True) as root:
@@ -209,7 +209,7 @@ class _NoWriter:
     """Stands for TensorBoard's writer of a file."""
 
     def __getattr__(self, name: str) -> Callable[..., str]:
-        return lambda *args, **kwargs: tempfile.gettempdir()  # as `get_logdir` must
+        return lambda *args, **kwargs: tempfile.gettempdir()  # `get_logdir` must return a directory
 
 
 def _silence_tensorboard(module: Any) -> None:

@@ -43,10 +43,10 @@ class Results(NamedTuple):
         layers: the path and the results of each call of a unit.
         outputs: what the next stage gets, by the number of each tensor on the tape.
         backwards, failed_backwards, leaves: as in `GraphTrial`.
-        hooks: how many the units had.
+        hooks: the number of forward hooks and pre-hooks that the units had.
         has_drawn_on_gpu: whether the results depend on the random numbers of a GPU.
         arithmetic: what two processes have in common if they round alike; the device's name comes first.
-        has_16_bits: whether an operation has had such a result, as under an autocast inside the forward.
+        has_16_bits: whether an operation has had a 16-bit result, as under an autocast inside the forward.
         deviations: as in the trial's `Guide`.
     """
 
@@ -107,10 +107,10 @@ def try_first_call(division: Division, stage: int, inputs: Tensors, training: bo
 def try_later_call(
     division: Division, attributes: Attributes, stage: int, inputs: Tensors, modes: Modes, sends_all: bool, guide: Guide
 ) -> StageTrial:
-    """Run a stage's part of a call with the model's present state, and leave that as it is."""
+    """Run a stage's part of a call with the model's present state, and leave that state unchanged."""
     device = division.conditions.device
     conditions = Conditions(device, modes.autocast_dtype, division.conditions.keeps)
-    torch.clear_autocast_cache()  # it refers to the weights
+    torch.clear_autocast_cache()  # the cache refers to the weights
     with (
         modes.for_trials().applied(device),
         attributes.state_restored(),
@@ -145,7 +145,7 @@ def _run(
     mode = _TrialMode()
     with guide.undo, mode, trial.forward(), torch.set_grad_enabled(has_graph):
         tape, *tensors = graph.run(partial(forward.run, division.batches, trial.on_device(inputs)))
-        tensors = [_as_leaf(tensor.clone()) for tensor in tensors]  # one may be a weight
+        tensors = [_as_leaf(tensor.clone()) for tensor in tensors]  # an output may be a weight
     if forward.error is not None:
         raise forward.error
     numbers = StageHeader.decode(tape).tensor_numbers

@@ -74,7 +74,7 @@ class Peers(Protocol):
     host: str
 
     def open_lines(self) -> list[Line]:
-        """Return the program's line to each serving stage; none if they run its start already."""
+        """Return the program's line to each serving stage; none if the stages already run the program's start."""
 
     def typed_answers(self) -> list[str]:
         """Return what the program has read with `input`."""
@@ -84,7 +84,7 @@ class Peers(Protocol):
 
 
 class StaysWhole(Exception):
-    """A further model is not cut. The text completes "because"."""
+    """A further model is not cut. The message is a clause that follows "because"."""
 
 
 class _Cut(NamedTuple):
@@ -98,7 +98,7 @@ class _Cut(NamedTuple):
 
 
 class Startup:
-    """Cuts the program's models, each at its first call, which is not yet made.
+    """Cuts each of the program's models just before its first call runs.
 
     Args:
         partition: the blocks per stage, as in --partition; None balances them.
@@ -146,7 +146,7 @@ class Startup:
         self._hand_over(cut_model, traced, cut, call)
 
     def cut_further(self, model: nn.Module, call: Call, modes: Modes, outside: Sequence[OutsideWeight]) -> None:
-        """Cut a model beside the first; raises `StaysWhole`, and leaves it as it was, if anything is in the way."""
+        """Cut a further model; if anything prevents this, raise `StaysWhole` and leave the model as it was."""
         assert self.servers is not None
         self._check_further(model)
         for stage in self.servers.stages:
@@ -373,7 +373,7 @@ def _divide(servers: Servers, division: Division, counts: Sequence[int], tensors
     """Give the serving stages this program's values where theirs differ, and make their own tensors remote."""
     listed = list(tensors.values())
     gc.collect()  # the trials' graphs and copies
-    torch.clear_autocast_cache()  # their casts, which the program's own autocast would keep and use
+    torch.clear_autocast_cache()  # the trials' casts, which the program's own autocast would keep and use
     aliases = _aliases(listed, division)
     for stage in servers.stages:
         servers.post(stage, "add_model", counts, list(tensors))
@@ -402,7 +402,7 @@ def _divide(servers: Servers, division: Division, counts: Sequence[int], tensors
 def _redirect_earlier_graphs(weight: Tensor) -> None:
     """Let a weight that is about to become remote get the gradients of what was computed from it before the first call.
 
-    Such a graph, as of a penalty or of `inputs_embeds`, ends at the memory that the weight has now.
+    Such a graph, for example of a penalty or of `inputs_embeds`, ends at the memory that the weight has now.
     """
 
     def add(gradients: tuple[Tensor | None, ...]) -> None:
@@ -417,7 +417,7 @@ def _redirect_earlier_graphs(weight: Tensor) -> None:
 
 
 def _aliases(tensors: Sequence[Tensor], division: Division) -> list[tuple[Tensor, Tensor, int]]:
-    """Return (alias, tensor, its offset in that) for the program's views of the model's state, as in a state dict."""
+    """Return (alias, tensor, offset in the tensor) for the program's views of the model's state, as in a state dict."""
     known = set(map(id, tensors))
     state = set(map(id, division.state()))
     by_storage: dict[int, list[Tensor]] = {}

@@ -1,4 +1,4 @@
-"""Keep an optimiser's state with its weights, and let each stage step and clip its own in one command.
+"""Keep an optimiser's state with its weights, and let each stage step and clip its own weights in one command.
 
 Sending every operator works for any optimiser, but costs the program's host several times the stock run's time.
 """
@@ -28,7 +28,7 @@ from pipeline.split.operations import is_shared
 from pipeline.split.remote import GRAD, Remote, become, stage_of
 from pipeline.torch_internals import DisableTorchFunction
 
-# A weight's update depends only on its own gradient, state and group. They change state in place, and count "step".
+# These optimisers update a weight in place, from only its own gradient, state and group, and count "step".
 STEPPED_BY_STAGES = {
     "torch.optim": ("Adam", "AdamW", "SGD"),
     "bitsandbytes.optim": ("AdamW", "Adam8bit", "AdamW8bit", "PagedAdamW", "PagedAdamW8bit", "PagedAdamW32bit"),
@@ -83,7 +83,7 @@ def _place_strays(optimizer: Optimizer) -> None:
     for weight, state, key in strays:
         value = state[key]
         if library_of(kind) or kind.__module__.startswith("bitsandbytes."):
-            # What its weights share, such as a code book, is constant.
+            # State that these optimisers' weights share, such as a code book, is constant.
             state[key] = Remote.operations.upload(value, stage_of(weight))
         elif uses[id(value)] == 1 and value.numel() <= weight.numel() and _can_become_remote(value):
             become(value, Remote.operations.upload(value, stage_of(weight)))
@@ -144,7 +144,7 @@ def stepping_on_stages(step: Callable[..., Any]) -> Callable[..., Any]:
 def _is_stock(optimizer: Any) -> bool:
     """Whether an optimiser does what a new one of its class would, and nobody watches its step."""
     kind = type(optimizer)
-    if library_of(kind) is None or hasattr(optimizer, "found_inf"):  # which GradScaler sets
+    if library_of(kind) is None or hasattr(optimizer, "found_inf"):  # GradScaler sets `found_inf`
         return False
     if optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks:
         return False
@@ -245,7 +245,7 @@ def step_on_stage(tensors: dict[int, Tensor], library: str, name: str, settings:
     optimizer.param_groups = [{**options, "params": weights}]
     optimizer.step()
     for weight, (number, *_) in zip(weights, rows, strict=True):
-        if weight.data_ptr() != tensors[number].data_ptr():  # bitsandbytes has made it contiguous
+        if weight.data_ptr() != tensors[number].data_ptr():  # bitsandbytes has made a contiguous copy
             tensors[number].data.copy_(weight)
     optimizer.param_groups = []
     optimizer.state.clear()
@@ -268,7 +268,7 @@ def total_norm(
     error_if_nonfinite: bool = False,
     foreach: bool | None = None,
 ) -> Tensor:
-    """Stands for torch's `get_total_norm`, with the same order of summation. A stage's norms come as one vector."""
+    """Replace torch's `get_total_norm`, with the same order of summation. A stage's norms come as one vector."""
     tensors = [tensors] if isinstance(tensors, Tensor) else list(tensors)
     servers = Remote.operations.servers
     servers.settle()
@@ -294,7 +294,7 @@ def total_norm(
 def clip_with_norm(
     stock: Callable[..., None], weights: Any, max_norm: float, norm: Tensor, foreach: bool | None = None
 ) -> None:
-    """Stands for torch's `clip_grads_with_norm_`, which each stage then runs on its own gradients."""
+    """Replace torch's `clip_grads_with_norm_`, which each stage then runs on its own gradients."""
     weights = [weights] if isinstance(weights, Tensor) else list(weights)
     if type(norm) is not Tensor or norm.dim():
         stock(weights, max_norm, norm, foreach)

@@ -29,7 +29,7 @@ _ACCUMULATORS = ("_mean", "_deviations", "_count")
 class DeferredBatchNorm(BatchNormBase):
     """The base that `defer_batch_norm` adds to a BatchNorm, which then updates its statistics in `commit()`."""
 
-    _mean: Tensor  # with the next two: per-channel statistics since the last commit
+    _mean: Tensor  # this and the next two fields: per-channel statistics since the last commit
     _deviations: Tensor
     _count: Tensor
 
@@ -85,7 +85,7 @@ def _defer(norm: NormBase) -> None:
     norm.train()
     is_frozen = not norm.training
     norm.training = was_training
-    if is_frozen or norm.running_mean is None:  # its own `train` freezes the statistics
+    if is_frozen or norm.running_mean is None:  # the layer's own `train` freezes the statistics
         return
     kind: Any = type(norm)
     if kind.forward is not BatchNormBase.forward or isinstance(norm, LazyNormBase):

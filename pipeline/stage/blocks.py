@@ -31,8 +31,8 @@ class StageOptions:
         decay_norm_and_bias: whether weight decay applies to one-dimensional parameters.
         max_norm: the gradient norm to clip to.
         predicts_weights: whether the stage's program asks for predicted weights (`weight_prediction.py`).
-        trial_obstacle: why the schedule or the synchroniser rules out a trial step for that, if one does.
-        batch_share: this pipeline's batch over the mean one, if the loss is normalised by the mean one's counts.
+        trial_obstacle: why the schedule or the synchroniser rules out a trial step for weight prediction, if so.
+        batch_share: this pipeline's batch size over the mean, if the loss is normalised by the mean batch's counts.
     """
 
     seed: int = 0

@@ -15,7 +15,7 @@ from pipeline.core.actions import Action, Op
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.transport.protocol import Tensors
 
-TensorBuffer = dict[int, Tensors]  # by micro-batch
+TensorBuffer = dict[int, Tensors]  # tensors by micro-batch
 
 
 class Route(NamedTuple):

@@ -135,7 +135,7 @@ def _build(
     model: LayeredModel, indices: Sequence[int], shared: Sequence[SharedParameter], seed: int
 ) -> list[nn.Module]:
     """Return one module per block: an `Identity`, unless the block is held here or initialises a tied weight."""
-    if isinstance(model, CutModel):  # whose tied parameters are the same objects
+    if isinstance(model, CutModel):  # a cut model's tied parameters are already the same objects
         built = build_selected(model, indices, seed)
         return [built.get(index, nn.Identity()) for index in range(len(model.blocks))]
     owners = {parameter.owner.block for parameter in shared if any(use.block in indices for use in parameter.uses)}

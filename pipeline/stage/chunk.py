@@ -26,15 +26,15 @@ class InFlight:
     """A micro-batch between forward and backward."""
 
     inputs: Tensors
-    outputs: Tensors  # with their graph; empty while they wait to be recomputed
+    outputs: Tensors  # outputs with their graph; empty while they wait to be recomputed
     version: Version
     loans: Sequence[Tensor]  # the copies of other workers' tied parameters that its forward used
     targets: Tensors = ()
     counts: Any = None
-    postponed: WeightGradients | None = None  # between the halves of a split backward
-    seeds: UnitSeeds | None = None  # of a cut model's forward
+    postponed: WeightGradients | None = None  # work left for the second half of a split backward
+    seeds: UnitSeeds | None = None  # the seeds that a cut model's forward used
     rewind: Callable[[], None] | None = None  # restores the state that its forward saw, to recompute it
-    recomputation: LayerRecomputation | None = None  # of its layers
+    recomputation: LayerRecomputation | None = None  # recomputes the layers of its forward
 
 
 @dataclass
@@ -56,8 +56,8 @@ class Chunk:
     steps: list[tuple[int, Call]] = field(default_factory=list, init=False)  # (block index, callable)
     segment: Segment | None = field(default=None, init=False)  # replaces `steps` for the blocks of a cut model
     state: ForwardState | None = field(default=None, init=False)  # set if whole forwards are recomputed
-    layers: dict[Any, Layer] = field(default_factory=dict, init=False)  # that are recomputed, by unit or block index
-    recomputation: LayerRecomputation | None = field(default=None, init=False)  # during a forward
+    layers: dict[Any, Layer] = field(default_factory=dict, init=False)  # recomputed layers, by unit or block index
+    recomputation: LayerRecomputation | None = field(default=None, init=False)  # set during a forward
 
     @property
     def modules(self) -> list[tuple[str, nn.Module]]:

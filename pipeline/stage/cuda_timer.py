@@ -7,12 +7,12 @@
 Device time is the host's time at e0 plus all spans since; `begin` aligns the two clocks while the device is idle. Only
 `begin` and `settle` wait for the device.
 
-Events cost the host time, which short steps cannot spare. While no timeline is wanted, only a sample of those is
-timed, and each of the others counts as busy as the last one that was.
+Events cost the host time, which short steps cannot spare. While no timeline is wanted, only a sample of the steps is
+timed, and each other step is assumed to be as busy as the last timed step.
 
 Some kernels, such as cuDNN's channels-last BatchNorm, wait for a running all-reduce, and so for the slowest replica.
-A backward that overlaps one counts as computation only for as long as other backwards take, relative to their forwards.
-A job whose every backward overlaps one runs an update without that overlap now and then, to renew that reference.
+A backward that overlaps an all-reduce counts as computation only up to the usual multiple of its forward's time. If
+every backward overlaps an all-reduce, an occasional update runs without the overlap, to renew that reference multiple.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ import torch
 from pipeline.core.actions import Action, Handlers, Op
 from pipeline.transport.device_wait import DEFAULT_WAITER, DeviceWaiter
 
-FIRST_TIMED_STEPS = 16  # of a program: the pipeline fills, and kernels are selected
-MAX_UNTIMED_STEPS = 6  # in a row; one step in seven stays out of phase with the usual intervals of mixing and logging
-MAX_UNTIMED_S = 1.0  # of computation in a row, so that a slowdown shows soon
+FIRST_TIMED_STEPS = 16  # always timed at a program's start, while the pipeline fills and kernels are selected
+MAX_UNTIMED_STEPS = 6  # longest untimed run; one step in seven avoids the usual intervals of mixing and logging
+MAX_UNTIMED_S = 1.0  # most untimed computation in a row, so that a slowdown shows soon
 REFERENCE_BACKWARDS = 3
-RENEWAL_GROWTH = 1.25  # from the step of one renewal of the reference to that of the next
-LEAST_RENEWAL_STEPS = 8  # between two renewals
+RENEWAL_GROWTH = 1.25  # ratio of the step numbers of two successive renewals of the reference
+LEAST_RENEWAL_STEPS = 8  # fewest steps between two renewals
 MOST_RENEWAL_STEPS = 200
 
 T = TypeVar("T")
@@ -52,16 +52,16 @@ class StreamEvent(Protocol):
 class _BackwardTimes:
     """How long a backward takes while no all-reduce runs, as a multiple of its forward.
 
-    A busy host only lengthens spans, so the multiple is that of the shortest recent backward and forward.
+    A busy host only lengthens spans, so the multiple is the shortest recent backward over the shortest recent forward.
     """
 
     def __init__(self) -> None:
-        self._forwards_s: dict[tuple[int | None, int], float] = {}  # of this step, by stage and micro-batch
-        self._last_forward_s: dict[int | None, float] = {}  # by stage; it stands for a forward of an earlier step
+        self._forwards_s: dict[tuple[int | None, int], float] = {}  # this step's forwards, by stage and micro-batch
+        self._last_forward_s: dict[int | None, float] = {}  # by stage: substitute for an earlier step's forward
         self._references_s: dict[int | None, deque[tuple[float, float]]] = {}  # by stage: (forward, backward)
 
     def computed_s(self, action: Action, span_s: float, *, overlaps_reduce: bool) -> float:
-        """Take the span of an action that computes, and return the part of it that is no wait for an all-reduce."""
+        """Take the span of an action that computes, and return that span without the wait for an all-reduce."""
         op, microbatch, stage = action
         if op is Op.FORWARD:
             self._forwards_s[stage, microbatch] = span_s
@@ -91,7 +91,7 @@ class CudaTimer:
         end_step: called for each `end_step()`, in order with the spans.
         reduced: takes the seconds for which each timed step has waited for the replicas' gradients.
         reduces_early: whether the reduction that has just been opened runs during the backward.
-        delay_reduce: makes the next one wait for the end of the backward; None if each update has other backwards.
+        delay_reduce: makes the next reduction wait until the backward ends; None if each update has other backwards.
     """
 
     def __init__(
@@ -116,26 +116,26 @@ class CudaTimer:
         self._delay_reduce = delay_reduce
         self._all_steps = 0
         self._renewal_step = 1 + REFERENCE_BACKWARDS + LEAST_RENEWAL_STEPS
-        self._is_reducing = False  # during the action being queued
+        self._is_reducing = False  # whether a reduction runs during the action being queued
         self._backwards = _BackwardTimes()
         self._waiting: deque[tuple[StreamEvent | None, Callable[[], None]]] = deque()  # what to do after each event
         self._last: StreamEvent | None = None
-        self._time_s = 0.0  # of `_last`
+        self._time_s = 0.0  # device time at the event `_last`
         self._busy_s = 0.0
         self._busy_before_step_s = 0.0
-        self._step_busy_s = 0.0  # of the last step that was collected
+        self._step_busy_s = 0.0  # busy time of the last step that was collected
         self._reduce_s = 0.0
         self._reduce_before_step_s = 0.0
         self._step_reduce_s = 0.0
-        self._steps = 0  # since the sampling began
+        self._steps = 0  # steps since the sampling began
         self._steps_before_program = 0
-        self._untimed_steps = 0  # in a row, including the one being queued
-        self._is_recorded = True  # the step being queued
+        self._untimed_steps = 0  # consecutive untimed steps, including the step being queued
+        self._is_recorded = True  # whether `record` gets the spans of the step being queued
 
     def begin(self) -> None:
         """Realign the device's clock with the host's, so that idle time is not counted in the next span.
 
-        The sampling begins anew, except after a program of one step: a caller's loop runs one for each of its steps.
+        The sampling restarts, except after a program of one step: a caller's loop runs such a program for each step.
         """
         self.settle()
         self._last = self._stamp()
@@ -184,7 +184,7 @@ class CudaTimer:
                 self._waiting.append((start, partial(self._advance_to, start)))
 
     def _renew_reference(self) -> bool:
-        """Keep the all-reduce out of the next step's backward, if that is due; return whether it is."""
+        """Keep the all-reduce out of the next step's backward if a renewal is due; return whether it is due."""
         self._all_steps += 1
         if self._delay_reduce is None or self._all_steps < self._renewal_step:
             return False

@@ -1,6 +1,6 @@
 """Keep a forward that overflows in float16 out of the running statistics of norm layers.
 
-Its update is skipped, so the weights stay sound. But an infinite running mean never recovers, and the next average
+The update is skipped, so the weights stay sound. But an infinite running mean never recovers, and the next average
 would pass it on to every replica.
 """
 
@@ -27,7 +27,7 @@ class FiniteStatistics:
             self.repair()
 
     def repair(self) -> None:
-        """Put back the last finite value wherever there is none now; it does not wait for a GPU."""
+        """Replace each non-finite value with its last finite one, without waiting for a GPU."""
         buffers = floating_buffers(self._homes)
         if not buffers:
             return

@@ -2,7 +2,7 @@
 
 Hosts run ahead, so all have queued the same operations when one GPU hangs, and all then wait. Only the GPUs differ:
 
-    queued on every host     1 ── backward ── 2 ── backward ── 3         an event in the compute stream before each
+    queued on every host     1 ── backward ── 2 ── backward ── 3         an event before each, in the compute stream
     a healthy GPU            ● ────────────── ● ────────────── ●         has begun 3
     the one that hangs       ● ───── x        ○                ○         has begun 1
 """
@@ -14,7 +14,7 @@ from typing import Any
 
 import torch
 
-MAX_EVENTS = 4096  # for each group; far more than a host can run ahead. Later marks reuse them
+MAX_EVENTS = 4096  # events per group, far more than a host can run ahead; later marks reuse the events
 
 
 class GpuProgress:
@@ -25,7 +25,7 @@ class GpuProgress:
         self._marks: dict[str, deque[tuple[int, Any]]] = {}  # by group: each operation's number, and its event
 
     def mark(self, group: str) -> None:
-        """Note that an operation is queued next. All ranks that take part in it must give the same name."""
+        """Record that an operation is queued next. All ranks that take part in it must give the same `group`."""
         if group not in self._marks:
             self._marks[group] = deque()
         marks = self._marks[group]

@@ -41,7 +41,7 @@ def encode(value: Any, *, strict: bool = False, records: bool = False, registere
         registered: also store objects of the classes given to `torch.serialization.add_safe_globals`.
 
     Raises:
-        TypeError: it contains an object that cannot be stored, and `strict` is set.
+        TypeError: `value` contains an object that cannot be stored, and `strict` is set.
     """
     inner = partial(encode, strict=strict, records=records, registered=registered)
     if registered and isinstance(value, Enum) and _is_registered(value):
@@ -66,7 +66,7 @@ def encode(value: Any, *, strict: bool = False, records: bool = False, registere
         return [type(value).__name__, b64encode(value.getvalue() if isinstance(value, BytesIO) else value).decode()]
     if isinstance(value, torch.dtype):
         return ["dtype", dtype_name(value)]
-    if isinstance(value, LRScheduler):  # one that another scheduler wraps
+    if isinstance(value, LRScheduler):  # a scheduler that another scheduler wraps
         return ["scheduler", encode(value.state_dict(), registered=registered)]
     if isinstance(value, dict):
         pairs = [[inner(key), inner(entry)] for key, entry in value.items()]
@@ -92,7 +92,7 @@ def decode(data: Any, *, like: Any = None, device: torch.device | None = None) -
 
     Args:
         like: the receiver's present value, which supplies what was not stored: functions, classes and devices.
-        device: for tensors that `like` does not have.
+        device: where to put the tensors that `like` does not have.
     """
     if not isinstance(data, list | tuple):
         return data

@@ -4,7 +4,7 @@ With q(w, n) the squared norm of worker w's unscaled gradient in update n:
 
     clipping     worker w divides by the root of q(w, n) + the sum of q(v, n - S) over the other workers v
     overflow     worker w skips update n if q(w, n) is not finite; the others keep using its last finite q
-    loss scale   that of update n follows from which q(v, m) were finite for m <= n - S, so all workers agree on it
+    loss scale   update n's scale follows from which q(v, m) were finite for m <= n - S, so all workers agree on it
 
 The lag is fixed by the program (`schedules/passes.py`), not by when messages arrive, so runs repeat. At a drain
 all outstanding norms are received. Before the first ones arrive, the other workers count as 0.
@@ -71,7 +71,7 @@ class LaggedNorm:
         self._stage.adapt_loss_scale(all(map(math.isfinite, squares)), used=sent.loss_scale)
 
     def restore(self, squares: Sequence[float]) -> None:
-        """Continue from stored `squares`; the sum of those of another number of workers is divided equally."""
+        """Continue from stored `squares`; if they come from another number of workers, divide their sum equally."""
         workers = len(self.squares)
         self.squares = list(squares) if len(squares) == workers else [exact_sum(squares) / workers] * workers
 

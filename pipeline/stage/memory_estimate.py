@@ -4,7 +4,7 @@ weights         the newest version of all parameters; frozen ones count only her
 versions        older versions, for micro-batches that are in flight across updates
 optimiser       its state, and the temporaries of its step if that is the peak
 gradients       ┐ at the moment when their sum peaks: in a backward, an update or at a sync point
-activations     │ of micro-batches in flight, plus the workspace of one block's backward
+activations     │ for micro-batches in flight, plus the workspace of one block's backward
 communication   ┘ messages in transit, and the synchroniser's state and buffers
 
 Validation runs the same micro-batches without gradients or saved activations, so it is never the peak.
@@ -70,8 +70,8 @@ class _HeldStage:
     def backward(self, *, fresh: bool) -> Iterator[tuple[int, int]]:
         """Yield (gradient bytes, activation bytes) of one micro-batch during each block's backward, last block first.
 
-        `fresh` means that no gradients have been accumulated yet, so only those of the later blocks exist. Otherwise a
-        new gradient briefly coexists with the accumulated one.
+        `fresh` means that no gradients have been accumulated yet, so only the later blocks' gradients exist. Otherwise
+        a new gradient briefly coexists with the accumulated one.
         """
         saved_bytes = self.kept + self.leaving  # the outputs live until the backward ends
         done = 0
@@ -102,7 +102,7 @@ def estimate_memory(
     """Return the peak memory of `worker`, on top of what its process needs without a model.
 
     Args:
-        costs: per block; one without `activation_bytes` is counted without activations.
+        costs: each block's cost; a block without `activation_bytes` is counted without activations.
         counts: blocks per stage.
         moments: the optimiser's state, in copies of the trained weights: 1 for SGD with momentum, 2 for AdamW.
         footprint: the synchroniser's memory.
@@ -118,10 +118,10 @@ def estimate_memory(
     in_step = round(scratch.of_all * trained + scratch.of_largest * max(block.largest for block in blocks))
     borrowed = {tie.name: tie for tie in tied if tie.borrower in names and tie.owner not in names}.values()
     steady = replace(spec, batches_per_epoch=None, first=0)
-    filling = spec.depth  # updates
+    filling = spec.depth  # updates until the pipeline is full
     if schedule.flushes:
         filling = math.ceil(spec.stages / spec.microbatches)
-    if schedule.spans_updates and spec.batches_per_flush > 1:  # further batches only repeat those of a full pipeline
+    if schedule.spans_updates and spec.batches_per_flush > 1:  # further batches only repeat the steady state
         repeating = max(0, spec.accumulate - 4 * filling)
         # Whole rounds of the workers are left out, so that an interleaved schedule's groups get no smaller.
         steady = replace(steady, accumulate=spec.accumulate - repeating // spec.workers * spec.workers)

@@ -1,4 +1,4 @@
-"""The pipeline transport of a timed job: each message takes the time of its bytes."""
+"""The pipeline transport of a timed job: each message takes a time that depends on its size."""
 
 from __future__ import annotations
 
@@ -62,8 +62,8 @@ class Lane:
     """One direction between two GPUs.
 
     Attributes:
-        communicator: carries its transfers, and by default those of the other direction too.
-        headers: from the sender's host to the receiver's, one for each transfer.
+        communicator: carries the lane's transfers, and by default the transfers in the other direction too.
+        headers: the channel from the sender's host to the receiver's, which carries one header per transfer.
         queued: the messages for the next transfer.
         reserved: how many further transfers a header reserves in the steady state.
     """
@@ -83,7 +83,7 @@ class Lane:
         self._read_headers(max(min(self._launched, MIN_REPEATS), self._launched - self.reserved))
 
     def wait_for_header(self) -> None:
-        """Block the receiver's host until it may use the next message; a lane that reserves has one per transfer."""
+        """Block the receiver's host until it may use the next message; on a reserving lane, a transfer has only one."""
         self._used += 1
         if self.reserved:
             self._read_headers(self._used)

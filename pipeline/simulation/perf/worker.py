@@ -45,7 +45,7 @@ from pipeline.stage.buffers import make_buffers
 from pipeline.stage.executor import Executor, look_ahead_for
 from pipeline.sync.protocol import BaseSynchroniser, Part
 
-UPLOAD_BYTES_PER_S = 12e9  # from pinned memory, over PCIe 3 with 16 lanes
+UPLOAD_BYTES_PER_S = 12e9  # upload bandwidth from pinned memory, over PCIe 3 with 16 lanes
 JITTER_PERIOD = 20  # the jitter averages to 1 over this many batches, so short runs are unbiased
 
 
@@ -86,10 +86,10 @@ class ConstantWeights(FakeWeights):
     """Weights that never change; only the time to send them matters.
 
     Args:
-        weight_bytes: of the weights that they stand for.
+        weight_bytes: size of the real weights that this object stands for.
 
     Attributes:
-        corrected_bytes: of the corrections that they have been given since it was reset.
+        corrected_bytes: size of the corrections that were added since this counter was reset.
     """
 
     COUNT = 1024
@@ -145,7 +145,7 @@ def _in_turn(seconds: float | Sequence[float]) -> Iterator[float]:
 
 
 def _durations(stage: Mapping[Op, float | Sequence[float]], op: Op) -> Iterator[float]:
-    """Return an operation's successive times on a stage; half of a backward takes its share, unless it was measured."""
+    """Return an operation's successive times on a stage; an unmeasured half of a backward takes a fixed share."""
     if op in stage:
         return _in_turn(stage[op])
     return (BACKWARD_SHARES[op] * backward_s for backward_s in _in_turn(stage[Op.BACKWARD]))
@@ -196,7 +196,7 @@ class TimedWorker(VirtualWorker):
         first, last: when it first and last computed.
         busy_s: the time of forwards, backwards and updates, including slowdowns.
         batches: the batches that it has trained.
-        host: what launches its actions, if it is a GPU.
+        host: the host thread that launches the worker's actions, if the device is a GPU.
     """
 
     executor_class = TimedExecutor
@@ -312,7 +312,7 @@ class TimedWorker(VirtualWorker):
             self._engine.busy_until(self._engine.now + late_bytes / UPLOAD_BYTES_PER_S)
 
     def _load(self, action: Action) -> None:
-        """Take no time: the loaders are taken to keep up."""
+        """Take no time: the loaders are assumed to keep up."""
 
     def _in_time(self, handler: Act) -> Act:
         """Wrap a handler that touches other pipelines, so that it first catches up with the global clock."""
@@ -423,12 +423,12 @@ class TimedWorker(VirtualWorker):
 
     @property
     def rounds(self) -> float:
-        """The averages with other replicas that each of its sections has made, on average."""
+        """The mean number of averaging rounds with other replicas, per section of this worker."""
         return self.rounds_before + self.elastic_group.stats.now().mixed / len(self.sections)
 
     @property
     def ages(self) -> Counter[int]:
-        """How many of its corrections were added how many updates after their weights had been read."""
+        """Histogram of the corrections' staleness: updates between reading the weights and adding the correction."""
         return self.ages_before + self.elastic_group.stats.now().staleness
 
     @property

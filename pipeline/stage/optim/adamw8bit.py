@@ -2,7 +2,7 @@
 
 The state has bitsandbytes' layout: `state1` and `state2` are the moments, and `absmax1` and `absmax2` their scales per
 block. Small parameters keep float32 moments. Unlike in `bitsandbytes.optim.AdamW8bit` all state is tensors, and the
-quantisation tables are not part of it, so that it can be stored and sliced like that of the other optimisers.
+quantisation tables are not part of it, so that it can be stored and sliced like the other optimisers' state.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from pipeline.errors import UserError
 from pipeline.stage.optim.base import ForeachOptimizer
 
 BLOCK = 256  # elements per scale
-MIN_QUANTISED = 4096  # elements in a parameter with 8-bit moments
+MIN_QUANTISED = 4096  # fewest elements in a parameter with 8-bit moments
 MOMENTS = ("state1", "state2")
 SCALES = ("absmax1", "absmax2")
 

@@ -15,7 +15,7 @@ OptimizerFactory = Callable[[ParamGroups], torch.optim.Optimizer]
 
 
 def state_dtype(weight: Tensor) -> torch.dtype:
-    """Return the dtype of a built-in optimiser's momenta: the weight's, but squared gradients underflow in float16."""
+    """Return the dtype of built-in momenta: the weight's, but float32 for float16, as squared gradients underflow."""
     return torch.float32 if weight.dtype is torch.float16 else weight.dtype
 
 

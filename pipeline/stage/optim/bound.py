@@ -25,7 +25,7 @@ from pipeline.stage.optim.state import STEP
 from pipeline.stage.weights import Weights
 
 MEMBER_LISTS: tuple[str, ...] = ("params", "param_names")  # the entries of a group that are not options
-KERNELS = ("fused", "foreach", "capturable")  # options of an optimiser that scripts choose by the device
+KERNELS = ("fused", "foreach", "capturable")  # optimiser options that scripts choose by the device
 
 
 class BoundOptimizer:
@@ -33,8 +33,8 @@ class BoundOptimizer:
 
     Args:
         parameters: per slot of `weights`, the object by which the optimiser knows the parameter.
-        scheduler: the optimiser's; the worker steps it.
-        lr_factors: per group, its rate as a multiple of the run's; None if the groups' rates are not the run's to set.
+        scheduler: the optimiser's learning-rate scheduler; the worker steps it.
+        lr_factors: each group's learning rate as a multiple of the run's; None if the run does not set these rates.
         unclipped: the slots whose gradients are not clipped, and do not count in the norm.
         as_built: the `configured_options` with which the script has built its optimiser object; None for a plugin.
 
@@ -67,12 +67,12 @@ class BoundOptimizer:
         patches.SCHEDULER_ORDER.mark(optimizer, "_opt_called", reader=LRScheduler.step)
 
     def groups(self) -> dict[int, dict[str, Any]]:
-        """Return the group of each slot that is in one."""
+        """Return the parameter group of each slot that has a group."""
         pairs = ((id(parameter), group) for group in self.optimizer.param_groups for parameter in group["params"])
         return {self._slot_of[key]: group for key, group in pairs if key in self._slot_of}
 
     def groups_at(self, learning_rate: float) -> dict[int, dict[str, Any]]:
-        """Return `groups` with the rates that `step` would give them, without changing the optimiser's."""
+        """Return `groups` with the learning rates that `step` would give them, without changing the optimiser."""
         groups = self.groups()
         if self.lr_factors is None:
             return groups
@@ -83,7 +83,7 @@ class BoundOptimizer:
         return {slot: copies[id(group)] for slot, group in groups.items()}
 
     def states(self) -> list[dict[str, Any]]:
-        """Return the live state of each slot; that of a parameter in no group is empty."""
+        """Return the live state of each slot; a parameter in no group has an empty state."""
         groups = self.groups()
         state = self.optimizer.state
         slot_states: list[dict[str, Any]] = [
@@ -102,7 +102,7 @@ class BoundOptimizer:
         """Call the optimiser's `step` once, hooks included, with the accumulated gradients on the newest weights.
 
         Raises:
-            UserError: it asks for a closure.
+            UserError: the optimiser asks for a closure.
         """
         weights = self._weights
         if self.lr_factors is not None:
@@ -133,7 +133,7 @@ class BoundOptimizer:
         pairs = [(self._parameters[slot], leaves[slot]) for slot in copies]
         for group, lists in zip(groups, member_lists, strict=True):
             slots = [self._slot_of.get(id(parameter)) for parameter in lists["params"]]
-            if _has_own_member_lists(group):  # positions matter, so the others stay; they have no gradients
+            if _has_own_member_lists(group):  # positions matter, so other stages' parameters stay, without gradients
                 members = zip(lists["params"], slots, strict=True)
                 group["params"] = [parameter if slot is None else leaves[slot] for parameter, slot in members]
                 continue
@@ -160,7 +160,7 @@ class OptimizerBinder(Protocol):
 
 
 def set_rate(group: dict[str, Any], rate: float) -> None:
-    """Set a group's learning rate; a tensor stays one, as torchao's optimisers need."""
+    """Set a group's learning rate; a tensor stays a tensor, as torchao's optimisers need."""
     group["lr"] = torch.full_like(group["lr"], rate) if isinstance(group.get("lr"), Tensor) else rate
 
 

@@ -21,14 +21,14 @@ PROBE_STEPS = 6  # step-size estimators such as Prodigy's need a few to respond
 PROBE_WIDTH = 4  # the largest dimension of a stand-in parameter
 PROBE_RATE = 1e-3
 ROUNDING_STEPS = 16  # enough steps for a compensated sum to reach the last digit
-SMALL_GRADIENT = 1e-3  # a usual size, whose share of Adam's second moment is 0 in float16
+SMALL_GRADIENT = 1e-3  # a usual magnitude, whose share of Adam's second moment is 0 in float16
 OVERSHOOT_WIDTH = 256  # the largest dimension of a stand-in whose size decides what state it gets
-KNOWN_LIBRARIES = ("torch.optim.", "bitsandbytes.")  # they update each parameter alone, and round to nearest
+KNOWN_LIBRARIES = ("torch.optim.", "bitsandbytes.")  # these update each parameter alone, and round to nearest
 REMEDY = "choose one that updates each parameter by itself, such as AdamW"
 
 
 class ProbeFailed(Exception):
-    """A copy of the optimiser fails on stand-in parameters, so nothing is known; it may need a GPU or its real ones."""
+    """The result is unknown: a copy of the optimiser fails on stand-ins. It may need a GPU or its real parameters."""
 
 
 def needs_closure(optimizer: Optimizer) -> UserError:
@@ -75,11 +75,11 @@ def _holds_parameters(value: Any) -> bool:
 def check_independent_updates(optimizer: Optimizer) -> None:
     """Raise `UserError` if the update of one parameter depends on others, as with a global norm or step size.
 
-    Those of torch and bitsandbytes are known. Of any other, two copies step small stand-in parameters, half of which
-    differ between the two: the other half must come out the same. The caller holds the lock of the random generators.
+    torch's and bitsandbytes' optimisers are known. For any other, two copies step small stand-in parameters, half of
+    which differ between the copies: the other half must come out the same. The caller holds the generators' lock.
 
     Raises:
-        ProbeFailed: it cannot be told.
+        ProbeFailed: the answer is unknown, since the probe fails.
     """
     if type(optimizer).__module__.startswith(KNOWN_LIBRARIES):
         return
@@ -99,7 +99,7 @@ def loses_small_updates(optimizer: Optimizer, dtype: torch.dtype, device: torch.
     Stochastic rounding, compensated sums and float32 copies all move them. The caller holds the generators' lock.
 
     Raises:
-        ProbeFailed: it cannot be told.
+        ProbeFailed: the answer is unknown, since the probe fails.
     """
     if type(optimizer).__module__.startswith(KNOWN_LIBRARIES):
         return True
@@ -114,7 +114,7 @@ def float16_overshoot(optimizer: Optimizer, group: int, shape: Sequence[int], de
     The gradient is small and then zero, like that of a rare token's embedding. The caller holds the generators' lock.
 
     Raises:
-        ProbeFailed: it cannot be told.
+        ProbeFailed: the answer is unknown, since the probe fails.
     """
     shape = [min(size, OVERSHOOT_WIDTH) for size in shape]
 
@@ -172,7 +172,7 @@ def _steps(optimizer: Optimizer, dtype: torch.dtype, device: torch.device, rate:
 
 
 def _probe(optimizer: Optimizer, scale: float) -> list[Tensor]:
-    """Step a copy on two stand-ins per group, the second of them multiplied by `scale`; return the first ones."""
+    """Step a copy on two stand-ins per group, the second multiplied by `scale`; return each group's first stand-in."""
     probe, _ = copy_optimizer(optimizer, None, fresh=True)
     groups = [group for group in probe.param_groups if group["params"]]
     with seeded(0):

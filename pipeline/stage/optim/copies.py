@@ -19,7 +19,7 @@ from pipeline.core import patches
 from pipeline.errors import UserError
 from pipeline.models.tensor_access import without_hooks
 
-SCHEDULER_MARK = "_wrapped_by_lr_sched"  # on the `step` that a scheduler has put on an optimiser object
+SCHEDULER_MARK = "_wrapped_by_lr_sched"  # attribute of the `step` that a scheduler has put on an optimiser object
 
 
 def global_hook_tables() -> list[dict[int, Any]]:
@@ -43,7 +43,7 @@ def copy_optimizer(
         fresh: leave out the state and the hooks.
 
     Raises:
-        UserError: they cannot be copied.
+        UserError: the optimiser or the scheduler cannot be copied.
     """
     cls = type(optimizer)
     attributes = dict(vars(optimizer))

@@ -34,7 +34,7 @@ class Sgd(torch.optim.SGD):
                 moving = [parameter for parameter in group["params"] if parameter.grad is not None]
                 new = [parameter for parameter in moving if self.state[parameter].get("momentum_buffer") is None]
                 if len(new) < len(moving):
-                    for parameter in new:  # without dampening, 0 gives the first step
+                    for parameter in new:  # without dampening, a zero buffer gives the correct first step
                         self.state[parameter]["momentum_buffer"] = torch.zeros_like(parameter)
         with torch.no_grad():
             return _SGD_STEP(self, closure)

@@ -4,7 +4,7 @@
 
 The state is rounded in the same way, since bfloat16 would also drop the decay of Adam's second moment. Parameters
 are cut into slices, and one bucket of slices is in float32 at a time. A bucket takes the same few operator calls
-however many slices it has, and the results do not depend on which slices share one.
+however many slices it has, and the results do not depend on which slices share a bucket.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ from pipeline.stage.optim.muon import MATRIX_MOMENTA, MuonWithAdamW
 from pipeline.stage.optim.rounding import DROPPED_BITS, Float32Copies, round_into, rounding_seed
 from pipeline.stage.optim.state import STEP, built_in_state, state_keys
 
-CPU_SLICE = 1 << 18  # elements; a bucket stays within the cache
+CPU_SLICE = 1 << 18  # elements per slice; a bucket stays within the cache
 GPU_SLICE = 1 << 22
-SLICES_PER_BUCKET = 4  # of full size; on a GPU that is 256 MiB for AdamW
+SLICES_PER_BUCKET = 4  # full-size slices per bucket; on a GPU that is 256 MiB for AdamW
 
 
 class ParameterUpdate(NamedTuple):
@@ -42,7 +42,7 @@ class _Slice(NamedTuple):
     """A parameter's elements from `start` on.
 
     Attributes:
-        tensors: of the "weight", the "gradient" and each entry of the state but the step count.
+        tensors: the slices of the "weight", the "gradient" and each entry of the state but the step count.
         is_last: whether it ends the parameter.
     """
 
@@ -82,7 +82,7 @@ def _slices(optimizer: Optimizer, update: ParameterUpdate) -> Iterator[_Slice]:
     """Cut a parameter into flat slices, unless the optimiser needs its norm or its shape."""
     weight = update.weight
     state = optimizer.state[weight]
-    if not state:  # Muon's, whose keys depend on the parameter, is made by its own step
+    if not state:  # Muon's keys depend on the parameter, so its own step makes its state
         for key in sorted(state_keys(optimizer) or ()):
             state[key] = built_in_state(optimizer, key, weight, update.group)
     tensors = {"weight": weight, "gradient": update.gradient, **state}
@@ -100,7 +100,7 @@ def _slices(optimizer: Optimizer, update: ParameterUpdate) -> Iterator[_Slice]:
 
 
 def part_of(tensor: Tensor, start: int, size: int, count: int) -> Tensor:
-    """Return what belongs to `size` of `count` weights from `start` on, of one value per weight or one per block."""
+    """Return a tensor's part for `size` of `count` weights from `start`; it has one value per weight or per block."""
     flat = tensor.flatten()
     if count <= size:
         return flat
@@ -112,7 +112,7 @@ def _buckets(slices: Iterable[_Slice]) -> Iterator[list[_Slice]]:
     """Group consecutive slices whose weights have one dtype."""
     bucket: list[_Slice] = []
     elements = 0
-    weight_at: dict[int, Tensor] = {}  # by address
+    weight_at: dict[int, Tensor] = {}  # the bucket's weights, by address
     for part in slices:
         weight = part.update.weight
         size = part.tensors["weight"].numel()
@@ -135,7 +135,7 @@ def _step_bucket(optimizer: Optimizer, bucket: Sequence[_Slice], seed: int) -> N
     def seed_of(index: int, key: str) -> int:
         return rounding_seed(f"{bucket[index].update.name}.{key}", seed) + bucket[index].start
 
-    # A tensor is known by the index of its slice and its key. Those with the weights' 16-bit dtype share one buffer.
+    # A tensor is identified by its slice's index and its key. Tensors of the weights' 16-bit dtype share one buffer.
     dtype = bucket[0].update.weight.dtype
     wide: list[dict[str, Tensor]] = [{} for _ in bucket]
     in_buffer: list[tuple[int, str]] = []
@@ -150,7 +150,7 @@ def _step_bucket(optimizer: Optimizer, bucket: Sequence[_Slice], seed: int) -> N
                 copied_alone.append((index, key))
     buffer = None
     if in_buffer:
-        in_buffer.sort(key=lambda place: place[1] == "gradient")  # last, since they are not rounded back
+        in_buffer.sort(key=lambda place: place[1] == "gradient")  # gradients last: they are not rounded back
         buffer = Float32Copies([bucket[index].tensors[key] for index, key in in_buffer])
         for (index, key), copy in zip(in_buffer, buffer.copies, strict=True):
             wide[index][key] = copy
@@ -188,7 +188,7 @@ def _step_counts(optimizer: Optimizer, bucket: Sequence[_Slice]) -> dict[int, Te
 
 def _step(optimizer: Optimizer, bucket: Sequence[_Slice], wide: Sequence[dict[str, Tensor]]) -> None:
     """Step the optimiser on the `wide` tensors of these slices alone."""
-    groups: dict[int, dict[str, Any]] = {}  # by the id of the optimiser's own
+    groups: dict[int, dict[str, Any]] = {}  # temporary groups, by the id of the optimiser's real group
     states = {}
     for part, tensors in zip(bucket, wide, strict=True):
         state = dict(tensors)

@@ -1,7 +1,7 @@
 """Dynamic loss scaling, which keeps small float16 gradients from underflowing.
 
-Pipelines can have different scales, so no synchroniser may see one. Weights are mixed after the update, whether it was
-skipped or not. Before a compressor gets gradients, they are unscaled and the group votes on overflow
+Pipelines can have different scales, so no synchroniser may see scaled values. Weights are mixed after the update,
+whether it was skipped or not. Before a compressor gets gradients, they are unscaled and the group votes on overflow
 (`replicas/synchroniser_reducer.py`).
 """
 
@@ -27,7 +27,7 @@ class LossScaler:
         """Halve the scale after an overflow, and double it after `growth_interval` updates without one.
 
         Args:
-            used: the scale of that update, if it may be an earlier one. All overflows at one scale halve it only once.
+            used: the scale that the update used, if it may be outdated. All overflows at one scale halve it only once.
         """
         if not finite:
             self.overflows += 1

@@ -23,8 +23,8 @@ from pipeline.torch_internals import forcing_eager, tree_leaves
 
 logger = get_logger(__name__)
 
-MAX_ELEMENTS = 1 << 16  # of a stand-in; 8-bit optimisers keep tensors of fewer than 4,096 in float32
-UNKNOWN_STATE = 2.0  # of an optimiser that fails on stand-ins: as AdamW's
+MAX_ELEMENTS = 1 << 16  # largest stand-in; 8-bit optimisers keep tensors of fewer than 4,096 elements in float32
+UNKNOWN_STATE = 2.0  # AdamW's state size, assumed for an optimiser that fails on stand-ins
 
 Named = Sequence[tuple[str, nn.Parameter]]
 Build = Callable[[Named], Optimizer]  # stand-ins -> a new optimiser on them
@@ -93,7 +93,7 @@ def measure_optimizer(groups: Sequence[tuple[Build, Named]], trained: int, devic
             state = sum(size * _state(*first[key], device) for key, size in sizes.items()) / max(1, trained)
             largest = max(first.values(), key=lambda entry: entry[2].numel())
             one, two, three = (_scratch(*largest, device, count) for count in (1, 2, 3))
-    except Exception as error:  # it needs its real parameters; any other error comes again in the first step
+    except Exception as error:  # the optimiser needs its real parameters; other errors recur in the first step
         logger.info(f"the optimiser's memory is taken to be AdamW's, since measuring it fails ({type(error).__name__})")
         return OptimizerMemory(UNKNOWN_STATE)
     of_all = max(0.0, three - two)
@@ -101,7 +101,7 @@ def measure_optimizer(groups: Sequence[tuple[Build, Named]], trained: int, devic
 
 
 def _stepped(build: Build, name: str, like: Tensor, device: torch.device, count: int) -> tuple[Optimizer, list[Tensor]]:
-    """Return an optimiser after its first step on `count` stand-ins, and those."""
+    """Return an optimiser after its first step on `count` stand-ins, and the stand-ins."""
     shape = list(like.shape)
     while math.prod(shape) > MAX_ELEMENTS:  # down to the next power of two, which fills whole quantisation blocks
         shape[shape.index(max(shape))] = 1 << (max(shape) - 1).bit_length() - 1

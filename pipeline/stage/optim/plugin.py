@@ -5,9 +5,9 @@
 
     def by_layer(named_parameters, lr): ...        gets (name, parameter) pairs, from which it may form groups
 
-Its first argument is the stage's parameters. It also gets those of `lr` (or `learning_rate`), `momentum` and
-`weight_decay` that it declares; its own defaults for the first two hold unless the option is given. The learning-rate
-schedule scales all groups alike, so they keep their ratios.
+Its first argument is the stage's parameters. It also gets `lr` (or `learning_rate`), `momentum` and `weight_decay`, if
+it declares them; its own defaults for the first two hold unless the option is given. The learning-rate schedule scales
+all groups alike, so they keep their ratios.
 """
 
 from __future__ import annotations

@@ -21,9 +21,9 @@ from torch import Tensor
 
 from pipeline.core.stateless_rng import draw
 
-DROPPED_BITS = {torch.bfloat16: 16, torch.float16: 13}  # of float32's mantissa
-PERIOD = 262_139  # of the noise; a prime, so that no two rows of a matrix get the same
-ALIGNMENT = 16  # elements; kernels may add up in another order if a tensor starts elsewhere
+DROPPED_BITS = {torch.bfloat16: 16, torch.float16: 13}  # bits of float32's mantissa that each dtype lacks
+PERIOD = 262_139  # period of the noise; a prime, so that no two rows of a matrix get the same noise
+ALIGNMENT = 16  # in elements; kernels may sum in another order if a tensor starts elsewhere
 
 
 def rounding_seed(name: str, *numbers: int) -> int:
@@ -33,7 +33,7 @@ def rounding_seed(name: str, *numbers: int) -> int:
 
 @torch.no_grad()
 def round_into(target: Tensor, value: Tensor, seed: int, *, start: int = 0) -> None:
-    """Copy `value` into `target` of the same shape, with stochastic rounding if that has 16-bit floats.
+    """Copy `value` into `target` of the same shape, with stochastic rounding if `target` has 16-bit floats.
 
     A value that `target` can hold is copied exactly.
 
@@ -52,12 +52,12 @@ class Float32Copies:
     """Copies of 16-bit tensors of one dtype in one buffer, so that a few operator calls convert them all.
 
     Attributes:
-        copies: contiguous, and in the order of the tensors.
+        copies: the float32 copies, contiguous and in the order of the tensors.
     """
 
     def __init__(self, tensors: Sequence[Tensor]) -> None:
         self._tensors = list(tensors)
-        self._lengths = []  # with the padding
+        self._lengths = []  # each copy's length, including its padding
         sizes = []
         for tensor in tensors:
             size = tensor.numel()
@@ -94,7 +94,7 @@ def _round_runs(values: Tensor, dtype: torch.dtype, lengths: Sequence[int], seed
         if rest:
             noises.append(table[offset : offset + rest])
 
-    # The noise would carry out of a NaN that has all its bits set, as CUDA's has, so make it a plain one.
+    # The noise would carry out of a NaN that has all its bits set, as CUDA's has, so use the standard NaN.
     values.nan_to_num_(math.nan, math.inf, -math.inf)
     bits = values.view(torch.int32)
     torch._foreach_add_(bits.split_with_sizes([noise.numel() for noise in noises]), noises)

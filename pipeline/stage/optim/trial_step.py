@@ -25,8 +25,8 @@ from pipeline.stage.optim.rounding import DROPPED_BITS
 # torch's optimisers that treat every weight by itself, and keep all that a step changes in `state`
 ELEMENTWISE = ("SGD", "Adam", "AdamW", "Adamax", "NAdam", "RAdam", "RMSprop", "Adagrad", "Adadelta")
 OBSERVERS = ("pipeline.", "torch.profiler.")  # packages whose step hooks change no gradient, weight or state
-MIN_BUCKETS = 4  # so that copies of a bucket's gradients and up to three moments take no more than one of the weights
-MIN_BUCKET_SIZE = 64 * BLOCK  # elements; smaller ones would cost calls, and save no memory that matters
+MIN_BUCKETS = 4  # a bucket's copied gradients and up to three moments then take no more memory than the weights
+MIN_BUCKET_SIZE = 64 * BLOCK  # in elements; smaller buckets would cost calls, and save little memory
 
 
 class TrialParameter(NamedTuple):
@@ -46,7 +46,7 @@ class TrialParameter(NamedTuple):
 def optimizer_obstacle(optimizer: Optimizer, *, is_built_in: bool) -> str | None:
     """Return why `trial_step` cannot stand for this optimiser's step at present; None if it can.
 
-    An unknown class may keep state elsewhere, or communicate. A hook may mend gradients or clamp weights, and so is
+    An unknown class may keep state elsewhere, or communicate. A hook may fix gradients or clamp weights, and so is
     part of the update rule; but it may also count or save, so it must not run in a trial.
     """
     kind = type(optimizer)
@@ -102,7 +102,7 @@ def _slices(optimizer: Optimizer, parameter: TrialParameter, size: int) -> Itera
 
 
 def _buckets(slices: Iterable[TrialParameter], size: int) -> Iterator[list[TrialParameter]]:
-    """Group consecutive slices of one dtype. Those that share their memory stay apart, as in `step_in_float32`."""
+    """Group consecutive slices of one dtype. Slices that share their memory stay apart, as in `step_in_float32`."""
     bucket: list[TrialParameter] = []
     addresses: set[int] = set()
     elements = 0
@@ -127,7 +127,7 @@ def _step_bucket(twin: Optimizer, bucket: Sequence[TrialParameter], factor: floa
         factor = factor.to(weights[0].dtype)
     gradients = torch._foreach_mul([_widened(part.gradient) for part in bucket], factor)
 
-    groups: dict[int, dict[str, Any]] = {}  # by the id of the original
+    groups: dict[int, dict[str, Any]] = {}  # the twin's groups, by the id of the original group
     for part, weight, gradient in zip(bucket, weights, gradients, strict=True):
         weight.grad = gradient
         if id(part.group) not in groups:
