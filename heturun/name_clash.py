@@ -1,4 +1,4 @@
-"""Detect a user's own module `pipeline`, which hides heturun's library. It can therefore import nothing from there."""
+"""Detect a user's module `pipeline` that hides heturun's library. This file thus imports nothing from the library."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def exit_if_library_is_hidden(directory: str | None = None, *, module: str = "")
     """Print one line and exit with status 2 if the program needs a `pipeline` other than heturun's library.
 
     Args:
-        directory: look only there, since the library has been imported before it was added to `sys.path`.
+        directory: search only this directory, which was added to `sys.path` after the library was imported.
         module: the module that is to be run, if any.
     """
     if directory is None:
@@ -37,7 +37,7 @@ def exit_if_library_is_hidden(directory: str | None = None, *, module: str = "")
 
 
 def _is_imported(folder: Path, module: str) -> bool:
-    """Return whether the module to run, or an import in the project around a folder `pipeline`, needs that folder."""
+    """Return whether `module`, or a file of the surrounding project, imports from the user's `pipeline` directory."""
     sources = [f"import {module}"]
     for pattern in ("*.py", "*/*.py", "*/*/*.py"):
         for file in folder.parent.glob(pattern):

@@ -61,7 +61,7 @@ _find = exports(__name__, _MODULES)
 
 
 def __getattr__(name: str) -> Any:
-    """Import a name on its first use. The first one imports torch, which is faster without garbage collections."""
+    """Import a name on its first use. The first use imports torch, which is faster with garbage collection paused."""
     library = _MODULES["run_recipe"]
     if name in _MODULES and library not in sys.modules:
         pause_gc()

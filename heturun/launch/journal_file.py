@@ -1,13 +1,13 @@
 """The file of a job's journal. A disk that hangs or is not mounted delays its lines, and never the launcher.
 
-It lies in the first of these that the job has:
+The file is stored in the first of these directories that the job has:
 
 1. the --checkpoint directory, if the launcher's host sees it;
 2. --log-dir;
 3. under --max-restarts or --replan, --out.
 
 Any program may have a --checkpoint option, so the launcher never creates that directory. It writes there only if a
-journal is there already, or once the workers have made the directory their own.
+journal is there already, or once the workers have claimed the directory for their checkpoints.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from contextlib import suppress
 from pathlib import Path
 
 NAME = "journal.txt"
-# Beside it while the job runs: the last step, for the successor of a lost launcher. It is written in place, which needs
-# no room, so on a full disk it also takes the line of the job's end.
+# A file next to the journal while the job runs, with the last step for the successor of a lost launcher. It is written
+# in place, which needs no free space, so on a full disk it also holds the journal's final line.
 STEP_NAME = ".journal-step"
 RETRY_S = 2.0
 CLOSE_S = 3.0
@@ -34,11 +34,11 @@ class JournalFile:
     """Appends lines on a thread of its own. Thread-safe.
 
     Args:
-        checkpoints, log_dir, out: the places of the module's list.
+        checkpoints, log_dir, out: the candidate directories; see the module's docstring.
 
     Attributes:
-        path: None until the place is chosen.
-        warn: is told once if the file cannot be written, and where the lines are that it has never taken.
+        path: the journal's path; None until its directory is chosen.
+        warn: called once if the file cannot be written, and at the end to say where the unwritten lines are.
         step: how far the job has trained.
     """
 
@@ -52,15 +52,15 @@ class JournalFile:
         self._stored_step = 0
         self._has_warned = False
         self._owns_checkpoints = False
-        self._is_due = checkpoints is None and log_dir is not None  # whether the place may be chosen
+        self._is_due = checkpoints is None and log_dir is not None  # whether the directory may be chosen now
         self._is_closing = False
         self._has_news = threading.Event()
         self._waiting: deque[str] = deque(maxlen=MAX_WAITING_LINES)
-        self._descriptor: int | None = None  # holds the lock, which shows that this launcher lives
+        self._descriptor: int | None = None  # holds the file lock, which shows that this launcher is alive
         self._thread = threading.Thread(target=self._run, name="journal", daemon=True)
 
     def take_over(self) -> bool:
-        """Go on with the journal in the checkpoint directory; return False if there is none, or another's."""
+        """Continue the journal in the checkpoint directory; return False if it is missing or locked by another job."""
         if self.path is None and self._checkpoints is not None:
             with suppress(OSError):
                 if self._lock(self._checkpoints / NAME):
@@ -79,7 +79,7 @@ class JournalFile:
         return int(step) if step.isdecimal() else 0
 
     def _read_step_file(self) -> tuple[str, str]:
-        """Return the step and the last line that an earlier launcher has left beside the journal; "" for none."""
+        """Return the step and the last line that an earlier launcher has left in the step file; "" if missing."""
         text = ""
         if self.path is not None:
             with suppress(OSError):
@@ -96,7 +96,7 @@ class JournalFile:
         return None
 
     def earlier_lines(self) -> Iterator[str]:
-        """Yield the journal that `take_over` finds."""
+        """Yield the lines of the journal that `take_over` finds."""
         self.take_over()
         path = self.path
         if path is None:
@@ -106,7 +106,7 @@ class JournalFile:
             with path.open(encoding="utf-8", errors="replace") as file:
                 for line in file:
                     yield line.rstrip("\n")
-            if not line.endswith("\n"):  # a power cut has ended it
+            if not line.endswith("\n"):  # a power cut has truncated the last line
                 self.append("")
             _, end_line = self._read_step_file()
             if end_line and end_line != line.rstrip("\n"):
@@ -129,7 +129,7 @@ class JournalFile:
         return True
 
     def start(self) -> None:
-        """Begin to write. It is separate, since the launcher starts its first processes before any thread."""
+        """Start the writer thread. Not done in `__init__`: the launcher starts its first processes before threads."""
         if self._thread.ident is None:
             self._thread.start()
 
@@ -138,12 +138,12 @@ class JournalFile:
         self._has_news.set()
 
     def use_checkpoints(self) -> None:
-        """Note that the workers have made the --checkpoint directory their own."""
+        """Note that the workers have claimed the --checkpoint directory."""
         self._owns_checkpoints = True
         self.settle()
 
     def settle(self) -> None:
-        """Have the place chosen, since the job trains."""
+        """Let the writer thread choose the journal's directory, now that the job trains."""
         self._is_due = True
         self._has_news.set()
 
@@ -168,7 +168,7 @@ class JournalFile:
                 elif self.warn is not None and not self._has_warned:
                     self.warn(f"the journal cannot be written for now ({error}); its lines are kept until it can")
                 self._has_warned = True
-            with suppress(OSError):  # the count of repeated steps is then too low
+            with suppress(OSError):  # on an error, the count of repeated steps is merely too low
                 self._store_step(is_last=is_last)
             if is_last:
                 break
@@ -194,7 +194,7 @@ class JournalFile:
         self._stored_step = step
 
     def _rescue(self, error: OSError) -> None:
-        """Write the waiting lines to the temporary directory, and say so."""
+        """Write the waiting lines to the temporary directory, and warn the user."""
         outcome = "are lost"
         with suppress(OSError):
             with tempfile.NamedTemporaryFile(prefix="heturun-journal-", suffix=".txt", delete=False) as file:
@@ -204,7 +204,7 @@ class JournalFile:
             self.warn(f"the journal cannot be written ({error}); its last lines {outcome}")
 
     def _write(self, *, may_create: bool) -> None:
-        """Append the waiting lines. A file that has gone is not made anew, since its disk may only be unmounted."""
+        """Append the waiting lines. A missing file is recreated only if `may_create`: its disk may be unmounted."""
         if self.path is None and self._is_due:
             self._create()
         if self.path is None or not self._waiting:
@@ -238,7 +238,7 @@ class JournalFile:
 
 
 def is_written_on_this_host(path: Path) -> bool:
-    """Return whether a process of this host has locked a journal. The lock of another host may be a dead one's."""
+    """Return whether a process of this host has locked a journal. A lock from another host may be stale."""
     try:
         inode = path.stat().st_ino
         locks = Path("/proc/locks").read_text().splitlines()

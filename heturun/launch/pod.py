@@ -38,9 +38,9 @@ from pipeline.core.deadlines import DEADLINES
 from pipeline.core.io.formatting import numbered, plural
 
 JOIN_S = 1800.0  # other pods may still wait for a node, or pull their image
-REPORT_S = 30.0  # between two "waiting for" messages
+REPORT_S = 30.0  # interval between "waiting for" messages
 RETRY_S = 0.5
-STOP_S = 2.0  # between SIGTERM and SIGKILL after a failure, and beyond the workers' own grace
+STOP_S = 2.0  # time from SIGTERM to SIGKILL after a failure; also added to the workers' grace period
 LOST_S = DEADLINES.pod_lost_s
 STORE_PORT = 29500
 FAILED = 1
@@ -86,7 +86,7 @@ class Pod:
         self._index = index
         self._key = key
         self._events: EventQueue[Event] = EventQueue()
-        self._peers: dict[wire.Channel, int] = {}  # pod 0 has all the others, they have pod 0
+        self._peers: dict[wire.Channel, int] = {}  # pod number by channel; the other pods connect only to pod 0
         self._workers: list[subprocess.Popen[bytes]] = []
 
     def on_signal(self, number: int, _frame: object) -> None:
@@ -123,7 +123,7 @@ class Pod:
                 if event.channel is None:
                     continue
                 self._peers.pop(event.channel, None)
-                if event.kind == "hello" and event.number in others:  # it may replace a pod whose loss is unnoticed
+                if event.kind == "hello" and event.number in others:  # may replace a pod whose loss is unnoticed
                     self._peers = {peer: pod for peer, pod in self._peers.items() if pod != event.number}
                     self._peers[event.channel] = event.number
         finally:
@@ -140,7 +140,7 @@ class Pod:
             _in_background(serve, sock)
 
     def _join_leader(self) -> str:
-        """Wait until pod 0 starts the job; return its IP address, since DNS may still name that of an earlier pod 0."""
+        """Wait until pod 0 starts the job; return its IP address, since DNS may still point to an earlier pod 0."""
         began = time.monotonic()
         started = threading.Event()
 
@@ -182,7 +182,7 @@ class Pod:
 
     def _announce(self, kind: str, number: int = 0) -> None:
         for channel in self._peers:
-            with suppress(OSError):  # its reader reports the loss
+            with suppress(OSError):  # the channel's reader thread reports the loss
                 channel.send({"kind": kind, "number": number})
 
     # --- running
@@ -235,7 +235,7 @@ class Pod:
         self._announce("finished")
 
     def _preempt(self, number: int) -> PodFailed:
-        """Pass a signal to the workers of all pods, and give those here the grace to save."""
+        """Pass a signal to the workers of all pods, and give this pod's workers the grace period to save."""
         self._announce("preempted", number)
         self._signal_workers(number)
         self._wait_for_workers(self._options.grace + STOP_S)

@@ -100,16 +100,16 @@ class ProcessPlan:
     processes: tuple[Process, ...]
     helpers: tuple[Helper, ...]  # all helpers that the job may start
     command: tuple[str, ...]
-    options: ScriptOptions  # of the command and of `env`
+    options: ScriptOptions  # parsed from the command and `env`
     directory: str
-    env: Mapping[str, str | None]  # for every process; None unsets a variable
+    env: Mapping[str, str | None]  # variables for every process; None unsets a variable
     notes: tuple[str, ...]
     default_min_replicas: int | None  # the command's --min-replicas; None if the job is not elastic
     server_copies: int  # replication factor of the parameter servers' shards
     outage_s: int = OUTAGE_S  # how long the connections of an elastic job outlast a host's silence
     allocation: Allocation | None = None  # the Slurm job, if the processes on its nodes run as job steps
     is_ddp: bool = False  # whether the command is a program for torchrun, under --ddp
-    terminals: Mapping[str, int] = field(default_factory=dict)  # widths of the ranks' streams that are to be terminals
+    terminals: Mapping[str, int] = field(default_factory=dict)  # terminal width of each stream that gets one
 
     @property
     def nodes(self) -> tuple[Node, ...]:
@@ -185,7 +185,7 @@ def plan_job(
     """Assign every process of the job to a host.
 
     Args:
-        options: those of `command` and `env`, if the caller has read them already.
+        options: the options in `command` and `env`, if the caller has parsed them already.
         launching_host: this machine, which runs the coordinator if the cluster has no servers.
 
     Raises:
@@ -218,7 +218,7 @@ def plan_job(
         env[STARTED_FOR] = _assumptions(options, cluster)
     outage_s = OUTAGE_S
     coordinator = next(helper for helper in helpers if helper.name == COORDINATOR)
-    replans = bool(env.get(attempt.VARIABLE))  # such a job does not wait, but goes on without the host
+    replans = bool(env.get(attempt.VARIABLE))  # a --replan job does not wait for a host, but continues without it
     if elastic and not replans and _may_need_host(processes, coordinator.host, min_replicas=options.min_replicas):
         outage_s = max(OUTAGE_S, _timeout_s(options, script, env))
     return ProcessPlan(
@@ -238,7 +238,7 @@ def plan_job(
 
 
 def _may_need_host(processes: Sequence[Process], coordinator_host: str, *, min_replicas: int) -> bool:
-    """Return whether an elastic job may be unable to go on without some host other than its coordinator's."""
+    """Return whether an elastic job may be unable to continue without some host other than its coordinator's."""
     places = {(process.pipeline, process.host) for process in processes}
     pipelines = len({process.pipeline for process in processes})
     if len(places) > pipelines:  # a pipeline spans hosts; it may be the last one left, and cannot save while cut in two
@@ -314,7 +314,7 @@ def layout_in_allocation(
 ) -> tuple[Cluster, Placement | None, list[str]]:
     """Return the allocation's `cluster` with room for the command's layout, that layout on its nodes, and notes.
 
-    The shipped default layout gives way to a shape of all workers, unless it fits the allocation.
+    The shipped default layout is replaced by a shape of all workers, unless that layout fits the allocation.
     """
     layout = layout_of(command, options, directory=directory)
     gpus = sum(node.gpus or 0 for node in cluster.nodes)
@@ -358,7 +358,7 @@ def on_cluster(
     """Rename a layout's hosts to the cluster's names, matching aliases of this machine and w0 to w0.example.org.
 
     `here` lists the cluster's hosts that are this machine. A shape that this machine cannot hold spreads over the
-    cluster, from the chief on.
+    cluster, starting with the chief.
 
     Raises:
         UserError: a shape exceeds a cluster of several hosts.

@@ -19,7 +19,7 @@ from typing_extensions import override
 
 from heturun.launch.cluster_config import Cluster
 
-LAST_CHECKPOINT_S = 60.0  # for the workers to begin a checkpoint when the coordinator or a server is lost
+LAST_CHECKPOINT_S = 60.0  # time for the workers to begin a checkpoint when the coordinator or a server is lost
 Places = Callable[[Cluster, str], Sequence[str]]  # (cluster, the launcher's host) -> a host for each helper
 
 
@@ -41,7 +41,7 @@ class Role:
         command: the command to run; HETURUN_HELPER gives each process its name.
         places: returns one host per helper.
         on_demand: all helpers of this kind start when a worker looks one up by name, rather than with the workers.
-        keeps_weights: a parameter server; only started for synchronisers that use them.
+        keeps_weights: the helper is a parameter server, and is started only for synchronisers that use servers.
         grace_s: time that the workers get to exit by themselves after a ready helper has failed.
         restarts: how often each helper is restarted before its failure ends the job.
         replacements: a helper that was ready is restarted until this many replacements in a row have failed.

@@ -1,8 +1,8 @@
 """A training script's options: how they reach it, and what the launcher reads of them (`ScriptOptions`).
 
 A script that calls `heturun.fit` may have an argument parser of its own, which would reject or swallow heturun's flags.
-So the user may put them into HETURUN_ARGS, and the launcher passes its own in HETURUN_ADDED_ARGS. The parser of
-a Trainer script knows none of them, so the launcher moves them from its command line to HETURUN_ARGS.
+So the user may put those flags into HETURUN_ARGS, and the launcher passes its own in HETURUN_ADDED_ARGS. A Trainer
+script's parser knows no heturun flags, so the launcher moves them from the script's command line to HETURUN_ARGS.
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ from pipeline.core.training_script import (
 from pipeline.errors import UserError
 from pipeline.sync.registry import STORE_OPTIONS, SWITCHES, chosen
 
-SHAPES_THE_RUN = ("microbatches", "accumulate", "pipeline", "recompute", "partition", "**")  # a profile has the batch
+# The keywords that shape a run. The batch size is not among them, since a profile records it.
+SHAPES_THE_RUN = ("microbatches", "accumulate", "pipeline", "recompute", "partition", "**")
 TRAINER_BATCH = {"per_device_train_batch_size": "--batch-size", "gradient_accumulation_steps": "--accumulate"}
 SPLIT_FLAGS = RegistryEntry(entry_point="pipeline.cli:split_layout_flags", help="loaded lazily: imports all configs")
 FLAGS_IN_EFFECT = replace(SPLIT_FLAGS, entry_point="pipeline.preset_defaults:flags_in_effect")
@@ -50,13 +51,13 @@ class ScriptOptions:
     Attributes:
         schedule: --pipeline.
         emulates_blocks: whether the command line itself has --emulate-blocks.
-        synchroniser: the name of the one that all options together select.
+        synchroniser: the name of the synchroniser that the options select.
         written_checkpoint: --checkpoint before `~` and variables are expanded.
         resumes: whether --resume is given, with or without a directory.
-        resume_from: that directory.
+        resume_from: the directory given with --resume.
         outputs: the path of each of `OUTPUT_FLAGS` that is given.
         preset: the file of --preset, whose flags count here unless others override them.
-        flags: all that are in effect, as `flag_values` gives them.
+        flags: all flags in effect, in the format of `flag_values`.
     """
 
     placement: str | None
@@ -200,7 +201,7 @@ def with_early_import(command: Sequence[str]) -> list[str]:
 
 
 def without_layout_flags(command: Sequence[str]) -> tuple[list[str], list[str]]:
-    """Return a Trainer script's command without heturun's flags, and those flags. Any other command keeps all."""
+    """Return a Trainer script's command without heturun's flags, and those flags. Other commands stay unchanged."""
     script = find_training_script(command, Path())
     if script is None or not script.uses_trainer:
         return list(command), []
@@ -239,5 +240,5 @@ def script_flags(script: TrainingScript, command: Sequence[str], env: Mapping[st
 
 
 def _followed_by(earlier: Sequence[str], later: Sequence[str]) -> list[str]:
-    """Return two sources of flags as one command line, which means what they mean together."""
+    """Merge two sources of flags into one command line, in which `later` overrides `earlier`."""
     return [*load(WITHOUT_OVERRIDDEN)(earlier, later), *later]

@@ -12,7 +12,7 @@ from pipeline.placement import Place, Placement
 
 
 def check_stragglers(command: Sequence[str], layout: Placement | None) -> None:
-    """Raise `UserError` as the workers would. Files and hosts' names are left to them, since theirs may differ."""
+    """Raise `UserError` as the workers would. Only they check files and host names, which may differ on their hosts."""
     flags = flag_values(command)
     hetero = flags.get("--hetero") or ""
     names_a_place = "pipeline=" in hetero or "stage=" in hetero

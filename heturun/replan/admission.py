@@ -1,4 +1,4 @@
-"""A host as the launcher knows it, and the checks that a newcomer must pass before the job hears of it."""
+"""A host as the launcher knows it, and the checks that a new host must pass before the job admits it."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ class Member:
     """A host whose service is connected.
 
     Attributes:
-        ip, port: of its service. The launcher's own host may have a loopback address; see `networks.py`.
+        ip, port: the address of its service. The launcher's own host may have a loopback address; see `networks.py`.
         machine: a name that the members on one machine share.
-        starter: the launcher that has started its service; "" if it has joined by itself.
-        directory: its state directory.
-        stored: the job that it had stored when it dialled.
-        saved_step: that of its newest snapshot at that time, if it had one.
-        was_admitted: its service has been a member before, under this launcher or another.
+        starter: the launcher that has started the host's service; "" if the host has joined by itself.
+        directory: the host's state directory.
+        stored: the job that the host had stored when it connected.
+        saved_step: the step of the host's newest snapshot at that time, if it had a snapshot.
+        was_admitted: the host's service has been a member before, under this launcher or another.
         speeds, memory: FLOP/s and bytes for each worker of a host that has joined by itself.
-        wants_export: it has joined with --export.
-        leaving: it has received SIGTERM, and waits to be released.
-        disk_problem: why it could not write to its state directory before the last attempt.
+        wants_export: the host has joined with --export.
+        leaving: the host has received SIGTERM, and waits to be released.
+        disk_problem: why the host could not write to its state directory before the last attempt.
     """
 
     node: Node
@@ -59,11 +59,11 @@ class Member:
 
     @property
     def address(self) -> str:
-        """Where the launcher reaches its service, without --relay."""
+        """The address at which the launcher reaches the host's service without --relay."""
         return wire.join_address(self.ip, self.port)
 
     def returns_to(self, job: StoredJob) -> bool:
-        """Return whether its running service has been admitted to this job before."""
+        """Return whether the host's running service has been admitted to this job before."""
         return self.was_admitted and self.stored is not None and self.stored.run == job.run
 
     @staticmethod

@@ -1,4 +1,4 @@
-"""The launcher's part in `heturun join --export`: it has the final weights written, and tells the hosts where."""
+"""The launcher's part in `heturun join --export`: have the final weights written, and the hosts fetch them."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ from heturun.replan.members import Members
 from heturun.replan.replanned_job import ReplannedJob
 from pipeline.cluster.launcher_client import EXPORT_WANTED, EXPORTED
 
-TRANSFER_S = 24 * 3600.0  # the receiver gives up by itself when no byte arrives
-RETRY_FOR_S = 120.0  # from a host's first failure; one whose address has changed dials again within that
+TRANSFER_S = 24 * 3600.0  # long, since the receiver times out by itself when no byte arrives
+RETRY_FOR_S = 120.0  # counted from a host's first failure; a host whose address has changed reconnects in this time
 RETRY_EVERY_S = 2.0
 
 
 class ExportDelivery:
-    """Follows one attempt after the other. `note` prints a line."""
+    """Delivers the final weights to the hosts that want them; one object serves all attempts. `note` prints a line."""
 
     def __init__(self, members: Members, note: Callable[[str], None]) -> None:
         self._members = members
         self._note = note
         self._job: ReplannedJob | None = None
         self._has_asked = False
-        self._source: str | None = None  # the host whose worker has written them
+        self._source: str | None = None  # the host whose worker has written the weights
         self._has_given_up = threading.Event()
 
     def begin(self, job: ReplannedJob) -> None:
@@ -60,11 +60,11 @@ class ExportDelivery:
         in_parallel(deliver_to, self._receivers())
 
     def give_up(self) -> None:
-        """Repeat no transfer any more, since the launcher is to exit."""
+        """Stop retrying transfers, since the launcher is about to exit."""
         self._has_given_up.set()
 
     def _send(self, host: str, source_id: str) -> str | None:
-        """Have a host fetch the weights, again if the transfer fails; return why it has not."""
+        """Have a host fetch the weights, retrying a failed transfer; return the problem, or None on success."""
         deadline = None
         while True:
             try:

@@ -7,17 +7,17 @@ from collections.abc import Callable, Mapping
 from heturun.launch.events import JobEvent, Published
 from pipeline.cluster.launcher_client import EARLIER_FINDING, FINDING
 
-MAX_CHARACTERS = 256 << 10  # of all findings together, since every change of the job's record goes to all hosts
+MAX_CHARACTERS = 256 << 10  # limit on all findings together, since every change of the job's record goes to all hosts
 
 
 class Findings:
-    """Texts by their keys, the newest last. They mean nothing to the launcher."""
+    """The findings' texts by key, the newest last. The launcher does not interpret them."""
 
     def __init__(self, stored: Mapping[str, str]) -> None:
         self._texts = {str(key): str(text) for key, text in dict(stored).items()}
 
     def observe(self, event: JobEvent) -> bool:
-        """Keep the finding that an event publishes, in place of the oldest ones; return whether it is a new one."""
+        """Store the finding that an event publishes, evicting the oldest if necessary; return whether it is new."""
         if not isinstance(event, Published) or not event.key.startswith(FINDING):
             return False
         key = event.key.removeprefix(FINDING)

@@ -39,7 +39,7 @@ class HostPool:
         return [member for member in self.staying() if not member.disk_problem and not self._is_left_out(member)]
 
     def with_blocked(self) -> tuple[list[Member], list[Device]] | None:
-        """Return the hosts and the broken devices if those that could not start are tried too; None if all could."""
+        """Return the usable hosts and the broken devices when blocked parts are tried too; None if none is blocked."""
         blocked = self._recovery.blocked(time.monotonic())
         if not blocked:
             return None
@@ -52,7 +52,7 @@ class HostPool:
         return hosts, [device for device in broken if Part(Kind.DEVICE, device) not in blocked]
 
     def follow(self, recovery: Recovery) -> list[str]:
-        """Leave out what the policy does, and describe what is new. A host stays a member, and serves its snapshots."""
+        """Apply `recovery`, and describe the newly left-out parts. Such a host stays a member and serves snapshots."""
         before = self.left_out()
         self._recovery = recovery
         return sorted(f"{part} is left out for {recovery.of(part).delay_s:g} s" for part in self.left_out() - before)
@@ -64,7 +64,7 @@ class HostPool:
         return Part(Kind.HOST, member.name) in self.left_out()
 
     def failed_devices(self, *, only_broken: bool = False) -> list[Device]:
-        """Return the devices that are left out; with `only_broken`, not those whose error may be the script's."""
+        """Return the devices that are left out; `only_broken` omits devices whose error may be the script's."""
         devices = []
         for part in self.left_out():
             fault = self._recovery.of(part).fault
@@ -111,13 +111,13 @@ class HostPool:
         return f"the hosts that are left ({', '.join(names)})"
 
     def send_away(self, member: Member, reason: str, waiter: Waiter) -> None:
-        """End a host's part in the job for good, once its snapshots have other copies."""
+        """Remove a host from the job permanently, once its snapshots have other copies."""
         member.leaving = True
         waiter.wait_for(in_background(self._keeper.hand_over), f"copying the snapshots of {member.name}")
         self._members.release(member.name, reason)
 
     def release(self, leaving: list[str]) -> None:
-        """Have these hosts hand over their snapshots and exit, unless others are still doing so."""
+        """Have these hosts hand over their snapshots and exit, unless an earlier release is still under way."""
 
         def release() -> None:
             self._keeper.hand_over()
@@ -129,7 +129,7 @@ class HostPool:
 
     def refresh(self, waiter: Waiter) -> None:
         """Wait until all hosts that leave are gone, and the others have checked their disks."""
-        for _ in range(2):  # a release may be under way that began during the attempt
+        for _ in range(2):  # twice: a release that began during the attempt may still be under way
             self.release([member.name for member in self.alive() if member.leaving])
             if self._releasing is not None:
                 waiter.wait_for(self._releasing, "copying the snapshots of the hosts that leave")

@@ -11,7 +11,7 @@ from heturun.launch.supervisor.job_view import JobView
 from heturun.replan.members import Members
 from heturun.replan.replanner import Launch
 
-STATUS_S = 2.0  # between two views for the joined hosts
+STATUS_S = 2.0  # interval at which the joined hosts are sent a view
 
 
 def describe_share(launch: Launch, host: str) -> str:
@@ -51,5 +51,5 @@ def send_status(members: Members, view: Callable[[], JobView], closed: threading
             continue
         message = {"type": "status", "view": replace(view(), command="", notes=(), checkpoint=None).to_values()}
         for member in joined:
-            with suppress(OSError):  # the thread that follows this host notices
+            with suppress(OSError):  # this host's reader thread notices the broken connection
                 member.channel.send(message)

@@ -3,7 +3,7 @@
     heturun-invite/203.0.113.5:41022/KEY        the key has 64 hexadecimal digits
     listen/7000                                 the port on the launcher's own host, for a rerun
 
-It is read without its white space, and among any other text, so it may be pasted from a message.
+White space and any surrounding text are ignored, so an invitation may be pasted from a message.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _ROUTES = Path("/proc/net/route")
 
 
 class Endpoint(NamedTuple):
-    """Where hosts dial a launcher, and the port on its own host to which that leads."""
+    """The address at which hosts reach a launcher, and the port on the launcher's host to which that address leads."""
 
     address: str
     port: int
@@ -85,7 +85,7 @@ def choose_endpoint(path: Path, *, listen: int | None, public_address: str | Non
         return Endpoint(wire.join_address(_own_address(), port), port)
     assert port
     host, public_port = wire.split_address(earlier.address)
-    if public_port == earlier.port:  # it is not mapped to another, so it follows --listen
+    if public_port == earlier.port:  # the port is not mapped to another port, so it follows --listen
         public_port = port
     return Endpoint(wire.join_address(host, public_port), port)
 
@@ -93,7 +93,7 @@ def choose_endpoint(path: Path, *, listen: int | None, public_address: str | Non
 def is_private(address: str) -> bool:
     """Return whether an address can be reached only from its own network."""
     host, _ = wire.split_address(address)
-    with suppress(ValueError):  # a name
+    with suppress(ValueError):  # the host is a name, not an IP address
         return not ipaddress.ip_address(host).is_global
     return "." not in host
 
@@ -125,7 +125,7 @@ def _is_host(text: str) -> bool:
 
 
 def _free_port() -> int:
-    """Return `DEFAULT_PORT`, or another if a program has it."""
+    """Return `DEFAULT_PORT`, or another free port if that is in use."""
     try:
         listener = wire.listen(local_only=False, port=DEFAULT_PORT)
     except OSError:

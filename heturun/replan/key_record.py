@@ -1,4 +1,4 @@
-"""The job's record beside the key file, for a launcher whose host has lost its disk."""
+"""The job's record next to the key file, for a launcher whose host has lost its disk."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pipeline.errors import UserError
 
 
 class KeyRecord:
-    """The record of the key with this `digest`; a job without a key file has none. `note` prints a line."""
+    """The record file of the key with this `digest`; a job without a key file has no record. `note` prints a line."""
 
     def __init__(self, key_file: Path | None, digest: str, note: Callable[[str], object]) -> None:
         self._path = None

@@ -1,4 +1,4 @@
-"""The slow links between the hosts of a job under --replan, which the planner would otherwise take for 10 Gbit/s."""
+"""Measure the slow links between the hosts of a --replan job; the planner would otherwise assume 10 Gbit/s."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from heturun.replan.admission import Member, in_parallel
 from heturun.replan.members import Members
 from pipeline.models.profile_file import LinkCost
 
-SLOW_BYTES_PER_S = 1.5e8  # a little over 1 Gbit/s; a higher figure may be that of the hosts' processors
-ANSWER_S = 40.0  # for one measurement, which takes up to 80 round trips
-BUDGET_S = 10.0  # no measurement begins later; the next call goes on with the rest
+SLOW_BYTES_PER_S = 1.5e8  # a little over 1 Gbit/s; a faster result may measure the hosts' processors instead
+ANSWER_S = 40.0  # timeout of one measurement, which takes up to 80 round trips
+BUDGET_S = 10.0  # no measurement begins after this time; the next call continues with the rest
 _SIZES = (1, 1 << 20)
 
 
@@ -26,11 +26,11 @@ class _Link(NamedTuple):
 
 
 class MemberLinks:
-    """Has the hosts measure each link once: that of every pair, or under --relay that of every host to the launcher."""
+    """Has the hosts measure each link once: between all pairs, or under --relay between each host and the launcher."""
 
     def __init__(self, members: Members) -> None:
         self._members = members
-        self._measured: dict[frozenset[str], _Link] = {}  # by the ids of both ends
+        self._measured: dict[frozenset[str], _Link] = {}  # keyed by the ids of both ends
 
     def slow(self, hosts: Sequence[Member]) -> tuple[LinkCost, ...]:
         """Return the slow links between these hosts. A direct link that cannot be measured now is left out."""
@@ -53,7 +53,7 @@ class MemberLinks:
         return tuple(slow_links)
 
     def slowest_of(self, host: Member) -> tuple[float, float] | None:
-        """Return the latency and the bytes per second of a host's slowest measured link, except the relay's own."""
+        """Return the latency and the bytes per second of a host's slowest measured link; None for the relay's host."""
         links = [link for ends, link in list(self._measured.items()) if host.id in ends]
         if not links or host.name == self._members.relay_host:
             return None

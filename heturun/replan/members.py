@@ -2,13 +2,13 @@
 
     dials ──► key ──► version ──► no other job's snapshots ──► reachable by all ──► model, data, options ──► member
 
-Services that this launcher has started, and members that dial again, skip the last two checks. So does the first host
-of a job whose launcher has no worker skip the last: its command says what the job trains.
+Services that this launcher has started, and members that dial again, skip the last two checks. If the launcher has no
+worker, the job's first host skips the last check, since that host's command defines what the job trains.
 
-Every member stores the job (`StoredJob`), and once it has saved a copy lies beside the key file. A launcher that finds
-such a job under its key continues it, with a far higher attempt number, so the hosts obey it even if the old launcher
-has gone on meanwhile. There is no election. A job without a key file may be found through its --checkpoint directory,
-but only once it has stopped. `start_rule.py` decides which job is continued.
+Every member stores the job (`StoredJob`), and once the job has saved, a copy is stored next to the key file. A launcher
+that finds such a job under its key continues it with a far higher attempt number, so the hosts obey the new launcher
+even if the old one has kept running. There is no election. A job without a key file may be found through its
+--checkpoint directory, but only once it has stopped. `start_rule.py` decides which job is continued.
 """
 
 from __future__ import annotations
@@ -55,40 +55,41 @@ from pipeline.core.deadlines import DEADLINES
 from pipeline.core.io.formatting import plural
 from pipeline.errors import UserError
 
-ADOPTION_STEP = 10_000  # an adopting launcher adds 1 to 2 times this, so two of them use different attempt numbers
+ADOPTION_STEP = 10_000  # an adopting launcher adds 1 to 2 times this, so two launchers use different attempt numbers
 REDIAL_S = DEADLINES.redial_s
 ADOPT_S = DEADLINES.adopt_s
-HELLO_S = 60.0  # for the first message of a connection
-MAX_ABSENT = 32  # former members that stay in the stored list
+HELLO_S = 60.0  # timeout for the first message of a connection
+MAX_ABSENT = 32  # most former members that stay in the stored list
 RETRY_S = DEADLINES.host_retry_s
-AFTER_LEAVING_S = 300.0  # the same, if it has asked to leave
-SET_BY_COMMAND = ("reference", "version", "description", "host", "directory", "checkpoint", "is_linked")  # of a record
+AFTER_LEAVING_S = 300.0  # delay before the service of a host that has asked to leave is started again
+# The fields of `StoredJob` that a command sets, and that `Members.restore` resets.
+SET_BY_COMMAND = ("reference", "version", "description", "host", "directory", "checkpoint", "is_linked")
 
 
 class Members:
-    """The hosts of a job, inside `with`. Thread-safe; `note` prints a line.
+    """The hosts of a job; a context manager. Thread-safe; `note` prints a line.
 
     Args:
         saved_work: what the command has found of earlier jobs, and its key file, which is created if it is missing.
         listen: the port at which hosts may join.
-        invited_at: the address that is written into that file, which is then an invitation.
-        relay: all connections between hosts pass through that port.
+        invited_at: the address that is written into the key file, which then is an invitation.
+        relay: all connections between hosts pass through the `listen` port.
         silent: why hosts that have just been asked for their records have not answered.
-        has_trained: the command has, under an earlier launcher, so a host that does not answer is no mistake in it.
+        has_trained: the command has trained under an earlier launcher, so a silent host is not a usage error.
         identity: the private key for ssh.
-        timeout_s: for the services of the cluster's hosts to start.
+        timeout_s: time for the services of the cluster's hosts to start.
 
     Attributes:
         network: how the launcher and the members reach each other.
         relay_host: the launcher's host under --relay, else None.
         on_change: called on any thread when a host is admitted, is lost or wants to leave, or `superseded` is set.
         adopted: what a lost launcher has passed to `remember`, if this one continues its job.
-        is_resumed: that job has been found through its directory, and is resumed as a checkpoint would be.
-        starts_over: that job's layout does not hold for this command, so the first attempt has the user's.
+        is_resumed: the adopted job has been found through its directory, and is resumed as a checkpoint would be.
+        starts_over: the adopted job's layout does not apply to this command, so the first attempt has the user's.
         superseded: a launcher with a higher attempt number has the hosts.
-        finished: set it once the final weights are written; the hosts then delete their snapshots.
-        paused: set it if the job is only interrupted; the hosts that have joined then wait for a new launcher.
-        awaits_snapshots: set it if the first workers cannot start without absent hosts; `begin_attempt` clears it.
+        finished: set by the caller once the final weights are written; the hosts then delete their snapshots.
+        paused: set by the caller if the job is only interrupted; the joined hosts then wait for a new launcher.
+        awaits_snapshots: set by the caller if the first workers need absent hosts; `begin_attempt` clears it.
     """
 
     def __init__(
@@ -149,11 +150,11 @@ class Members:
         self._changed = threading.Condition()
         self._admitting = threading.Lock()
         self._members: dict[str, Member] = {}
-        self._connected: set[Member] = set()  # also those that are not admitted yet
+        self._connected: set[Member] = set()  # includes hosts that are not admitted yet
         self._job: StoredJob | None = None  # None until it is known whether an earlier job is continued
-        self._earlier: StoredJob | None = None  # that job's record, as it was found
+        self._earlier: StoredJob | None = None  # the earlier job's record, as it was found
         self._failures = dict(silent or {})  # why the service of a cluster's host has ended
-        self._pauses: dict[str, float | None] = {}  # before a released host is started again; None: never
+        self._pauses: dict[str, float | None] = {}  # delay before a released host restarts; None: never
         self._has_begun = False
         self._closed = False
         self._is_open = False
@@ -212,7 +213,7 @@ class Members:
 
     @property
     def _hosts_may_bring_job(self) -> bool:
-        """Whether the key file may be that of an unfinished job, of which no record has been found so far."""
+        """Whether the key file may belong to an unfinished job whose record has not been found so far."""
         return self.saved_work.key is not None and not self._afresh and not self.saved_work.start.is_by_key
 
     def _write_key_file(self) -> None:
@@ -235,9 +236,9 @@ class Members:
             self._continue(start.job)
 
     def _continue(self, job: StoredJob) -> None:
-        """Go on with a job that has stopped, and so has no services to call.
+        """Continue a job that has stopped, and so has no services to call.
 
-        It publishes a new identity. Only a planned layout and a repeated roll-back need the earlier one's options.
+        The job publishes a new identity. Only a planned layout and a repeated roll-back need the earlier identity.
         """
         self._earlier = job
         self.is_resumed = True
@@ -268,7 +269,7 @@ class Members:
             self._update(**{field: getattr(earlier, field) for field in SET_BY_COMMAND})
 
     def _start_services(self, own_root: str | None) -> dict[str, str]:
-        """Start the services of the cluster's hosts, and return why those that have not answered are missing."""
+        """Start the services of the cluster's hosts; return the reason for each host that has not answered."""
         missing = self._missing()
         for node in self._nodes.values():
             root = own_root if node is self._own else None
@@ -295,7 +296,7 @@ class Members:
             reason = "is new" if is_new else "has no snapshot"
             self._note(f"job {job_name} {reason}: it starts at step 0, unless the script loads a checkpoint")
         unfinished = [saved for saved in state.saved_states() if saved.snapshot is not None]
-        if self._job.is_linked:  # those of the same key go when this job has finished
+        if self._job.is_linked:  # snapshots with the same key are deleted when this job has finished
             unfinished = [saved for saved in unfinished if saved.digest != self._digest]
         others = {saved.name for saved in unfinished} - {job_name}
         if is_new and others:
@@ -334,7 +335,7 @@ class Members:
         self._earlier = job
         job = _for_version(job, self._version["edition"])
         if job.reference is not None and any(node.workers for node in self._nodes.values()):
-            shape = {**job.reference["shape"], "switches": []}  # this launcher's own must be the job's
+            shape = {**job.reference["shape"], "switches": []}  # this launcher's switches must match the job's
             config = replace(host_config(self._plan, self._own), workers=0)
             self._note("comparing this command with that of the unfinished job")
             try:
@@ -347,13 +348,13 @@ class Members:
                     return
                 if not self.saved_work.start.may_change:
                     raise StartRefused(self._why_not_continued(job, error)) from None
-                job = replace(job, reference=None, version="")  # the workers judge it as they resume
+                job = replace(job, reference=None, version="")  # the resuming workers check the change
                 self.starts_over = True
         with self._changed:
             self._job = replace(self.saved_work.placed(job), attempt=_outranking(job.attempt))
             self.adopted = job.description
             for member in self.alive():
-                # Its service was started before the job was known. The next one takes another directory.
+                # This service was started before the job was known. The host's next service takes another directory.
                 if admission.why_other_job(member, job, self._digest):
                     self._end(member, 1, "its directory has the snapshots of another job")
             self._update()
@@ -401,7 +402,8 @@ class Members:
     def _take_over_own_host(self, *, is_free: bool) -> str | None:
         """End the service that an adopted job has on this host, so that the launcher's command gets its snapshots.
 
-        Returns where its state directory is. Nothing is ended if another such directory `is_free`.
+        Returns the root of that service's state directory. `is_free`: this host has an unused state directory for the
+        key, so a service that has joined by itself is left running.
         """
         local = [member for member in self.alive() if self.network.is_here(member)]
         started = [member for member in local if member.starter]
@@ -413,7 +415,7 @@ class Members:
         return str(Path(member.directory).parent)
 
     def _keep_running(self, node: Node, root: str | None) -> None:
-        """Run the service of a cluster's host whenever that host is no member."""
+        """Run the service of a cluster's host whenever that host is not a member."""
         delay_s = 0.0
         while True:
             with self._changed:
@@ -455,10 +457,10 @@ class Members:
             self._starter.close(1.0)
 
     def _ends_with_launcher(self, member: Member) -> bool:
-        """Return whether a host's service exits now. The others find the connection closed, and wait for a launcher."""
+        """Return whether a host's service exits now. Other services lose the connection, and wait for a launcher."""
         if self.superseded:
             return False
-        if member.starter == self._name:  # the same command starts it again
+        if member.starter == self._name:  # rerunning the command starts this service again
             return True
         if not self._is_open:
             return False
@@ -497,14 +499,14 @@ class Members:
             return [self._members[host] for host in {**self._nodes, **self._members} if host in self._members]
 
     def cluster(self) -> Cluster:
-        """Return the members that are not leaving. The cluster's chief stays chief if it is one of them."""
+        """Return the members that are not leaving. The cluster's chief stays chief if it is among them."""
         nodes = [member.node for member in self.alive() if not member.leaving]
         chief = next((node.host for node in nodes if node.host == self._plan.cluster.chief.host), self.here)
         return replace(self._plan.cluster, nodes=tuple(replace(node, chief=node.host == chief) for node in nodes))
 
     @property
     def here(self) -> str:
-        """The launcher's host; another member while that one is missing."""
+        """The name of the launcher's host, or of another member while that host is missing."""
         return next((member.name for member in self.alive() if not member.leaving), self._own.host)
 
     @property
@@ -525,7 +527,7 @@ class Members:
         return self.network.ask(self._member(host), message, timeout_s=timeout_s)
 
     def check(self, timeout_s: float = 5.0) -> None:
-        """Drop the members that do not answer within `timeout_s`. One that lives dials again."""
+        """Drop the members that do not answer within `timeout_s`. A dropped member that is alive dials again."""
 
         def check(member: Member) -> None:
             try:
@@ -552,7 +554,7 @@ class Members:
         """Find out which members have a full disk, and warn of each once. Their workers could not resume a snapshot."""
 
         def check(member: Member) -> None:
-            with suppress(OSError):  # it is lost
+            with suppress(OSError):  # the host is lost
                 problem = self.ask(member.name, {"type": "disk"}, timeout_s=requests.CONNECT_S).get("problem")
                 if problem and not member.disk_problem:
                     self._note(f"warning: host {member.name} gets no worker until it can write again: {problem}")
@@ -561,7 +563,7 @@ class Members:
         in_parallel(check, self.alive())
 
     def release(self, host: str, reason: str | None = None) -> None:
-        """Let a leaving host exit, or with a `reason` send one away for good."""
+        """Let a leaving host exit or, given a `reason`, expel a host permanently."""
         member = self._members.get(host)
         if member is None:
             return
@@ -580,7 +582,7 @@ class Members:
 
     def _end(self, member: Member, status: int, text: str) -> None:
         finished = self.finished and self._members.get(member.name) is member
-        with suppress(OSError):  # it is gone already
+        with suppress(OSError):  # the host is gone already
             member.channel.send(
                 {"type": "end", "attempt": self.attempt, "status": status, "text": text, "finished": finished}
             )
@@ -616,12 +618,12 @@ class Members:
             return self.attempt
 
     def remember(self, description: Mapping[str, Any]) -> None:
-        """Store JSON values on all hosts, for a launcher that adopts them."""
+        """Store JSON values on all hosts, for a launcher that adopts the job."""
         self._update(description=description)
 
     @property
     def identity(self) -> str | None:
-        """What hosts are compared with; None until an attempt under this version has published it."""
+        """The job's identity, with which hosts are compared; None until an attempt of this version publishes it."""
         job = self._job
         if job is None or job.reference is None or job.version != self._version["edition"]:
             return None
@@ -665,12 +667,12 @@ class Members:
                 if not self._closed and not self.superseded:
                     self._record.write(self._job)
                 for member in self._members.values():
-                    with suppress(OSError):  # its thread notices
+                    with suppress(OSError):  # this host's reader thread notices the broken connection
                         member.channel.send({"type": "job", "name": member.name, "job": self._job.to_values()})
             self._changed.notify_all()
 
     def _addresses(self, job: StoredJob) -> tuple[str, ...]:
-        """Return the members' addresses for the job's record. Lost ones stay listed if a launcher could call them."""
+        """Return the members' addresses for the job's record. Lost members stay listed unless the job is relayed."""
         present = [self.network.address(member) for member in self._members.values()]
         if job.is_relayed or self.network.is_relayed:
             return tuple(present)
@@ -824,7 +826,7 @@ class Members:
             node = self._nodes.get(host, member.node) if member.starter else member.node
             member.node = replace(node, host=host, workers=member.node.workers)
             if job is not None and stored is not None and stored.run == job.run and stored.attempt > job.attempt:
-                # A new `heturun join` obeys no other launcher: its number only shows that this one's record is old.
+                # A new `heturun join` obeys no other launcher; its number just shows that the job's record is old.
                 is_awaited = self.awaits_snapshots and not member.was_admitted and not member.starter
                 if self._has_begun and not is_awaited:
                     self.superseded = True
@@ -841,7 +843,7 @@ class Members:
 
 
 def _for_version(job: StoredJob, version: str) -> StoredJob:
-    """Return a job that expects this version of heturun from its hosts, whichever version has stopped it."""
+    """Return `job`, changed to expect this version of heturun from its hosts, whichever version it last ran under."""
     if job.reference is None or job.version == version:
         return job
     identity = {**json.loads(job.reference["identity"]), "version": version}

@@ -28,18 +28,18 @@ UNREACHABLE_REMEDY = (
 
 
 class Network(ABC):
-    """The connections of a job's hosts. Each host is sent a roster of those that it may dial. Thread-safe."""
+    """The connections of a job's hosts. Each host is sent a roster of the hosts that it may dial. Thread-safe."""
 
     is_relayed = False
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
         self._members: list[Member] = []
-        self._candidates: list[Member] = []  # they have proved the key, and the members are trying to reach them
+        self._candidates: list[Member] = []  # hosts that have proved the key; the members are trying to reach them
         self._roster_number = 0
 
     def greet(self, host: Member) -> str | None:
-        """Tell a host that has just dialled how to listen, and note its port; return why it will not."""
+        """Tell a newly connected host how to listen, and note its port; return why it refuses, or None."""
         message = {"type": "listen", "relay": self.is_relayed, "launcher_ip": self.control_ip(host)}
         reply = requests.request(host.channel, message)
         if "problem" in reply:
@@ -62,11 +62,11 @@ class Network(ABC):
         hosts = [*self._members, *self._candidates]
         for host in hosts:
             addresses = {peer.id: self.address(peer, seen_from=host) for peer in hosts}
-            with suppress(OSError):  # the thread that follows this host notices
+            with suppress(OSError):  # this host's reader thread notices the broken connection
                 host.channel.send({"type": "roster", "number": self._roster_number, "addresses": addresses})
 
     def ask(self, member: Member, message: wire.ControlMessage, *, timeout_s: float) -> wire.ControlMessage:
-        """Return a host's reply to a request; raises `OSError`, also after `timeout_s` without one."""
+        """Return a host's reply to a request; raises `OSError`, also after `timeout_s` without a reply."""
         with closing(self.connect(member, timeout_s=timeout_s, lost_s=requests.SILENT_S)) as channel:
             channel.set_timeout(timeout_s)
             return requests.request(channel, {**message, "roster": self._roster_number})
@@ -77,7 +77,7 @@ class Network(ABC):
 
     @abstractmethod
     def address(self, member: Member, *, seen_from: Member | None = None) -> str:
-        """Return where the members, and a candidate that it is `seen_from`, reach a host's service."""
+        """Return the address at which the members, and the candidate `seen_from`, reach a host's service."""
 
     @abstractmethod
     def workers_ip(self, member: Member) -> str:
@@ -105,7 +105,7 @@ class Network(ABC):
         """Let the agents and workers of this attempt reach its control server."""
 
     def take_over(self, first_message: wire.ControlMessage, channel: wire.Channel) -> bool:
-        """Serve a connection to the launcher's port and return True, unless it is that of a host that joins."""
+        """Serve a connection to the launcher's port and return True, unless it comes from a host that joins."""
         return False
 
 
@@ -129,7 +129,7 @@ class DirectNetwork(Network):
         return self._public_ip(member, member)
 
     def _public_ip(self, member: Member, seen_from: Member) -> str:
-        """Return a member's address; for the launcher's own machine, where the other hosts have dialled it."""
+        """Return a member's address; for the launcher's own machine, the address that other hosts have dialled."""
         if not _is_loopback(member.ip):
             return member.ip
         for other in (*self._members, seen_from):
@@ -191,7 +191,7 @@ class DirectNetwork(Network):
 
 
 class RelayNetwork(Network):
-    """Hosts dial only the launcher's port. Their IP addresses mean nothing: two of them may have the same."""
+    """Hosts dial only the launcher's port. Their IP addresses mean nothing: two hosts may have the same address."""
 
     is_relayed = True
 
@@ -202,7 +202,7 @@ class RelayNetwork(Network):
     @override
     def add(self, member: Member) -> None:
         token = self._hub.admit(member.id, on_lost=member.channel.close)
-        with suppress(OSError):  # the thread that follows this host notices
+        with suppress(OSError):  # this host's reader thread notices the broken connection
             member.channel.send({"type": "token", "token": token})
         super().add(member)
 
@@ -239,7 +239,7 @@ class RelayNetwork(Network):
 
     @override
     def why_unreachable(self, newcomer: Member) -> str | None:
-        return None  # it has reached the launcher, and needs no more
+        return None  # the newcomer has reached the launcher, which is all that it needs
 
     @override
     def begin_attempt(self, attempt: int) -> None:

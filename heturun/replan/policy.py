@@ -5,7 +5,7 @@ while an attempt runs
   a host with workers asks to leave            DRAIN: save, then stop
   a host joins, an elastic job loses a         PLAN, while training goes on; DRAIN if `repays` says so. Each such
   pipeline, or a worker stays off its speed    relaunch doubles the time that must pass before the next
-  a device was left out as slow                the same; `slowdowns.py` says when, also for a change of speed
+  a device was left out as slow                PLAN likewise; `slowdowns.py` says when, as it does for a change of speed
 after an attempt
   an obstacle kept a job that has trained      RELAUNCH for as long as `recovery.py` says; LEAVE_OUT a host that alone
   from its first step                          has met it, unless the job needs that host
@@ -14,7 +14,7 @@ after an attempt
   a host no longer has the job's model or data EXPEL it if it has joined by itself, else END
   a device failed, or a joined host alone      RELAUNCH, or LEAVE_OUT for as long as `recovery.py` says, unless its
                                                error has occurred elsewhere
-  a device hung                                RELAUNCH; it is left out as one that has failed
+  a device hung                                RELAUNCH; the device is left out as if it had failed
   memory ran out before any update             SHRINK: plan with less memory, or wait for hosts
   the script failed                            END, unless `recovery.py` allows a restart
 while the hosts cannot run an attempt          `HostWait`
@@ -45,21 +45,21 @@ from pipeline.placement import Device
 MIN_GAIN = 1.1
 HORIZON_S = 600.0  # a relaunch that the job does not need must repay its pause within this time
 WORKER_LOSSES = 5  # attempts in a row that may lose a worker without saving; the script may be what kills it
-HOST_LOSSES = 20  # the same for any cause
-RESTORING_GAIN = 1.01  # suffices to take back devices that a fault has cost, which would otherwise stay idle for good
-LONG_HORIZON_S = 6 * 3600.0  # for those devices, and for a difference in speed that has lasted
-REPEATED_SETUP_S = 10.0  # of a host's first start before it reports its device, what a relaunch is taken to repeat
+HOST_LOSSES = 20  # attempts in a row that may end for any cause without saving
+RESTORING_GAIN = 1.01  # gain needed to take back devices lost to a fault, which would otherwise stay idle forever
+LONG_HORIZON_S = 6 * 3600.0  # horizon for taking back lost devices, and for a lasting difference in speed
+REPEATED_SETUP_S = 10.0  # estimate of how much of a host's setup, before it reports its device, a relaunch repeats
 
 
 class ReplanRules(NamedTuple):
-    """The user's options.
+    """The user's options for --replan.
 
     Attributes:
-        wait_s: how long a job that cannot go on waits for hosts.
+        wait_s: how long a job that cannot continue waits for hosts.
         patience_s: how long a worker must stay off its predicted speed.
         max_restarts: how often a script that fails by itself starts again.
-        is_wait_fixed: the patience is the whole wait, since the user has typed it. Otherwise a change of speed must
-            also have cost about as much as answering it does.
+        is_wait_fixed: the user has given `patience_s`, so it is the whole wait. Otherwise a change of speed must also
+            have cost about as much time as a relaunch does.
     """
 
     wait_s: float = WAIT_S
@@ -86,7 +86,7 @@ class Decision(NamedTuple):
     """A step, and its reason for the user.
 
     Attributes:
-        restores: for PLAN, whether devices do less than they have done before.
+        restores: for PLAN, whether the plan may restore work to devices that do less than they did before.
         delay_s: how long to wait before the next attempt.
         change: for PLAN, the change of speed that is the reason.
         lasts: for PLAN, whether the reason is a difference in speed that is expected to stay.
@@ -106,16 +106,16 @@ class Situation(NamedTuple):
     """A running attempt and its hosts.
 
     Attributes:
-        hosts: those that are connected and stay.
-        leaving: those that ask to leave.
-        used: those that have a worker of a live pipeline.
+        hosts: the hosts that are connected and stay.
+        leaving: the hosts that ask to leave.
+        used: the hosts that have a worker of a live pipeline.
         coordinator: the coordinator's host, if one runs.
         lost: the pipelines that an elastic job has lost.
-        saves: whether the workers have begun to train, which they say before their first update is seen.
-        left_out: the hosts and devices that get no worker for now, since they have failed.
+        saves: whether the workers have begun to train, which they report before their first update is seen.
+        left_out: the hosts and devices that currently get no worker, since they have failed.
         slow: the devices that have no worker since they were slow.
         workers: the name and the device of each worker.
-        is_uneven: those devices' benchmarks differ, and the layout has not been planned for that.
+        is_uneven: the workers' devices differ in their benchmarks, and the layout has not been planned for that.
     """
 
     hosts: frozenset[str]
@@ -138,18 +138,18 @@ class Ending(NamedTuple):
     """How an attempt has ended.
 
     Attributes:
-        host: that of the process that failed.
-        saved: whether the attempt has saved more updates than those before it.
-        new_layout: whether its layout differs from the last one that trained.
-        is_borrowed: whether that host has joined by itself.
-        is_alone: whether the other hosts have failed only because that one has.
+        host: the host of the process that failed.
+        saved: whether the attempt has saved at a later update than all earlier attempts.
+        new_layout: whether the attempt's layout differs from the last layout that trained.
+        is_borrowed: whether `host` has joined by itself.
+        is_alone: whether the other hosts have failed only because `host` has.
         error, out_of_memory, may_pass, is_bad_sample: as in a `Fault`.
-        devices: those of the workers that have failed by themselves.
-        has_hung: those devices have hung instead, so that the attempt has ended with a timeout.
+        devices: the devices of the workers that have failed by themselves.
+        has_hung: `devices` have hung instead of failing, so that the attempt has ended with a timeout.
         admits_hosts: whether the job has --listen.
-        is_known: whether any worker has said what the job trains.
+        is_known: whether any worker has published what the job trains.
         has_stepped: whether a pipeline has made a step, which may not have been measured yet.
-        trained_hosts: those of the last layout that trained, if they are all there.
+        trained_hosts: the hosts of the last layout that trained, if they are all present.
     """
 
     cause: Cause
@@ -171,7 +171,7 @@ class Ending(NamedTuple):
 
     @property
     def is_devices_own(self) -> bool:
-        """Whether the fault lies with its `devices`, and not with the script."""
+        """Whether `devices` are to blame for the fault, rather than the script."""
         return self.has_hung or self.cause is Cause.DEVICE_FAILED
 
     @property
@@ -186,13 +186,13 @@ class ReplanState:
     Attributes:
         paused_at: when training last stopped; None while the job trains.
         pause_s: the length of the last pause, or an estimate from the first start-up.
-        transfer_s: how much of that pause the transfer of state was predicted to take.
+        transfer_s: how much of the last pause the transfer of state was predicted to take.
         training_since: when the running attempt began to train.
         considered: the situation that was last planned for; None if the layout is a guess.
-        optional: the recent relaunches that the job did not need.
+        optional: the number of recent relaunches that the job did not need.
         proven: the hosts that have trained.
         fruitless: why the attempts since the last save have ended.
-        history: that of the `recovery` policy, without its rules.
+        history: the state of the `recovery` policy, without its rules.
     """
 
     rules: ReplanRules
@@ -220,10 +220,10 @@ class ReplanState:
     def launched(
         self, hosts: frozenset[str] | None, *, planned_earlier: bool = False, left_out: frozenset[Part] = frozenset()
     ) -> ReplanState:
-        """Return the state of a new attempt that begins with `hosts` present; None if its layout is a guess.
+        """Return the state of a new attempt that begins with `hosts` present. `hosts` is None for a guessed layout.
 
         Args:
-            planned_earlier: the layout was chosen before the pause, and knows no host that has joined since.
+            planned_earlier: the layout was chosen before the pause, so it ignores hosts that have joined since.
             left_out: as in a `Situation`.
         """
         if planned_earlier and hosts is not None and self.considered is not None:
@@ -233,14 +233,14 @@ class ReplanState:
         return replace(self, training_since=inf, considered=considered).planned()
 
     def waited(self, now: float) -> ReplanState:
-        """Return the state after a wait for hosts, which is no part of a relaunch's cost."""
+        """Return the state after a wait for hosts, which does not count towards a relaunch's cost."""
         return replace(self, paused_at=now)
 
     def training(self, used: frozenset[str], now: float, *, reported_at: float | None = None) -> ReplanState:
         """Return the state once the workers on the hosts `used` have made an update.
 
         Args:
-            reported_at: when the last of them has reported its device, and so had its model and its data.
+            reported_at: when the last worker reported its device, and so had loaded its model and its data.
         """
         if self.training_since < inf or self.paused_at is None:
             return self
@@ -266,7 +266,7 @@ class ReplanState:
         return replace(self, monitor=monitor, backoff=backoff)
 
     def decide(self, situation: Situation, now: float) -> tuple[ReplanState, Decision | None]:
-        """Return the new state and what to do about a running attempt. After PLAN, call it only once that is done."""
+        """Return the new state and what to do about a running attempt. Do not call it while a PLAN is under way."""
         if situation.coordinator not in (None, *situation.hosts, *situation.leaving):
             return self, Decision(Step.STOP, f"the coordinator's host {situation.coordinator} is lost")
         leaving = situation.leaving & {*situation.used, situation.coordinator}
@@ -325,13 +325,13 @@ class ReplanState:
         return Decision(Step.PLAN, self.monitor.describe(change), restores=restores, change=change, lasts=True)
 
     def _workers_on_trial(self, situation: Situation | None) -> list[str]:
-        """Return the workers whose devices have just been taken back, so that a slowdown of theirs is an old one."""
+        """Return the workers whose devices have just been taken back; a slowdown of theirs does not count as new."""
         if situation is None or not self.slow_devices.on_trial:
             return []
         return [name for name, device in situation.workers if device in self.slow_devices.on_trial]
 
     def _backoff_ends_at(self, change: SpeedChange) -> float:
-        """Return when a change will have outlasted the short slowdowns. Only a new slowdown has to."""
+        """Return when a change will have outlasted the earlier short slowdowns. Only a new slowdown has to do so."""
         if self.rules.is_wait_fixed or not change.is_slower or change.worker in self._workers_on_trial(self.considered):
             return -inf
         return change.since + self.backoff.wait_s
@@ -340,7 +340,7 @@ class ReplanState:
         return [change for change in self.monitor.confirmed if now >= self._backoff_ends_at(change)]
 
     def _briefly_slow(self, now: float) -> set[str]:
-        """Return the workers that are slow, but may be so for no longer than others have been."""
+        """Return the workers that are slow, but have not yet been slow for longer than earlier short slowdowns."""
         if self.rules.is_wait_fixed or not self.backoff.wait_s:
             return set()
         return self.monitor.clearly_slow() - {change.worker for change in self._lasting_changes(now)}
@@ -361,7 +361,7 @@ class ReplanState:
         return None
 
     def planned(self) -> ReplanState:
-        """Return the state for new predictions, to which the measurements so far do not refer."""
+        """Return the state after a new plan, without the measurements, which refer to the old predictions."""
         monitor = SpeedMonitor(patience_s=self.rules.patience_s, is_calibrated=self.history.has_trained)
         return replace(self, monitor=monitor)
 
@@ -377,7 +377,7 @@ class ReplanState:
         is_new = change.worker not in self._workers_on_trial(self.considered)
         if is_new and not self.rules.is_wait_fixed:
             due_at = change.since + break_even_s(self._next_pause_s(transfer_s), gain)
-            if gain < MIN_GAIN:  # while slowdowns come and go, the next may suit the running layout again
+            if gain < MIN_GAIN:  # while slowdowns come and go, the next one may suit the running layout again
                 due_at = max(due_at, self.backoff.calm_at(self.rules.patience_s))
                 if self._briefly_slow(now):
                     due_at = max(due_at, now + self.backoff.wait_s)
@@ -390,7 +390,7 @@ class ReplanState:
         return replace(self, backoff=backoff, slow_devices=slow_devices), True
 
     def _next_pause_s(self, transfer_s: float) -> float:
-        """Return the last pause, with `transfer_s` for the next relaunch's state in place of that one's transfer."""
+        """Estimate the next pause: the last pause, with its state transfer replaced by one of `transfer_s`."""
         return max(0.0, self.pause_s - self.transfer_s) + transfer_s
 
     def repays(
@@ -403,7 +403,7 @@ class ReplanState:
         restores: bool = False,
         lasts: bool = False,
     ) -> bool:
-        """Return whether a layout of speed `proposed` is worth a pause, to a job that has `left_s` at `current`.
+        """Return whether a layout of speed `proposed` is worth a pause, if the job has `left_s` at speed `current`.
 
         Args:
             restores, lasts: as in a `Decision`.
@@ -432,7 +432,7 @@ class ReplanState:
         return replace(self, paused_at=paused_at, optional=count, transfer_s=transfer_s)
 
     def ended(self, ending: Ending, now: float) -> tuple[ReplanState, Decision]:
-        """Return the new state and what follows an attempt. The reason for END is empty if the failure says it all."""
+        """Return the new state and what follows an attempt. END has no reason if the failure explains itself."""
         state = replace(self, paused_at=now if self.paused_at is None else self.paused_at)
         if ending.cause is not Cause.DRAINED:
             state = replace(state, transfer_s=0.0)
@@ -483,7 +483,7 @@ class ReplanState:
         return state, Decision(Step.RELAUNCH, delay_s=record.delay_s)
 
     def _is_blocked(self, ending: Ending) -> bool:
-        """Return whether a job that has trained has met an obstacle, rather than a host or a layout that is no good."""
+        """Return whether a job that has trained has met an obstacle, rather than an unusable host or layout."""
         if self.training_since < inf or not self.recovery.has_trained or not ending.fault.is_obstacle:
             return False
         if ending.cause is Cause.DEVICE_FAILED:
@@ -492,13 +492,13 @@ class ReplanState:
             return False
         if not ending.new_layout or ending.cause is Cause.WORKER_LOST:
             return True
-        if ending.out_of_memory and ending.cause is Cause.USAGE_ERROR:  # the check at start-up will not relent
+        if ending.out_of_memory and ending.cause is Cause.USAGE_ERROR:  # the start-up check would fail again
             return False
         is_added_host = ending.is_alone and ending.host not in ending.trained_hosts
         return is_added_host or not ending.trained_hosts
 
     def _blocked(self, ending: Ending, now: float) -> tuple[ReplanState, Decision]:
-        """Go on at once without the devices or the host that alone have met an obstacle, or else wait for it."""
+        """Continue at once without the devices or the host that alone met an obstacle; else wait for it to pass."""
         state = self._failed(JOB, ending, now)
         record = state.recovery.of(JOB)
         if record.is_final:
@@ -512,7 +512,7 @@ class ReplanState:
             parts = [Part(Kind.HOST, str(ending.host))]
         left_out = self.recovery.left_out(now)
         for part in parts:
-            if part not in left_out:  # otherwise it was tried early, since the job needs it
+            if part not in left_out:  # otherwise the part was tried early, since the job needs it
                 state = state._failed(part, ending, now)
 
         newly_left_out = state.recovery.left_out(now) - left_out
@@ -528,7 +528,7 @@ class ReplanState:
         return self._devices_failed(ending, now)
 
     def _devices_failed(self, ending: Ending, now: float) -> ReplanState:
-        """Count a failure against its devices, if it is theirs or has occurred on no other."""
+        """Count a failure against its devices, if they are to blame or the error has occurred on no other device."""
         if ending.is_bad_sample:
             return self
         state = self
@@ -547,7 +547,7 @@ class ReplanState:
         return replace(self, history=recovery)
 
     def _is_hosts_own(self, ending: Ending) -> bool:
-        """Return whether a failure is that of a joined host, and not the job's."""
+        """Return whether a joined host, rather than the job, is to blame for a failure."""
         if not ending.is_borrowed or not ending.is_alone:
             return False
         if ending.cause is Cause.WORKER_LOST:
@@ -577,8 +577,8 @@ Availability = frozenset[tuple[str, bool]]  # each host or failed device, and wh
 class WaitStep(Enum):
     """What the launcher does next while it looks for hosts that can run an attempt."""
 
-    TRY = auto()  # these hosts are not the ones that it has last tried
-    GIVE_UP = auto()  # no others can come
+    TRY = auto()  # the hosts have changed since the last try
+    GIVE_UP = auto()  # no other hosts can come
     ANNOUNCE = auto()  # the wait begins
     WAIT = auto()
     TIME_OUT = auto()
@@ -589,8 +589,8 @@ class HostWait:
     """The search for hosts between two attempts. It tries again after each change of the hosts, until one deadline.
 
     Attributes:
-        wait_s: how long it waits for other hosts.
-        tried: the hosts that were last tried, and so have failed if the search goes on.
+        wait_s: how long to wait for other hosts.
+        tried: the hosts that were last tried, and so have failed if the search continues.
         deadline: None until the wait begins.
     """
 

@@ -2,7 +2,7 @@
 
     plan ──► start ──► train ──► a failure, or a drain ──► hand over snapshots ──┐
      ▲ │                 └──► plan meanwhile, if the hosts or speeds change      │
-     │ └──► the model does not fit, or a snapshot is away: wait for hosts        │
+     │ └──► the model does not fit, or a snapshot is missing: wait for hosts     │
      └───────────────────────────────────────────────────────────────────────────┘
 
 The first attempt has the user's layout. If the launcher's hosts lack the workers or the memory for that, one worker
@@ -77,19 +77,19 @@ from pipeline.errors import UserError
 from pipeline.placement import Device
 
 ENTRY_POINTS = "heturun.fit, heturun.Trainer or a built-in script"
-UNKNOWN_PROGRAM_S = 120.0  # until a note says that the program has used none of them
+UNKNOWN_PROGRAM_S = 120.0  # time until a note says that the program has used none of `ENTRY_POINTS`
 
 
 class EarlierJobDiffers(Exception):
-    """The script differs from that of a continued job, whose planned layout or roll-back thus does not hold."""
+    """The script differs from a continued job's script, so that job's planned layout or roll-back does not apply."""
 
 
 class Pause(NamedTuple):
-    """Why no attempt runs.
+    """The gap between two attempts, and its reason.
 
     Attributes:
         launch: the next layout, if it is known already.
-        rejected: whether the layout for the present hosts has failed to start, so that only others can help.
+        rejected: whether the layout for the present hosts has failed to start, so that only other hosts can help.
     """
 
     reason: str
@@ -98,7 +98,7 @@ class Pause(NamedTuple):
 
 
 class Relauncher:
-    """The `AttemptSeries` in which every attempt has a layout for the hosts that are there.
+    """The `AttemptSeries` in which every attempt has a layout for the hosts that are present.
 
     Args:
         first: the plan that the user's options give.
@@ -145,16 +145,18 @@ class Relauncher:
         self._attempt = Attempt(number=0, job=secrets.randbits(62), first_pipelines=pipelines, resumes=False)
         self._trained: Launch | None = None  # the last layout that has trained
         self._job: ReplannedJob | None = None  # the running attempt, or the last
-        self._review: Review | None = None  # of that attempt
-        self._snapshot_step = 0  # the highest when it began
+        self._review: Review | None = None  # the review of `_job`
+        self._snapshot_step = 0  # highest snapshot step when `_job` began
         has_workers = all(len(first.on(node.host)) <= node.workers for node in first.cluster.nodes)
         self._plans_first = not has_workers or pipelines < self._min_replicas  # the user's layout cannot run
-        self._pause = Pause("", None if self._plans_first else self._replanner.launch)  # before the next one
-        self._uses_heturun = first.training_script is not None  # otherwise its workers must report that it does
+        # The pause before the next attempt.
+        self._pause = Pause("", None if self._plans_first else self._replanner.launch)
+        self._uses_heturun = first.training_script is not None  # otherwise the workers must report using heturun
         self._warn_at = time.monotonic() + UNKNOWN_PROGRAM_S
         self._is_continued = False  # whether the command resumes a stopped job, as it would a checkpoint
-        self._is_compared = members.is_resumed and members.identity is not None  # with that job's identity
-        self._doing = "starting"  # while no attempt runs
+        # Whether the workers compare the script with the resumed job's identity.
+        self._is_compared = members.is_resumed and members.identity is not None
+        self._doing = "starting"  # status text while no attempt runs
 
     def run(self) -> int:
         """Run the job to its end, and return the exit status."""
@@ -206,17 +208,18 @@ class Relauncher:
         self._pause = Pause("this launcher continues the job")
 
     def _continue(self, record: Mapping[str, Any]) -> None:
-        """Start with the user's layout or, if the same command had left that, with a planned one."""
+        """Start with the user's layout or, if the same command had already replaced that, with a planned layout."""
         self._is_continued = True
         self._attempt = replace(self._attempt, relaunches=0)
         newest = None
         if self._members.is_resumed:
             newest = newest_checkpoint(Path(self._members.saved_work.command.directory))
-        if newest is not None:  # it stands in for a snapshot whose hosts are away
+        if newest is not None:  # the checkpoint stands in for a snapshot whose hosts are absent
             self._saves.last_checkpoint = str(newest)
         if self._members.starts_over:
             self._attempt = replace(self._attempt, first_pipelines=self._users_launch.placement.num_pipelines)
-            self._guessed |= any(not member.starter for member in self._members.alive())  # it lacks joined hosts
+            # The user's layout does not use the hosts that have joined.
+            self._guessed |= any(not member.starter for member in self._members.alive())
             return
         self._replanner.restore_speeds(record["speeds"])
         if not record["has_users_layout"]:
@@ -278,7 +281,7 @@ class Relauncher:
         left_out = self._hosts.left_out()
         launch = self._layout(intended)
         with_blocked = self._hosts.with_blocked()
-        if with_blocked is not None and self._objection(launch):  # their obstacle may have passed
+        if with_blocked is not None and self._objection(launch):  # the blocked parts' obstacle may have passed
             launch = self._plan(*with_blocked)
         obstacle = self._objection(launch) or self._begin()
         if obstacle or launch is None:
@@ -288,7 +291,7 @@ class Relauncher:
         return launch
 
     def _layout(self, intended: Launch | None) -> Launch | None:
-        """Return the intended layout if its hosts can work, else the best one for those that can."""
+        """Return the intended layout if its hosts can work, else the best layout for the hosts that can."""
         hosts = self._hosts.working()
         if intended is not None and self._hosts.can_run(intended):
             return intended
@@ -298,7 +301,7 @@ class Relauncher:
         if self._plans_first and self._replanner.workload is None:
             return Launch.measuring(with_workers[0])
         self._guessed = self._replanner.workload is None
-        if self._guessed and self._hosts.can_run(self._users_launch):  # its hosts were missing, and are back
+        if self._guessed and self._hosts.can_run(self._users_launch):  # the layout's missing hosts are back
             return self._users_launch
         failed = self._hosts.failed_devices()
         broken = self._hosts.failed_devices(only_broken=True)
@@ -503,7 +506,7 @@ class Relauncher:
                 raise EarlierJobDiffers(difference)
         if failure is not None and is_starting and self._members.has_changed:
             verdict, fault = failure
-            if fault.cause is Cause.USAGE_ERROR:  # no obstacle that could pass, such as a disk that is not mounted
+            if fault.cause is Cause.USAGE_ERROR:  # not a passing obstacle, such as a disk that is not mounted
                 return self._refuse(job, verdict)
         launch = self._replanner.launch
         attempt_s = max(0.0, now - self._state.training_since)
@@ -574,14 +577,14 @@ class Relauncher:
         return job.conclude(verdict, closing=[f"heturun: {kept}"])
 
     def _act_on_host(self, step: Step, member: Member, cause: Cause, reason: str) -> Pause | None:
-        """Carry out a step that concerns the host which has failed; return None for any other."""
+        """Carry out a step that concerns the host which has failed; return None for any other step."""
         if step is Step.EXPEL and member.name != self._members.here:
             self._hosts.send_away(member, reason, self._waiter)
             if cause is Cause.HOST_DIFFERS:
                 return Pause(f"{reason}; it is sent away")
             return Pause(f"host {member.name} is sent away: {reason}")
         if step is Step.LEAVE_OUT:
-            if not member.starter:  # its owner may be using its memory
+            if not member.starter:  # the host's owner may be using its memory
                 self._replanner.give_less(member)
             return Pause(reason)
         if step is Step.SHRINK:
@@ -614,7 +617,7 @@ class Relauncher:
             self._remember()
 
     def _look(self, now: float) -> Decision | None:
-        """Return whether to drain or to stop the running attempt."""
+        """Review the running attempt; return the decision to drain or to stop it, if there is one."""
         assert self._job is not None and self._review is not None
         if self._members.superseded:
             return Decision(Step.STOP, SUPERSEDED)

@@ -1,4 +1,4 @@
-"""Say why a job waits for its all-reduce, and which flag helps. It is pure.
+"""Explain why a job waits for its all-reduce, and which flag helps. The module is pure.
 
 replica 0   [ compute ][ waits for replica 1 ][ link ]       The replica that arrives last waits only for the link.
 replica 1   [ compute                        ][ link ]       If that is always the same one, it is slow.
@@ -20,7 +20,7 @@ from pipeline.core.all_reduce_codecs import BF16, INT8
 from pipeline.core.attempt import AllReduceOptions
 from pipeline.core.loading_time import Loading, slowest_loading
 
-LONG_WAIT = 0.25  # of an update's time
+LONG_WAIT = 0.25  # share of an update's time above which a wait is reported
 LEAST_UPDATES = 3
 
 
@@ -34,10 +34,10 @@ class Cause(Enum):
 
 
 class _Replica(NamedTuple):
-    """A pipeline: the recent waits of its stage that waits most, and its stage that computes most.
+    """A pipeline's timings: the recent waits of the stage that waits most, and the times of the busiest stage.
 
     Attributes:
-        compute_s, own_s: that stage's seconds per update, without loading and with it.
+        compute_s, own_s: the busiest stage's seconds per update, without and with data loading.
     """
 
     waits_s: Sequence[float]
@@ -64,7 +64,7 @@ def explain_wait(
     if wait_s <= LONG_WAIT * update_s:
         return {}
 
-    # One wait in every update is that of the last replica. A low one among those is free of stalls too.
+    # In each update the last replica waits only for the link. The lower quartile of those waits excludes stalls too.
     all_waits_s = sorted(seconds for replica in replicas for seconds in replica.waits_s)
     link_s = all_waits_s[len(all_waits_s) // len(replicas) // 4]
     last = min(replicas, key=lambda replica: replica.wait_s)

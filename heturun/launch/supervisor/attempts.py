@@ -1,11 +1,11 @@
-"""The launcher's outer loop: every job is a series of attempts, most often of one.
+"""The launcher's outer loop: every job is a series of attempts, usually just one.
 
     prepare ──► start ──► supervise (`job.py`) ──► follow up ──► exit status
        ▲                                               │
        └───────────────────────────────────────────────┘
 
-`restarts.py` repeats one layout (--max-restarts); `heturun/replan/relaunch.py` plans each anew (--replan). Every
-attempt has its own processes, ports and key, so nothing of an earlier one can reach it.
+`restarts.py` repeats one layout (--max-restarts); `heturun/replan/relaunch.py` plans each attempt (--replan). Every
+attempt has its own processes, ports and key, so nothing from an earlier attempt can reach it.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class Signals:
         self._events: EventQueue[JobEvent | LaunchEnded] | None = None
 
     def send_to(self, events: EventQueue[JobEvent | LaunchEnded]) -> None:
-        """Forward to another queue, beginning with the signals that are unread in the last one."""
+        """Forward signals to `events` from now on, beginning with the unread signals of the previous queue."""
         previous = self._events
         self._events = events
         while previous is not None and not previous.empty():

@@ -104,7 +104,7 @@ class PushQueues:
 
 
 class Announcements:
-    """Messages for all agents and processes; one that connects later gets the newest of each type."""
+    """Messages for all agents and processes. A peer that connects later gets the newest message of each type."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()

@@ -1,4 +1,4 @@
-"""The launcher's part in replacing a coordinator: it ends a silent one, and names the successor to the workers.
+"""The launcher's part in replacing a coordinator: kill a silent coordinator, and name its successor to the workers.
 
     a worker reports silence ──► probe ──► no answer, although its host acknowledged ──► kill ─┐
     the process exits ─────────────────────────────────────────────────────────────────────────┤
@@ -44,7 +44,7 @@ class CoordinatorMonitor:
         self._control = control
         self._rank = rank
         self._deliver = deliver
-        self._number = -1  # of the newest coordinator
+        self._number = -1  # number of the newest coordinator
         self._incarnation = 0
         self._notices: list[ControlMessage] = []
         self._given_up = False
@@ -55,7 +55,7 @@ class CoordinatorMonitor:
         self._notices.append(notice)
 
     def handle(self, event: JobEvent, state: HelperState, now: float) -> None:
-        """React to an event; `state` is the coordinator's before it."""
+        """React to an event; `state` is the coordinator's state before the event."""
         if not isinstance(event, Published):
             return
         if event.key == COORDINATOR:
@@ -91,7 +91,7 @@ class CoordinatorMonitor:
         waited_s = now - probed_at
         self.deadline = inf
         if state.outcome.failures or (state.ready and self._control.silent_s(self._rank) > waited_s):
-            return  # it has ended already, or the probe has not reached its host
+            return  # the coordinator has ended already, or the probe has not reached its host
         why = f"it did not answer for {PROBE_S:g} s" if state.ready else f"not ready after {REPLACEMENT_START_S:g} s"
         self._deliver(Failed(self._rank, why, secondary=False, incarnation=state.incarnation))
         self._control.abandon([self._rank], state.incarnation, "kill")

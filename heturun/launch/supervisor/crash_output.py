@@ -1,11 +1,11 @@
-"""Find the cause of a failure in the last output of a process that has reported none, as after a native crash.
+"""Find the cause of a failure in the last output of a process that has reported no error, as after a native crash.
 
-The first of these that is there counts:
+The cause is the first of these that the output contains:
 
 1. the first error of CUDA, then of NCCL, since such errors stick and are repeated;
 2. the exception of the last Python traceback, unless a signal has ended the process;
 3. the message of an uncaught C++ exception, of a failed assertion or of a fatal error in Python;
-4. the first line of a message between two rules, if the output ends with one;
+4. the first line of a message between two horizontal rules, if the output ends with such a message;
 5. the last line that is not a stack frame, a rule, a warning or torch's standard advice.
 """
 
@@ -17,7 +17,7 @@ from collections.abc import Sequence
 
 from pipeline.core.error_report import GPU_ERROR, ErrorReport
 
-RANK_PREFIX = re.compile(r"^\[rank\d+\]: ?")  # torch.distributed puts it before the lines of a traceback
+RANK_PREFIX = re.compile(r"^\[rank\d+\]: ?")  # torch.distributed's prefix on the lines of a traceback
 NCCL_ERROR = re.compile(r"NCCL error.*|Watchdog caught collective operation timeout.*|Aborting process on rank \d+ .*")
 TRACEBACK = "Traceback (most recent call last):"
 EXCEPTION = re.compile(r"(?:[\w<>]+\.)*(\w+)(?:: (.*))?")
@@ -67,7 +67,7 @@ def may_name_a_cause(line: str) -> bool:
 
 
 def _last_exception(lines: Sequence[str]) -> ErrorReport | None:
-    """Return the exception of the last traceback. Of its base classes, only those of a built-in one are known."""
+    """Return the exception of the last traceback. Base classes are known only for built-in exceptions."""
     starts = [index for index, line in enumerate(lines) if line.startswith(TRACEBACK)]
     if not starts:
         return None

@@ -1,4 +1,4 @@
-"""Under --ddp, Ctrl-C or a signal on which a job would save reaches every rank, whose program may have a handler."""
+"""Under --ddp, pass Ctrl-C and the signals on which a job saves to every rank, whose program may have a handler."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from heturun.launch.supervisor.grace_period import SAVING_SIGNALS, GracePeriod
 from pipeline.cluster.signals import HOLD, PREEMPT, PREEMPTION_SIGNALS, SIGNALLED
 from pipeline.core.config.output import DEFAULT_GRACE_S, GRACE_VARIABLE
 
-OWN_SIGNALS = (signal.SIGINT, *PREEMPTION_SIGNALS)  # these are passed on as they came
+OWN_SIGNALS = (signal.SIGINT, *PREEMPTION_SIGNALS)  # signals that are passed on unchanged
 
 
 class DdpGracePeriod(GracePeriod):
-    """Passes the first such signal to all ranks, which then have the grace period to exit."""
+    """Passes the first Ctrl-C or saving signal to all ranks, which then have the grace period to exit."""
 
     def __init__(self, control: ControlServer, note: Callable[[str], object], plan: ProcessPlan) -> None:
         super().__init__(control, note)
@@ -36,7 +36,7 @@ class DdpGracePeriod(GracePeriod):
             return False
         self.number = number
         self.deadline = now + self._allowed_s
-        passed = number if number in OWN_SIGNALS else signal.SIGTERM  # for a closed terminal or pipe
+        passed = number if number in OWN_SIGNALS else signal.SIGTERM  # SIGTERM replaces SIGHUP and SIGPIPE
         self._control.announce({"type": PREEMPT, "signal": int(passed), "whole_job": True})
         self._control.announce({"type": PASS_SIGNAL, "ranks": self._ranks, "signal": int(passed)})
         name = signal.Signals(number).name

@@ -11,8 +11,8 @@ the coordinator fails                    RestartHelper, until three replacements
 a helper fails and may not restart       the workers get its role's `grace_s` to exit by themselves, or time to save
   unless: a fully replicated server      DropServer; once evicted it restarts as often as a pipeline may,
                                          and recovers its shards from their replicas
-a pipeline finishes successfully         those that have not finished training get END_S, since a frozen one never
-                                         would; those on unresponsive hosts are not waited for
+a pipeline finishes successfully         pipelines that have not finished training get END_S, since a frozen one never
+                                         exits; pipelines on unresponsive hosts are not waited for
 the coordinator stops the job            the pipelines get --timeout to save and exit, for the same reason
 """
 
@@ -50,8 +50,8 @@ from pipeline.core.server_ring import ServerRing
 HOST_UNREACHABLE = "its host is down or unreachable"
 OUTAGE_S = DEADLINES.outage_s
 END_S = DEADLINES.other_pipelines_s
-TOGETHER_S = 60.0  # losses within this time of the one that ends a job may be its cause
-HANG_EXPLAINS_S = 45.0  # for how long a hang report explains timeouts; those in its first 30 s get no new one
+TOGETHER_S = 60.0  # losses within this time of a job's end may have caused that end
+HANG_EXPLAINS_S = 45.0  # how long a hang report explains timeouts; timeouts in its first 30 s get no new report
 
 Tail = Callable[[int], Sequence[str]]  # rank -> the last lines of its stderr
 
@@ -60,7 +60,7 @@ class FaultPolicy(NamedTuple):
     """The user's fault-tolerance options.
 
     Attributes:
-        min_replicas: fewer pipelines end the job; None uses the value that the processes report.
+        min_replicas: the job ends if fewer pipelines remain; None uses the value that the processes report.
         max_restarts: restarts allowed per pipeline, and of the whole job.
         start_s: time for the processes of a (re)started pipeline to start.
         stop_s: time for the pipelines to exit after the coordinator has stopped the job.
@@ -85,7 +85,7 @@ class NotifyHelpers(NamedTuple):
 class AbandonPipeline(NamedTuple):
     """Action: report why a pipeline is lost and how many are left, and stop its remaining ranks.
 
-    `is_repeat`: its start has failed for a reason that has been reported already.
+    `is_repeat`: the pipeline's start has failed for a reason that has been reported already.
     """
 
     pipeline: int
@@ -139,8 +139,8 @@ class PipelineLoss(NamedTuple):
     """Record of a lost pipeline.
 
     Attributes:
-        secondary: it failed only because it was waiting for others.
-        was_blocked: an obstacle kept it from its first step.
+        secondary: the pipeline failed only because it was waiting for others.
+        was_blocked: an obstacle (`Fault.is_obstacle`) kept the pipeline from making its first step.
     """
 
     pipeline: int
@@ -165,12 +165,12 @@ class PipelineState:
     Attributes:
         silent: the ranks whose hosts are currently unresponsive.
         silent_at: since when their silence counts towards `OUTAGE_S`; inf if there are none.
-        trained: it has trained to the end.
-        joined_at: when it reached the coordinator.
+        trained: the pipeline has finished training.
+        joined_at: when the pipeline reached the coordinator.
         validating: the ranks that have begun, before their first step, the validation that their checkpoint lacks.
         stepped: the ranks that have made a step.
-        began_at: when all had.
-        differences: by rank, how its program differs from the job's.
+        began_at: when all ranks had made a step.
+        differences: how each rank's program differs from the job's.
     """
 
     number: int
@@ -255,10 +255,10 @@ class HelperState:
     """State of a helper's current incarnation.
 
     Attributes:
-        ready: it has published its address.
-        dropped: it is a parameter server that the job continues without.
-        evicted: the coordinator has announced that to all workers.
-        attempts: the replacements that were started since one last took over.
+        ready: the helper has published its address.
+        dropped: the helper is a parameter server that the job continues without.
+        evicted: the coordinator has announced the server's loss to all workers.
+        attempts: the number of replacements started since a replacement last took over.
     """
 
     helper: Helper
@@ -294,7 +294,7 @@ class HelperState:
 
     @property
     def was_ready(self) -> bool:
-        """Whether workers depend on it: it, or a helper that it replaces, has published its address."""
+        """Whether workers depend on this helper: it, or a helper that it replaces, has published its address."""
         return self.ready or self.attempts > 0
 
     def again(self, now: float, max_restarts: int) -> tuple[HelperState, list[RestartHelper]]:
@@ -314,7 +314,7 @@ class SupervisorState:
     """Immutable state of all pipelines and helpers of a job.
 
     Attributes:
-        whole: all worker ranks as one group, which decides until the job is elastic.
+        whole: all worker ranks as one group, whose outcome decides the verdict until the job is elastic.
         helpers: all helpers that the job may start.
         default_min_replicas: the minimum number of pipelines of a job that will become elastic; None for any other job.
         elastic: the minimum number of pipelines that the processes reported; None until all have started training.
@@ -324,14 +324,14 @@ class SupervisorState:
         stopped: the coordinator found too few pipelines left, so none is restarted.
         server_copies: the replication factor of the parameter servers' shards.
         is_restart: an earlier attempt has run.
-        has_resumed: that attempt was elastic, so this one survives the loss of a pipeline from its start.
+        has_resumed: the earlier attempt was elastic, so this attempt survives the loss of a pipeline from its start.
         began_at: when the first pipeline of this attempt had made a step.
         saves: the workers have begun to train with checkpoints.
-        saving_until: an emergency save may last until then; it extends the time that the workers have to exit.
-        is_edited: the program that was last started is not the one that has trained.
-        has_own_loop: only the program knows whether steps remain.
+        saving_until: deadline of an emergency save; it extends the time that the workers have to exit.
+        is_edited: the program that was last started differs from the program that has trained.
+        has_own_loop: the program runs its own training loop, so only the program knows whether steps remain.
         hang, hang_at: what the last hang report has shown, and when.
-        timed_out_at: when a worker has last asked for such a report.
+        timed_out_at: when a worker last timed out and asked for a hang report.
     """
 
     pipelines: tuple[PipelineState, ...]
@@ -404,7 +404,7 @@ class SupervisorState:
             return replace(self, saves=self.saves or bool(event.value))
         if isinstance(event, Published) and event.key == EMERGENCY_SAVE:
             return replace(self, saving_until=now + float(event.value))
-        if isinstance(event, Published) and event.key == LAST_SAVE:  # a frozen pipeline must not use up that time
+        if isinstance(event, Published) and event.key == LAST_SAVE:  # a frozen pipeline must not delay the end
             return replace(self, saving_until=min(self.saving_until, now + END_S))
         if isinstance(event, HangReport):
             return self._after_hang_report(event, now)
@@ -438,7 +438,7 @@ class SupervisorState:
         return replace(self, hang=hang, hang_at=now, timed_out_at=timed_out_at)
 
     def with_hang(self, verdict: RootCause, now: float, tail: Tail = lambda _: ()) -> RootCause:
-        """Return a failure with its hang, if it is a worker's timeout, or has followed from one."""
+        """Return `verdict` with the hang's diagnosis attached, if the failure is a timeout or has followed from one."""
         pipeline = next((pipeline for pipeline in self.pipelines if verdict.rank in pipeline.outcome.ranks), None)
         if pipeline is None or verdict.hang is not None:
             return verdict
@@ -523,7 +523,7 @@ class SupervisorState:
         return replace(self.whole, failures=tuple(c for c in self.whole.failures if c.rank not in excused))
 
     def _at(self, now: float) -> SupervisorState:
-        """Give up on all pipelines past `stop_by`; once one has finished, on those unreachable or past `end_by`."""
+        """Abandon all pipelines past `stop_by`; once one has finished, also those unreachable or past `end_by`."""
         if now >= max(self.stop_by, self.saving_until):
             reason = "it did not exit after the coordinator had stopped the job"
             return replace(self, pipelines=tuple(pipeline.abandoned(reason, now) for pipeline in self.pipelines))
@@ -542,7 +542,7 @@ class SupervisorState:
         return replace(self, end_by=end_by, pipelines=tuple(pipelines))
 
     def _without_starting_pipelines(self, now: float) -> SupervisorState:
-        """Once the coordinator has stopped the job, give up the restarts that are under way: none has work to save."""
+        """Once the coordinator has stopped the job, abandon the restarts that are under way: none has work to save."""
         state = self
         if self.stop_by == inf or self.elastic is None:
             return state
@@ -552,7 +552,7 @@ class SupervisorState:
         return state
 
     def _without_silent_hosts(self, now: float) -> SupervisorState:
-        """Give up the silent ranks of a pipeline that has failed, or that the job has done without for `OUTAGE_S`."""
+        """Mark a pipeline's silent ranks as lost if it has failed, or if the job has run without it for `OUTAGE_S`."""
         state = self
         reachable = [pipeline for pipeline in self.pipelines if pipeline.runs and not pipeline.unreachable]
         has_enough = sum(pipeline.joined_at is not None for pipeline in reachable) >= self.wanted
@@ -604,7 +604,7 @@ class SupervisorState:
             was_blocked=recovery.of(pipeline.part).is_free,
         )
 
-        if secondary and self.stop_by < inf and not loss.had_joined:  # its start is called off, which is no failure
+        if secondary and self.stop_by < inf and not loss.had_joined:  # a cancelled start is no failure
             state = replace(self, losses=(*self.losses, loss))
             return state, AbandonPipeline(pipeline.number, pipeline.incarnation, verdict, self.left, is_repeat=True)
 
@@ -630,7 +630,7 @@ class SupervisorState:
         fault = classify_failure(suspects_program=self.is_edited)
         last = self.recovery.of(JOB)
         recurs = last.fault is not None and not last.is_free and last.fault.error == fault.error
-        if self.has_own_loop and recurs:  # it may follow the loop, which has no step left
+        if self.has_own_loop and recurs:  # the error may come after the loop, when no step is left
             return classify_failure(suspects_program=True)
         return fault
 
@@ -650,7 +650,7 @@ class SupervisorState:
         """Whether a restarted pipeline would find a job to join."""
         is_ending = self.stopped or self.end_by < inf or self.left < self.wanted
         running = [pipeline for pipeline in self.pipelines if pipeline.runs]
-        if any(loss.had_joined for loss in self.losses):  # the job has begun, so only those that have joined keep it up
+        if any(loss.had_joined for loss in self.losses):  # the job has begun, so only joined pipelines keep it running
             running = [pipeline for pipeline in running if pipeline.joined_at is not None]
         return not is_ending and bool(running)
 
@@ -691,9 +691,9 @@ class SupervisorState:
 
     @property
     def _user_error(self) -> RootCause | None:
-        """The usage error that ends the job. One after a restart costs only its pipeline, since the command has run."""
+        """The usage error that ends the job. After a restart, it costs only a pipeline, as the command has run."""
         for loss in self.losses:
-            if loss.fault.cause is Cause.DIVERGED:  # no replica could mend it
+            if loss.fault.cause is Cause.DIVERGED:  # no replica can fix a diverged loss
                 return loss.verdict
         if self.has_resumed:
             return None
@@ -721,7 +721,7 @@ class SupervisorState:
 
     @property
     def _decisive_loss(self) -> PipelineLoss:
-        """The loss that explains why too few pipelines are left: of the last ones, the first with its own cause."""
+        """The loss that explains why too few pipelines are left: the first of `last_losses` that is not secondary."""
         last_losses = self.last_losses
         unreached = [loss for loss in last_losses if loss.fault.cause is Cause.UNREACHABLE]
         consequences = (Cause.UNREACHABLE, Cause.WORKER_LOST, Cause.DEVICE_FAILED)
@@ -747,13 +747,13 @@ class SupervisorState:
         return self._classify(end, outcome, tail, is_restart=self.is_restart and not was_ready)
 
     def ended_by(self, fault: Fault, now: float, *, saved: bool) -> SupervisorState:
-        """Return the state in which the recovery policy has judged this attempt. `saved`: it has made progress."""
+        """Return the state after the recovery policy has judged this attempt. `saved`: the attempt made progress."""
         worked_s = None if self.began_at is None else now - self.began_at
         recovery = self._counting_timeout(fault, now).failed(JOB, fault, now, worked_s=worked_s, saved=saved)
         return replace(self, recovery=recovery)
 
     def _counting_timeout(self, fault: Fault, now: float) -> Recovery:
-        """Count a timeout by its report, since it may cost several pipelines and then the job."""
+        """Count a timeout once per hang report, since one timeout may cost several pipelines and then the job."""
         is_reported = now <= self.timed_out_at + HANG_EXPLAINS_S + self.rules.stop_s
         return self.recovery.counting_timeout(fault, self.timed_out_at if is_reported else now)
 
@@ -785,7 +785,7 @@ class SupervisorState:
 
     @property
     def saves_without_server(self) -> bool:
-        """Whether the job cannot go on for lack of a parameter server, but a pipeline can still save its weights."""
+        """Whether the job cannot continue for lack of a parameter server, but a pipeline can still save its weights."""
         failed = self._failed
         return self.saves and failed is not None and failed.was_ready and failed.helper.role.keeps_weights
 

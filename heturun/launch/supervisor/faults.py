@@ -26,16 +26,16 @@ BROKEN_DEVICE = re.compile(
 )
 NO_USABLE_GPU = re.compile(r"the GPUs of \S+ cannot be used")
 MISSING_DEVICE = re.compile(rf"gpu\d+ does not exist|invalid device ordinal|{NO_USABLE_GPU.pattern}")
-# A file server or a network that is down fails all pipelines alike, and the same work may succeed later. These
-# words stand for a class in the errors of native code.
+# A file server or a network that is down fails all pipelines alike, and the same work may succeed later. Errors from
+# native code have no exception class, so these phrases identify them.
 OUTAGE = re.compile(
     r"no progress for|Stale file handle|Input/output error|Transport endpoint|timed out"
     r"|Connection\w*Error|operation timeout|remote process exited"
 )
-# torch's watchdog aborts any process that waits so long, also a healthy one. torch 2.16 has the last two wordings.
+# torch's watchdog aborts any process that waits too long, even a healthy one. torch 2.16 has the last two wordings.
 NCCL_TIMEOUT = re.compile(r"collective operation timeout|on rank \d+ due to timeout|NCCL operation timed out")
-NO_PROGRESS = "no progress for"  # from a worker's own watchdog
-USERS_TIMEOUT = "a timeout in metrics or callbacks"  # the `error` of such a fault
+NO_PROGRESS = "no progress for"  # the message of a worker's own watchdog
+USERS_TIMEOUT = "a timeout in metrics or callbacks"  # `Fault.error` of a timeout in the user's code
 
 
 class Cause(Enum):
@@ -44,12 +44,12 @@ class Cause(Enum):
     DRAINED = auto()
     HOST_LOST = auto()
     UNREACHABLE = auto()  # a restart has not reached one of its hosts
-    WORKER_LOST = auto()  # it was killed, or the others timed out
+    WORKER_LOST = auto()  # a worker was killed, or the others timed out
     DEVICE_FAILED = auto()
     SCRIPT_FAILED = auto()
     USAGE_ERROR = auto()
-    DIVERGED = auto()  # the loss has
-    HOST_DIFFERS = auto()  # from the job, in its model, data or options
+    DIVERGED = auto()  # the training loss has diverged
+    HOST_DIFFERS = auto()  # a host's model, data or options differ from the job's
 
 
 class Fault(NamedTuple):
@@ -59,7 +59,7 @@ class Fault(NamedTuple):
         error: what identifies an error or a native crash, without numbers; "" for a kill, an outage, or a timeout
             other than `USERS_TIMEOUT`.
         may_pass: whether an error may go away by itself, if it keeps a job that has trained from starting.
-        is_bad_sample: whether one sample cannot be read, although others can. Its `error` keeps its numbers.
+        is_bad_sample: whether one sample cannot be read, although others can. `error` then keeps its numbers.
     """
 
     cause: Cause
@@ -70,7 +70,7 @@ class Fault(NamedTuple):
 
     @property
     def is_obstacle(self) -> bool:
-        """Whether it may go away by itself, if it keeps a job that has trained from starting."""
+        """Whether the fault may go away by itself, if it keeps a job that has trained from starting."""
         return self.may_pass or self.cause in (Cause.UNREACHABLE, Cause.WORKER_LOST, Cause.DEVICE_FAILED)
 
 
@@ -80,17 +80,17 @@ def is_stop(verdict: RootCause) -> bool:
 
 
 def is_timeout(error: ErrorReport) -> bool:
-    """Return whether a worker has given up waiting for other ranks, for its GPU or for its own step."""
+    """Return whether a worker has timed out waiting for other ranks, for its GPU or for its own step."""
     return error.is_a("PeerOverdue") or bool(NCCL_TIMEOUT.search(error.line)) or NO_PROGRESS in error.line
 
 
 def error_of(verdict: RootCause, stderr: Sequence[str] = ()) -> ErrorReport | None:
-    """Return the error that a rank has reported, else the one that its message or its last output names."""
+    """Return the error that a rank has reported, else the error named in its message or its last output."""
     if verdict.error is not None:
         return verdict.error
     if verdict.message is not None:
         return find_cause(verdict.message.splitlines())
-    if verdict.exited == SIGNALLED + signal.SIGKILL:  # its output explains nothing
+    if verdict.exited == SIGNALLED + signal.SIGKILL:  # the output of a killed rank explains nothing
         return None
     return find_cause(stderr, was_signalled=(verdict.exited or 0) > SIGNALLED)
 
@@ -109,13 +109,13 @@ def classify(
     """Return the kind of a failure.
 
     Args:
-        stderr: the rank's last output, which counts if it has reported no error.
+        stderr: the rank's last output, which is used if the rank has reported no error.
         secondary: no process has failed by itself.
         has_started: all processes had started.
         differs: the rank has found that its program is not the job's.
         is_restart: the job has run before, so a missing host or device is no mistake in its command.
-        suspects_program: it may have a mistake although it has trained, as after an edit. Then only the lack of a file
-            or of memory may pass, and otherwise any error.
+        suspects_program: the program may have a bug although it has trained, as after an edit. Then only the lack of a
+            file or of memory may pass (go away by itself); otherwise any error may.
         has_begun_validation: the rank has resumed, and has begun the validation that its checkpoint lacks. Then only an
             outage or the lack of memory may pass.
     """
@@ -153,7 +153,7 @@ def classify(
 
 
 def _identity(error: ErrorReport) -> str:
-    """Return what stays the same when an error recurs, whether Python raises it or a native thread aborts with it."""
+    """Return the part of an error that is the same whenever it recurs, whether from Python or a native thread."""
     if OUT_OF_MEMORY.search(error.line):  # the rest lists sizes and processes
         return "out of memory"
     text = error.message if GPU_ERROR.match(error.message) else error.line

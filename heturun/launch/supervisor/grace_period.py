@@ -1,6 +1,6 @@
 """The launcher's part in a pre-emption: pass the signal to the workers, and give them time to save.
 
-    a worker starts training with --checkpoint     agents and helpers are told to sit out SIGTERM and SIGUSR1
+    a worker starts training with --checkpoint     agents and helpers are told to outlast SIGTERM and SIGUSR1
     the launcher gets one of `SAVING_SIGNALS`      the workers are asked to save; repeats are ignored
     they have saved, one has failed, or time is up the job is stopped as on any signal
 
@@ -32,11 +32,11 @@ class GracePeriod:
     def __init__(self, control: ControlServer, note: Callable[[str], object]) -> None:
         self._control = control
         self._note = note
-        self._grace_s: dict[int, float] = {}  # by rank, of the workers that would save
+        self._grace_s: dict[int, float] = {}  # grace period of each rank that would save
         self.number: int | None = None
         self.deadline: float | None = None
         self.finished = False
-        self._details: dict[str, object] = {}  # of the request to save
+        self._details: dict[str, object] = {}  # extra fields of the request to save
 
     def absorbs(self, number: int, now: float, *, stopping: bool) -> bool:
         """Return whether a signal starts the grace period or falls into it, rather than ending the job at once."""
@@ -74,7 +74,7 @@ class GracePeriod:
             if not self._grace_s:
                 self._control.announce({"type": HOLD, "on": True, "grace_s": float(event.value)})
             self._grace_s[event.rank] = float(event.value)
-            if self.number is not None:  # it was not listening yet
+            if self.number is not None:  # this rank was not listening yet when the request was announced
                 self._control.push(event.rank, self._request(self.number, whole_job=True))
         elif event.key == SAVES:
             self._grace_s.pop(event.rank, None)

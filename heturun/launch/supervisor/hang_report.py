@@ -4,8 +4,8 @@ rank 2 ── "overdue" ──► launcher ── "status_request" ──► all
                         launcher ◄── "status_reply" ──── all but the frozen or unreachable ──► table
 rank 2 ◄── "ack" ────── launcher            only now does rank 2 fail, which ends the others
 
-The launcher also asks by itself while a job makes no step. It can then print the table long before a timeout, and knows
-the cause if NCCL's watchdog aborts a process, which reports nothing. That ends no job. `hangs.py` reads the statuses.
+The launcher also polls by itself while a job makes no step. It can then print the table long before a timeout, and
+knows the cause if NCCL's watchdog silently aborts a process. Polling never ends a job. `hangs.py` reads the statuses.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ from pipeline.core.worker_status import Activity, WorkerStatus
 
 REPLY_S = 1.0  # wait for replies; shorter than the processes' wait for the "ack"
 SAME_HANG_S = 30.0  # timeouts within this interval belong to the same hang
-USUAL_STEPS = 30  # a job that has been still for so many gets a report
-STEP_REPORTS = 32  # from which the length of a usual step is taken
-POLLS = 10  # in `DEADLINES.still_s`
-EQUAL_POLLS = 3  # in a row, which must find every rank in the same place
+USUAL_STEPS = 30  # a job that has made no step for this many usual step times gets a report
+STEP_REPORTS = 32  # number of recent step reports from which the usual step time is computed
+POLLS = 10  # number of polls per `DEADLINES.still_s`
+EQUAL_POLLS = 3  # number of consecutive polls that must find every rank in the same place
 
 
 class HangReporter:
@@ -61,9 +61,9 @@ class Standstill:
 
     def __init__(self, now: float) -> None:
         self.since = now
-        self._steps: deque[tuple[int, float]] = deque(maxlen=STEP_REPORTS)  # recent ones, with their times
+        self._steps: deque[tuple[int, float]] = deque(maxlen=STEP_REPORTS)  # recent steps, with their times
         self._is_reported = False
-        self._longest_s = 0.0  # of the reported standstills that have passed, such as a slow save at every epoch
+        self._longest_s = 0.0  # longest reported standstill that has ended, such as a slow save at every epoch
 
     def stepped(self, step: int, now: float) -> None:
         if self._is_reported:
@@ -75,7 +75,7 @@ class Standstill:
         self._steps.append((step, now))
 
     def to_report(self, statuses: Mapping[int, WorkerStatus | None], now: float) -> float | None:
-        """Return for how long the job has been still, if that is to be reported now: once, after many usual steps."""
+        """Return the length of the standstill if it is due to be reported: once, after many usual step times."""
         if self._is_reported or not self._steps or not statuses:
             return None
         first_step, first_time = self._steps[0]
@@ -95,7 +95,7 @@ class Standstill:
 
 
 class Places:
-    """Tells a job that stands still from one that works without steps, as in the start-up of a second training."""
+    """Distinguishes a stalled job from one that works without making steps, as when a second training starts up."""
 
     def __init__(self) -> None:
         self._recent: deque[dict[int, object]] = deque(maxlen=EQUAL_POLLS)
@@ -106,7 +106,7 @@ class Places:
         for rank, status in statuses.items():
             if status is None:
                 places[rank] = None
-            elif status.activity in (Activity.WAITS, Activity.COMPUTES):  # these may spin
+            elif status.activity in (Activity.WAITS, Activity.COMPUTES):  # a rank in these activities may spin
                 places[rank] = status.activity
             else:
                 places[rank] = status.line

@@ -1,4 +1,4 @@
-"""Find the ranks that keep a job waiting, from the status of all workers. It is pure.
+"""Find the ranks that keep a job waiting, from the status of all workers. The module is pure.
 
     a rank that stands still                                           is named   its device is at fault
     has a GPU that has not begun an operation that others' GPUs have   yes        yes
@@ -9,8 +9,8 @@
     waits for data, saves, or runs a callback or other code            yes        no
     waits for other ranks                                              no
 
-Only a rank that has been still for about as long as the one that timed out is named, since a shorter pass may yet end.
-If some rank computes or has such a GPU, only those are named. If all ranks of a job would be named, none is.
+A rank is named only if it has been still about as long as the rank that timed out, since a shorter pass may yet end.
+Ranks that compute or whose GPU is at fault are named in preference to all others. If all ranks would be named, none is.
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ from typing import NamedTuple
 from pipeline.core.worker_status import STILL_S, Activity, WorkerStatus
 
 SUSPECT_S = 5.0  # a rank that has begun an action within this time is working, unless the whole wait was short
-BLAMED_SHARE = 0.75  # of the wait; a rank that hangs has begun its action up to a step after the others' waits
+# Share of the wait for which a rank must be still to be blamed; its action may begin a step after the others' waits.
+BLAMED_SHARE = 0.75
 
 
 class Suspect(NamedTuple):
@@ -33,10 +34,10 @@ class Suspect(NamedTuple):
 
 
 class Hang(NamedTuple):
-    """What a hang report shows. Without `suspects`, it does not show the cause.
+    """What a hang report shows. If `suspects` is empty, the cause is unknown.
 
     Attributes:
-        users_code: the ranks that keep the job waiting in the user's metrics or callbacks, even if all do.
+        users_code: the ranks that keep the job waiting in the user's metrics or callbacks, even if all ranks do.
     """
 
     suspects: tuple[Suspect, ...] = ()
@@ -47,23 +48,23 @@ class Hang(NamedTuple):
         return [suspect.rank for suspect in self.suspects]
 
     def seen_by(self, ranks: Collection[int]) -> Hang:
-        """Return it as the cause for which an elastic job has lost the pipeline of these ranks."""
+        """Return this hang as the cause for which an elastic job has lost the pipeline of these ranks."""
         own = tuple(suspect for suspect in self.suspects if suspect.rank in ranks)
         if own:
             return Hang(own, tuple(rank for rank in self.users_code if rank in ranks))
-        # A device is charged once, when its own pipeline is lost.
+        # A fault counts against a device once, when the device's own pipeline is lost.
         return self._replace(suspects=tuple(suspect._replace(is_device_at_fault=False) for suspect in self.suspects))
 
 
 def diagnose(
     statuses: Mapping[int, WorkerStatus | None], *, failed: Collection[int] = (), timed_out: int | None = None
 ) -> Hang:
-    """Apply the module's table.
+    """Find the suspects by the table in the module's docstring.
 
     Args:
-        statuses: by rank; None for one that has not replied.
-        failed: the ranks that are exiting, of which only the GPUs count.
-        timed_out: the rank that has; without one, the longest wait counts.
+        statuses: each rank's status; None for a rank that has not replied.
+        failed: the ranks that are exiting; they are blamed only for a hung GPU.
+        timed_out: the rank that has timed out; if None, the longest wait is used instead of that rank's.
     """
     replies = {rank: status for rank, status in sorted(statuses.items()) if status is not None}
     silent = [rank for rank in sorted(statuses) if rank not in replies and rank not in failed]
@@ -111,7 +112,7 @@ def _has_hung_gpu(rank: int, still: Mapping[int, WorkerStatus], *, have_all_repl
         is_behind |= max(begun_by_others) > begun
     if is_behind:
         return True
-    # Otherwise it may be inside an operation that all have begun, as when the network fails. Or it is inside one that
-    # is not counted, such as a validation's sum, and waits for a rank whose host is stuck.
+    # Otherwise the GPU may be inside an operation that all have begun, as when the network fails. Or it is inside an
+    # uncounted operation, such as a validation's sum, and waits for a rank whose host is stuck.
     all_wait_for_it = all(status.activity is Activity.WAITS and not status.is_gpu_busy for status in others)
     return have_all_replied and all_wait_for_it

@@ -5,7 +5,7 @@
                └──┘  actions of `elastic_policy`: abandon or restart a pipeline; start helpers on demand
 
 The first Ctrl-C stops the job; a second one kills it at once. SIGTERM, SIGUSR1 and a closed terminal or pipe first let
-a job that writes checkpoints save one (`grace_period`). Under --ddp and --split, the program first gets any of these.
+a job that writes checkpoints save one (`grace_period`). Under --ddp and --split, the program gets these signals first.
 """
 
 from __future__ import annotations
@@ -103,12 +103,12 @@ from pipeline.core.io.formatting import plural
 from pipeline.core.resume_rule import ADVICE, CHECKPOINT_DIRECTORY, KEPT_FOR_ADVICE, LAST_SAVE, Save
 from pipeline.core.system_calls import current_umask
 
-START_S = 60.0  # for all processes to start, unless --timeout is given
-STOP_S = DEADLINES.terminate_s + 1.5  # from "stop" to "kill"; the agents' own SIGKILL comes first
-KILL_S = 1.0  # from "kill" to the launcher's exit
-LEAVE_S = 0.5  # for mpirun or ssh to exit after its agents, unless their host is unreachable
-FINISH_S = 10.0  # for mpirun to end after its processes did
-EXIT_S = 5.0  # for the workers to exit by themselves after they have saved on a signal
+START_S = 60.0  # time for all processes to start, unless --timeout is given
+STOP_S = DEADLINES.terminate_s + 1.5  # time from "stop" to "kill"; the agents' own SIGKILL comes first
+KILL_S = 1.0  # time from "kill" to the launcher's exit
+LEAVE_S = 0.5  # time for mpirun or ssh to exit after its agents, unless their host is unreachable
+FINISH_S = 10.0  # time for mpirun to exit after its processes have
+EXIT_S = 5.0  # time for the workers to exit by themselves after they have saved on a signal
 SIGNALS = (signal.SIGINT, signal.SIGHUP, *PREEMPTION_SIGNALS)
 End = RootCause | TooFewPipelines | Signalled | None  # why a job ends; None is success
 
@@ -121,7 +121,7 @@ class Job:
         folder: the job's private temporary directory.
         has_threads: whether an earlier attempt has left the launcher with other threads.
         members: under --replan, the hosts whose services start the agents.
-        saves: those of the earlier attempts, if there were any.
+        saves: the checkpoints of the earlier attempts; None for the first attempt.
     """
 
     def __init__(
@@ -176,7 +176,7 @@ class Job:
         self.ended: list[LaunchEnded] = []  # handled once their agents have disconnected
         self.started_helpers: set[int] = set()  # ranks of helpers that were started
         self.stopping = False
-        self._program = ""  # the digest of what was last started, if the job may be tried again
+        self._program = ""  # digest of the program that was last started, if the job may be tried again
         self.fallback_status = 1  # exit status for a failure that has none
         self._earlier_saves = saves
         self.saves = saves or SavedProgress()
@@ -198,17 +198,17 @@ class Job:
 
     @property
     def checkpoint(self) -> str | None:
-        """The last one that the workers have reported."""
+        """The path of the last checkpoint that the workers have reported."""
         return None if self.saves.last is None else self.saves.last.path
 
     @property
     def has_progressed(self) -> bool:
-        """Whether this attempt has reported a checkpoint at a later step than all before it."""
+        """Whether this attempt has reported a checkpoint at a later step than any earlier checkpoint."""
         return self.saves.advances > (self._earlier_saves or SavedProgress()).advances
 
     @property
     def report(self) -> JobReport:
-        """The wording of what has failed so far."""
+        """A `JobReport` that describes the failures so far."""
         return JobReport(self.plan, self.job_state, self._coordinator, self.console.tail)
 
     def deliver(self, event: JobEvent) -> None:
@@ -283,13 +283,13 @@ class Job:
         running = LaunchedProcess(launch, process)
         self.running.append(running)
         if process.stdin is not None:
-            with contextlib.suppress(BrokenPipeError):  # its exit status will show the failure
+            with contextlib.suppress(BrokenPipeError):  # the command's exit status will show the failure
                 process.stdin.write(f"{self.key.hex()}\n".encode())
                 process.stdin.flush()
         return running
 
     def _runs_program(self, launch: LaunchCommand) -> bool:
-        """Whether a launch command gets the launcher's standard input. mpirun would give that to another rank."""
+        """Whether a launch command gets the launcher's standard input. mpirun would pass it to the wrong rank."""
         return self.plan.program_rank in launch.ranks and self.launch_commands.mpirun is None
 
     def view(self, seconds: float) -> JobView:
@@ -308,7 +308,7 @@ class Job:
         return with_journal(view, self.console.journal, now=time.time())
 
     def run_to_end(self) -> End:
-        """Supervise the job until all its processes have ended, and return why they have."""
+        """Supervise the job until all its processes have ended, and return why they ended."""
         self.console.journal.file.start()
         hosts = ", ".join(node.host for node in self.plan.nodes)
         self.console.journal.add(Topic.START, f"{plural(len(self.plan.processes), 'worker')} on {hosts}")
@@ -463,7 +463,7 @@ class Job:
             self.console.note(*format_hang_report(report, self.plan.processes), advice)
 
     def _write_journal(self, event: Published, before: SupervisorState) -> None:
-        """Record what the workers report, which they have printed themselves."""
+        """Record a worker's report in the journal. It is not printed, since the worker has printed it."""
         journal = self.console.journal
         if event.key == CHECKPOINT_DIRECTORY and self._is_checkpoint_option(event.value):
             journal.file.use_checkpoints()
@@ -510,7 +510,7 @@ class Job:
             if not any((rank, launch.incarnation) in self.connected for rank in launch.ranks):
                 self.ended.remove(event)
                 self.job_state = self.job_state.after(self._launch_failure(event), time.monotonic())
-                if launch.incarnation:  # the pipes of endless tries would use up the launcher's descriptors
+                if launch.incarnation:  # the pipes of endless retries would use up the launcher's descriptors
                     self.running.remove(event.running)
                     event.running.close()
 
@@ -572,8 +572,8 @@ class Job:
     def _launch_failure(self, ended: LaunchEnded) -> JobEvent:
         """Turn the exit of a launch command into a `Lost` event for its unfinished ranks, with its output as the error.
 
-        If a signal from elsewhere killed it, it is the cause for all its ranks, even those that their agents then
-        stopped.
+        If an external signal killed the command, that is the cause for all its ranks, even for ranks that their agents
+        then stopped.
         """
         launch = ended.running.launch
         lines = ssh_errors_last(ended.running.output)
@@ -621,7 +621,7 @@ class Job:
         self.control.broadcast_stop("stop")
         for running in self._alive():
             if self.job_state.unstarted(running.launch.ranks, running.launch.incarnation):
-                running.signal(signal.SIGTERM)  # it may still be connecting
+                running.signal(signal.SIGTERM)  # the command may still be connecting
         if self._until(lambda: self.job_state.closed and not self.control.has_agents(), STOP_S):
             self._until(self._ended, LEAVE_S)
 
@@ -656,7 +656,7 @@ class Job:
         return done()
 
     def conclude(self, end: End, *, summary: Sequence[str] = (), closing: Sequence[str] = ()) -> int:
-        """Print the final message, after `summary` and if it is an error before `closing`; return the exit status."""
+        """Print `summary`, the final message and, after an error, `closing`; return the exit status."""
         journal = self.console.journal
         summary = [*repeated_advice(journal), *summary]
         if end is None:
@@ -702,10 +702,10 @@ class Job:
 
 
 def open_journal(plan: ProcessPlan, *, log_dir: Path | None, is_unattended: bool, may_adopt: bool = False) -> Journal:
-    """Return the journal of a job. One that is restarted or replanned has a file even without a checkpoint.
+    """Return the journal of a job. A job that may be restarted or replanned gets a file even without --checkpoint.
 
     Args:
-        may_adopt: whether this launcher may take over the job of one that still runs.
+        may_adopt: whether this launcher may take over the job of a launcher that is still running.
 
     Raises:
         UserError: another launcher of this host runs the same command.
@@ -731,7 +731,7 @@ def repeated_advice(journal: Journal) -> list[str]:
 
 
 def fault_policy(min_replicas: int | None, max_restarts: int, timeout_s: float | None) -> FaultPolicy:
-    """Return the rules that these options of the launcher give."""
+    """Return the `FaultPolicy` for these options of the launcher."""
     rules = FaultPolicy(min_replicas, max_restarts, START_S if timeout_s is None else timeout_s)
     return rules._replace(stop_s=timeout_s or rules.stop_s)
 

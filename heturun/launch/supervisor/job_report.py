@@ -23,10 +23,10 @@ from heturun.launch.supervisor.hangs import Hang
 from heturun.launch.supervisor.root_cause import RootCause
 from pipeline.core.io.formatting import numbered, plural
 
-SHOWN_LINES = 30  # of the output of a rank that has reported no error
-MAX_SUSPECTS = 4  # named in one line
-LISTED = 10  # losses or relaunches in a closing line
-ALL_WORKERS = "all workers"  # the part that a restart of the whole job or a relaunch is about
+SHOWN_LINES = 30  # lines of output shown for a rank that has reported no error
+MAX_SUSPECTS = 4  # most suspects named in one line
+LISTED = 10  # most losses or relaunches listed in a closing line
+ALL_WORKERS = "all workers"  # the journal's `part` for a restart of the whole job or a relaunch
 
 
 @dataclass(frozen=True)
@@ -85,7 +85,7 @@ class JobReport:
     def giving_up(self, verdict: RootCause, why: str, last_save: str) -> str:
         """Return the closing line of a job that is not tried again."""
         line = f"heturun: gave up, since {why}: {self.describe(verdict)}"
-        return line if self.plan.is_ddp else f"{line}; {last_save}"  # such a program reports no saves
+        return line if self.plan.is_ddp else f"{line}; {last_save}"  # a --ddp program reports no saves
 
     def closing_lines(self, end: RootCause | TooFewPipelines, last_save: str) -> list[str]:
         """Return the closing line of a job that lost too many pipelines, its coordinators or a server."""
@@ -130,7 +130,7 @@ class JobReport:
 
 @dataclass
 class _Loss:
-    """A part that a job has lost on its way."""
+    """A part, such as a pipeline or a server, that a job has lost while running."""
 
     part: str
     cause: str
@@ -144,7 +144,7 @@ class _Loss:
 
 
 def describe_losses(entries: Sequence[Entry]) -> str:
-    """List what a job has lost since its last relaunch, by its journal's entries about parts; "" if nothing."""
+    """List what a job has lost since its last relaunch, from its journal's entries about parts; "" if nothing."""
     losses: list[_Loss] = []
     takeovers: list[str] = []
     restarted: set[str] = set()
@@ -160,7 +160,7 @@ def describe_losses(entries: Sequence[Entry]) -> str:
         elif entry.part == ALL_WORKERS:
             losses.append(_Loss(entry.part, entry.cause, is_back=True))
         elif entry.topic is Topic.FAULT:
-            is_known = last is not None and not last.is_back and not entry.cause  # a server's loss is told twice
+            is_known = last is not None and not last.is_back and not entry.cause  # a server's loss is logged twice
             if not is_known:
                 losses.append(_Loss(entry.part, entry.cause))
         elif last is not None and entry.topic is Topic.NOTE and entry.part not in restarted:

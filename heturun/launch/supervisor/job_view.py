@@ -66,9 +66,9 @@ class JobView:
 
     Attributes:
         notes: the latest entries of the journal that are not routine, as (age in s, line).
-        checkpoint, checkpoint_age_s: the last one that was written, if any was.
-        step: the updates so far, once the workers train.
-        snapshot_step, snapshot_age_s: of the newest complete snapshot, if there is one.
+        checkpoint, checkpoint_age_s: path and age of the last checkpoint, if any was written.
+        step: the number of updates so far, once the workers train.
+        snapshot_step, snapshot_age_s: step and age of the newest complete snapshot, if there is one.
     """
 
     command: str
@@ -125,14 +125,15 @@ def build_view(
     seconds: float,
     progress: str = "",
 ) -> JobView:
-    """Return the job's view at time `now`. `replies` is by rank."""
+    """Return the job's view at time `now`. `replies` is keyed by rank."""
     rows = {rank: [row for row in reply.rows if now - reply.time < SILENT_S] for rank, reply in replies.items()}
     workers = [worker for process in processes for worker in _workers(process, rows.get(process.rank, []))]
     silent = {rank for rank, reply in replies.items() if now - reply.time >= SILENT_S}
     all_rows = [row for reply in rows.values() for row in reply]
     by_rank = {rank: part for part in job_state.pipelines for rank in part.outcome.ranks}
     states = {process.pipeline: by_rank[process.rank] for process in processes}
-    several = {worker.pipeline: job_state.pipelines[0] for worker in workers}  # for --launcher threads
+    # Under --launcher threads, one process runs the workers of all pipelines.
+    several = {worker.pipeline: job_state.pipelines[0] for worker in workers}
     return JobView(
         command=command,
         seconds=seconds,

@@ -16,7 +16,7 @@ LOGIN_S = 30.0
 
 
 def warn_if_logins_need_agent(config: Path | None, nodes: Sequence[Node], warn: Callable[[str], object]) -> None:
-    """Log in to `nodes` without the agent, on a thread, and call `warn` if one refuses that."""
+    """Log in to `nodes` without the ssh agent, on a thread, and call `warn` if a node refuses the login."""
 
     def check() -> None:
         assert config is not None
@@ -34,8 +34,9 @@ def warn_if_logins_need_agent(config: Path | None, nodes: Sequence[Node], warn: 
 def _refuses_login_without_agent(config: Path, node: Node) -> bool:
     program, *arguments = ssh.command(config, node, "true")
     argv = [program, "-o", "IdentityAgent=none", "-o", "ControlPath=none", *arguments]
-    environment = {name: value for name, value in os.environ.items() if name != "SSH_AUTH_SOCK"}  # for a jump host
-    with suppress(OSError, subprocess.TimeoutExpired):  # the job's own login reports that
+    # A jump host's ssh does not get the options above, so the agent is also hidden in the environment.
+    environment = {name: value for name, value in os.environ.items() if name != "SSH_AUTH_SOCK"}
+    with suppress(OSError, subprocess.TimeoutExpired):  # the job's own login reports these errors
         login = subprocess.run(
             argv, env=environment, stdin=subprocess.DEVNULL, capture_output=True, timeout=LOGIN_S, check=False
         )

@@ -11,7 +11,7 @@ from heturun.launch.backends.launchers import PACKAGE_PARENT
 from heturun.launch.process_plan import ProcessPlan
 from pipeline.core.training_script import imported_files
 
-SUFFIXES = (".py", ".sh", ".yml", ".yaml", ".toml")  # of programs and their configs; a job may write JSON files
+SUFFIXES = (".py", ".sh", ".yml", ".yaml", ".toml")  # programs and their configs; not JSON, which a job may write
 MAX_FILES = 100
 OWN_PACKAGES = (Path(PACKAGE_PARENT, "heturun"), Path(PACKAGE_PARENT, "pipeline"))
 
@@ -21,7 +21,7 @@ def program_digest(plan: ProcessPlan) -> str:
 
 
 def files_digest(command: Sequence[str], directory: Path) -> str:
-    """Hash the files that a command names, and the modules that they import from beside them."""
+    """Hash the files that a command names, and the modules next to them that they import."""
     paths = []
     for before, word in zip(("", *command), command, strict=False):
         if before == "-m":

@@ -1,16 +1,14 @@
-"""The recovery policy of --max-restarts and --replan: whether what has failed is tried again, and when. It is pure.
+"""The pure recovery policy of --max-restarts and --replan: whether a failed job or part is tried again, and when.
 
-The job is judged by what it has done. Progress is a save at a later step. The first row that matches applies:
+The response depends on the job's history. Progress is a save at a later step. The first row that matches applies:
 
 the job                                                       it is tried again                  uses a restart
 has failed `SAME_ERRORS` times at one sample, while others    never
   can be read
 has timed out `SAME_ERRORS` times in the user's metrics or    never
   callbacks, in any pipelines, since its last progress
-has trained, and meets an obstacle before its first step:     by `BLOCKED` or `UNREACHABLE`,     no
-  any other failure; after an edit, only a kill, a timeout,     for --wait-for-hosts
-  or the lack of a host, a device, memory or a file; once
-  it validates its checkpoint, only these without the file
+has trained, and meets an obstacle (see below) before the     by `BLOCKED` or `UNREACHABLE`,     no
+  first step of a new attempt                                   for --wait-for-hosts
 has a diverged loss or an edited program, or a usage error    never
   before any progress
 fails after progress                                          at once                            yes
@@ -18,6 +16,10 @@ has ended `SAME_ERRORS` attempts with one error or native     never
   crash, without progress
 fails in any other way                                        at once, then by `ERRORS`;         yes
                                                                 after a kill by `BLOCKED`
+
+An obstacle is any failure that the first two rows do not cover. After an edit of the program, it is only a kill, a
+timeout, or the lack of a host, a device, memory or a file. Once the job validates its checkpoint, the same list applies
+without the missing file.
 
 The failures of a part cost only that part:
 
@@ -29,8 +31,8 @@ a pipeline     meets such an obstacle                         likewise, without 
 a host         fails alone, under --replan                    by `LEFT_OUT`                      no
 a device       fails under --replan                           at once, then by `DEVICES`         no
 
-`elastic_policy.py` asks about pipelines and about a job with a fixed layout, and `heturun/replan/policy.py` about a job
-with --replan, its hosts and its devices.
+`elastic_policy.py` consults this policy about pipelines and about a job with a fixed layout; `heturun/replan/policy.py`
+consults it about a job with --replan, its hosts and its devices.
 """
 
 from __future__ import annotations
@@ -48,10 +50,10 @@ from pipeline.core.deadlines import DEADLINES
 from pipeline.placement import Device
 
 WAIT_S = 3600.0  # the default of --wait-for-hosts
-HEALTHY_S = 600.0  # of work, after which earlier failures no longer lengthen the delay
+HEALTHY_S = 600.0  # training time after which earlier failures no longer lengthen the delay
 HEALTHY_DEVICE_S = 3600.0
-SAME_ERRORS = 3  # attempts that may end with one error, without progress between them
-UNFIT_HOST = (Cause.DEVICE_FAILED, Cause.HOST_DIFFERS)  # these keep a pipeline out until somebody mends them
+SAME_ERRORS = 3  # number of attempts that may end with the same error, without progress between them
+UNFIT_HOST = (Cause.DEVICE_FAILED, Cause.HOST_DIFFERS)  # causes that keep a pipeline out until somebody fixes them
 SLOW_USERS_CODE = (
     f"its metrics or callbacks have timed out {SAME_ERRORS} times without a newer save (if they are only slow, raise "
     "--timeout)"
@@ -65,7 +67,7 @@ class Backoff(NamedTuple):
     most_s: float
 
     def after(self, last_s: float) -> float:
-        """Return the delay that follows one of `last_s`."""
+        """Return the delay that follows a delay of `last_s`."""
         return min(max(2 * last_s, self.first_s), self.most_s)
 
 
@@ -93,7 +95,7 @@ class Part(NamedTuple):
 
     @property
     def host(self) -> str:
-        """The host that it is, or that has this device."""
+        """The name of this host, or of this device's host."""
         return self.name.host if isinstance(self.name, Device) else str(self.name)
 
     @override
@@ -108,12 +110,12 @@ class Record(NamedTuple):
     """The last failure of a part, and the response to it.
 
     Attributes:
-        restarts: how many of --max-restarts it has used, including the one that is due.
-        is_free: whether an obstacle has kept it from starting, so that the next try uses none.
-        retry_at: inf if it is not tried again. `why_not` then has the reason, unless the failure says it all.
-        errors: those that have ended the job's attempts since its last progress.
-        blocked_since: when each kind of obstacle was first met since it last trained. Each kind is waited for afresh,
-            as when a host returns at last, and its disk a little later.
+        restarts: how many of --max-restarts the part has used, including the restart that is due.
+        is_free: whether an obstacle has kept the part from starting, so that the next try uses no restart.
+        retry_at: time of the next try, or inf if there is none. `why_not` then has the reason, unless that is obvious.
+        errors: the errors that have ended the job's attempts since its last progress.
+        blocked_since: when each kind of obstacle was first met since the part last trained. Each kind gets its own
+            waiting time, since a host may return at the last moment, and its disk a little later.
     """
 
     fault: Fault | None = None
@@ -135,12 +137,12 @@ class Recovery:
     """Immutable history of a job's progress and failures, over all its attempts.
 
     Attributes:
-        max_restarts: for each pipeline, and for the job.
-        wait_s: how long a job is tried that an obstacle keeps from starting.
+        max_restarts: restarts allowed for each pipeline, and for the job.
+        wait_s: how long a job is retried while an obstacle keeps it from starting.
         replans: whether the job has --replan, and so waits for obstacles even without restarts.
         has_trained: whether any attempt has made a step.
-        has_progressed: whether any has made progress.
-        bad_samples: each failure at a sample, with its error. Progress mends no sample, so they stay.
+        has_progressed: whether any attempt has made progress.
+        bad_samples: each failure at a sample, with its error. Progress fixes no sample, so it does not clear them.
         users_timeouts: when the user's metrics or callbacks have timed out since the last progress.
     """
 
@@ -157,7 +159,7 @@ class Recovery:
         return self.records.get(part, Record())
 
     def trains(self, *parts: Part) -> Recovery:
-        """Return the history once the job has made a step with these parts. What kept them from starting is gone."""
+        """Return the history after the job has made a step with these parts, which clears their obstacles."""
         records = dict(self.records)
         for part in (JOB, *parts):
             if self.of(part).is_free:
@@ -170,13 +172,13 @@ class Recovery:
         return replace(self, records=records, has_progressed=True).trains()
 
     def counting_timeout(self, fault: Fault, at: float) -> Recovery:
-        """Return the history with this fault, if it is a `USERS_TIMEOUT`. Those of one time count once."""
+        """Return the history with this fault, if it is a `USERS_TIMEOUT`. Timeouts with the same `at` count once."""
         if fault.error != USERS_TIMEOUT:
             return self
         return replace(self, users_timeouts=self.users_timeouts | {at})
 
     def without_timeouts(self) -> Recovery:
-        """Return the history at the moment of a save at a later step, which an attempt's timeouts may follow."""
+        """Return the history without its timeouts. Call it on progress, so that only later timeouts count."""
         return replace(self, users_timeouts=frozenset())
 
     @property
@@ -250,7 +252,7 @@ class Recovery:
         return Record(fault=fault, restarts=before.restarts + 1, delay_s=delay_s, retry_at=now + delay_s, errors=errors)
 
     def _why_not(self, part: Part, fault: Fault, *, restarts: int, same_errors: int) -> str | None:
-        """Return why a part that has used `restarts` gets no other, which may be ""; None if it does."""
+        """Return why a part that has used `restarts` is not restarted again (possibly ""), or None if it is."""
         kind = part.kind
         if kind in (Kind.HOST, Kind.DEVICE):
             return None
@@ -272,20 +274,20 @@ class Recovery:
         return None
 
     def left_out(self, now: float) -> frozenset[Part]:
-        """Return the hosts and devices that get no worker for now."""
+        """Return the hosts and devices that currently get no worker."""
         waiting = [part for part, record in self.records.items() if now < record.retry_at]
         return frozenset(part for part in waiting if part.kind in (Kind.HOST, Kind.DEVICE))
 
     def blocked(self, now: float) -> frozenset[Part]:
-        """Return those of `left_out` that could not start. A job that cannot do without them keeps trying them.
+        """Return the parts in `left_out` that could not start. A job that cannot run without them keeps trying them.
 
-        A host counts only while the job itself waits, whose delays then pace the tries.
+        A host counts only while the job itself waits, so that the job's delays space out the tries.
         """
         parts = [part for part in self.left_out(now) if self.of(part).is_free]
         return frozenset(part for part in parts if part.kind is Kind.DEVICE or self.of(JOB).is_free)
 
     def occurred_elsewhere(self, part: Part, error: str) -> bool:
-        """Return whether another part of this kind has last failed with this error, which is then the script's."""
+        """Return whether another part of this kind last failed with this error; if so, the script is to blame."""
         others = [record for other, record in self.records.items() if other.kind is part.kind and other != part]
         return bool(error) and any(record.fault is not None and record.fault.error == error for record in others)
 
@@ -318,6 +320,6 @@ def _failure_delay_s(kind: Kind, cause: Cause, before: Record, *, worked_s: floa
     if cause is Cause.WORKER_LOST:
         has_trained_in_vain = kind is Kind.JOB and worked_s is not None
         return BLOCKED.after(last_s) if has_trained_in_vain else 0.0
-    if before.is_free:  # that delay was for an obstacle which is gone
+    if before.is_free:  # the last delay was for an obstacle that is gone
         return ERRORS.first_s
     return ERRORS.after(last_s)

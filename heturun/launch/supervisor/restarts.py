@@ -1,6 +1,6 @@
 """A job with a fixed layout. If it saves checkpoints, --max-restarts starts it again when `recovery.py` says.
 
-An elastic job gets here only once it cannot go on; until then, `elastic_policy` restarts single pipelines.
+An elastic job is restarted here only once it cannot continue; until then, `elastic_policy` restarts single pipelines.
 A program under --ddp resumes by itself, so it is started again after any failure, as torchrun would.
 """
 
@@ -118,8 +118,8 @@ class RestartableJob(Job):
         on_start: is called once the first processes are started, and so may start threads.
 
     Attributes:
-        directories: those that the workers of this attempt or of an earlier one have made the job's own.
-        findings: what those workers have published for later starts, by key.
+        directories: the checkpoint directories that the workers of this or an earlier attempt have claimed.
+        findings: the values that those workers have published for later starts, by key.
     """
 
     def __init__(
@@ -153,7 +153,7 @@ class RestartableJob(Job):
             self.findings = dict(previous.findings)
         elif _continues(plan, rules, console.journal):
             self.job_state = self.job_state.continuing(time.monotonic())
-            if self.checkpoint is not None:  # every host must see it, also one whose disk is mounted late
+            if self.checkpoint is not None:  # every host must see the checkpoint, even if its disk is mounted late
                 self.findings[SHARED_DIRECTORY] = str(plan.options.checkpoint)
         for key, value in self.findings.items():
             self.control.publish(key, value)
@@ -176,7 +176,7 @@ class RestartableJob(Job):
         fault = self.job_state.fault(end, self.console.tail)
         if self.fallback_status == USER_STATUS:
             fault = Fault(Cause.USAGE_ERROR)
-        elif self.plan.is_ddp and not self.job_state.missing:  # only the program knows how far it has come
+        elif self.plan.is_ddp and not self.job_state.missing:  # only the program knows its progress
             recovery = self.job_state.recovery.failed(JOB, fault, time.monotonic(), worked_s=0.0, saved=True)
             self.job_state = replace(self.job_state, recovery=recovery)
             return recovery.of(JOB)
@@ -188,7 +188,7 @@ class RestartableJob(Job):
         self._until(lambda: self.signalled is not None, seconds)
 
     def close(self) -> None:
-        """Release the sockets and pipes of an attempt that has ended; thousands may wait for one host."""
+        """Release the sockets and pipes of a finished attempt; waiting for a host may take thousands of attempts."""
         for running in self.running:
             running.close()
 
@@ -210,8 +210,8 @@ class Restarter:
         self._mpirun = mpirun
         self._identity = identity
         self._log_dir = log_dir
-        self._failed: RestartableJob | None = None  # the last attempt
-        self._job: RestartableJob | None = None  # the running one
+        self._failed: RestartableJob | None = None  # the last failed attempt
+        self._job: RestartableJob | None = None  # the running attempt
         self._status: StatusServer | None = None
 
     @contextlib.contextmanager
@@ -273,11 +273,11 @@ class Restarter:
             warn_if_logins_need_agent(routes.ssh_config, remote, self._job.console.note)
 
     def _serve_status(self, folder: Path) -> None:
-        """Answer `heturun top` with one server, so that it stays attached and its clock runs on through a restart."""
+        """Answer `heturun top` from one server for all attempts, so that top stays attached and keeps its clock."""
         if self._status is None:
             self._status = serve_status(folder, self._plan.command, self._view)
             return
-        with contextlib.suppress(OSError):  # the job also runs without
+        with contextlib.suppress(OSError):  # the job also runs without a status endpoint
             self._status.announce(folder)
 
     def _view(self, seconds: float) -> JobView:
@@ -285,7 +285,7 @@ class Restarter:
         return self._job.view(seconds)
 
     def _routes(self, folder: Path) -> Routes:
-        """Resolve the hosts. One that is down may have lost its name or route, so a restart then keeps the old ones."""
+        """Resolve the hosts. A host that is down may have lost its name or route; a restart then keeps old routes."""
         try:
             return find_routes(self._plan, folder=folder, identity=self._identity)
         except UserError:
@@ -294,7 +294,7 @@ class Restarter:
         routes = self._failed.launch_commands.routes
         if routes.ssh_config is None:
             return routes
-        return replace(routes, ssh_config=folder / routes.ssh_config.name)  # `Job.start` writes it
+        return replace(routes, ssh_config=folder / routes.ssh_config.name)  # `Job.start` writes this file
 
     def follow_up(self, job: RestartableJob, end: End) -> int | None:
         has_trained = any(pipeline.trained for pipeline in job.job_state.pipelines)

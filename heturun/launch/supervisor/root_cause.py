@@ -54,9 +54,9 @@ class FailureRecord(NamedTuple):
     """One sign of failure of a rank.
 
     Attributes:
-        secondary: it only follows from another failure.
-        status: the exit status that the rank announced, or that of its killed launch command.
-        reported: the rank itself reported it.
+        secondary: this failure only follows from another failure.
+        status: the exit status that the rank announced, or the status of its killed launch command.
+        reported: the rank itself reported the failure.
         explained: no better explanation will arrive.
         fell_silent: the rank has vanished without an exit, and its host had stopped responding.
     """
@@ -82,7 +82,8 @@ class RankStates:
     failures: tuple[FailureRecord, ...] = ()
     closed: frozenset[int] = frozenset()
     killed: frozenset[int] = frozenset()  # exited ranks that heturun or mpirun ended
-    once_silent: frozenset[int] = frozenset()  # a host that has lost power responds again before its ranks are missed
+    # Ranks whose host has ever been silent. A host that has lost power responds again before its ranks are missed.
+    once_silent: frozenset[int] = frozenset()
 
     def after(self, event: JobEvent, now: float) -> RankStates:
         """Return the state after `event`, which arrived at time `now`; events of other ranks are ignored."""
@@ -180,7 +181,7 @@ class RankStates:
         return None
 
     def _chosen(self, now: float) -> FailureRecord | None:
-        """Return the first primary failure or, once no better one can be expected, a silent host's or the first."""
+        """Return the first primary failure or, once none can be expected, a silent host's failure or the first one."""
         primary = self.primary
         may_lose_host = bool(self.once_silent - self.closed)
         if primary is not None and (primary.reported or not may_lose_host):
@@ -203,12 +204,12 @@ class RankStates:
         by_signal = self.exits.get(rank, 0) > SIGNALLED and rank not in self.killed
         ended = any(
             c.status is not None and not c.reported for c in self.failures if c.rank == rank
-        )  # its launch command
+        )  # its launch command was killed
         lost = rank in self.closed and rank not in self.exits
         return rank in self.started and not has_own_error and (by_signal or ended or lost)
 
     def _status(self, rank: int) -> int | None:
-        """Return the status that a rank announced, else its own exit status, else that of what killed it."""
+        """Return the status that a rank announced, else its own exit status, else the status of whatever killed it."""
         rank_failures = [c for c in self.failures if c.rank == rank and c.status is not None]
         has_own_error = any(c.reported and not c.secondary for c in rank_failures)
         if rank in self.exits and rank not in self.killed and not has_own_error:

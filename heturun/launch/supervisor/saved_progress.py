@@ -1,4 +1,4 @@
-"""How far a job has saved, by what its workers report. It is pure."""
+"""A job's progress in checkpoints, as its workers report it. The module is pure."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ class SavedProgress(NamedTuple):
     """The checkpoints of all attempts.
 
     Attributes:
-        last: the one that was last written or resumed.
-        advances: how often one had a later step than all before it in its directory.
+        last: the checkpoint that was last written or resumed.
+        advances: how often a checkpoint had a later step than all earlier checkpoints in its directory.
         steps: the latest step in each directory, since a script may train several times.
     """
 
@@ -23,7 +23,7 @@ class SavedProgress(NamedTuple):
     steps: Mapping[str, int] = {}
 
     def after(self, save: Save, *, is_restart: bool) -> SavedProgress:
-        """Return the state after a report.
+        """Return the state after a worker has reported `save`.
 
         A resume is no progress, unless a restart finds a later checkpoint than the job has reported in that directory:
         the job has then saved, and failed before its report.

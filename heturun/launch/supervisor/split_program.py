@@ -1,4 +1,4 @@
-"""Under --split, the program gets the launcher's signals and its standard input, as if it had been started itself."""
+"""Under --split, the program gets the launcher's signals and standard input, as if the user had started it directly."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ BACKGROUND_POLL_S = 0.5
 
 
 class ProgramGracePeriod(GracePeriod):
-    """Passes a signal to the program alone. The other stages serve it until it exits, or its time is up.
+    """Passes a signal only to the program. The other stages serve the program until it exits or its time is up.
 
     Attributes:
         status: the program's exit status, once it has one.
@@ -35,7 +35,7 @@ class ProgramGracePeriod(GracePeriod):
         super().__init__(control, note)
         self._rank = plan.program_rank
         self._allowed_s = float(plan.env.get(GRACE_VARIABLE) or DEFAULT_GRACE_S)
-        self._passed: set[int] = set()  # schedulers often repeat a signal
+        self._passed: set[int] = set()  # signals passed on so far; schedulers often repeat a signal
         self.status: int | None = None
         control.announce({"type": HOLD, "on": True})
 
@@ -53,7 +53,7 @@ class ProgramGracePeriod(GracePeriod):
             return False
         elif number == signal.SIGPIPE:  # Ctrl-C has also ended the reader of `heturun ... | tee`
             return True
-        if number == signal.SIGPIPE:  # Python ignores it
+        if number == signal.SIGPIPE:  # Python ignores SIGPIPE
             number = signal.SIGTERM
         if number not in self._passed:
             self._passed.add(number)
@@ -77,7 +77,7 @@ class ProgramGracePeriod(GracePeriod):
 
 def forward_input(pipe: IO[bytes]) -> None:
     """Copy the launcher's standard input to that of ssh or srun, until either ends. Run it in a thread."""
-    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTIN})  # it would suspend a launcher in the background
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTIN})  # SIGTTIN would suspend a background launcher
     with suppress(OSError, ValueError), pipe:
         while data := _read_input():
             pipe.write(data)
@@ -89,6 +89,6 @@ def _read_input() -> bytes:
         try:
             return os.read(0, 1 << 16)
         except OSError as error:
-            if error.errno != errno.EIO:  # the terminal belongs to another job for now
+            if error.errno != errno.EIO:  # EIO: another shell job has the terminal for now
                 raise
         time.sleep(BACKGROUND_POLL_S)

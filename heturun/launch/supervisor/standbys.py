@@ -23,9 +23,9 @@ from pipeline.core.extra_arguments import NO_STANDBY, STANDBY, is_switched_on
 
 @contextmanager
 def with_standbys(plan: ProcessPlan, *, identity: Path | None) -> Iterator[ProcessPlan]:
-    """Start the standbys, and yield the plan in which each worker knows its host's.
+    """Start the standbys, and yield a plan in which each worker knows its host's standby.
 
-    The steps of a Slurm job get none, since each has its own control group.
+    The steps of a Slurm job get no standby, since each step has its own control group.
     """
     environment = {**os.environ, **plan.env}
     if plan.allocation is not None or is_switched_on(environment, NO_STANDBY):
@@ -52,7 +52,7 @@ def with_standbys(plan: ProcessPlan, *, identity: Path | None) -> Iterator[Proce
 def _start_remote_standby(node: Node, ssh_config: Path, directory: str) -> subprocess.Popen[bytes]:
     """Start a standby on another host, and return the ssh process whose standard input keeps it alive.
 
-    Nothing waits for it. If it fails or comes late, the agent finds no directory, and starts the workers afresh.
+    Nothing waits for the standby. If it fails or is late, the agent finds no directory, and starts the workers afresh.
     """
     owner = shlex.join(["exec", *isolated_command("pipeline.cluster.standby.owner"), directory])
     return subprocess.Popen(

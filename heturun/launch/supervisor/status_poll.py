@@ -22,7 +22,7 @@ class StatusReply(NamedTuple):
 class StatusPoller:
     """Thread-safe poller of a job's processes.
 
-    A process with an outstanding request is not asked again: it may be frozen and would get them all on waking.
+    A process with an outstanding request is not asked again: if it is frozen, the requests would pile up.
     """
 
     def __init__(self) -> None:

@@ -49,7 +49,7 @@ class StatusServer:
         self.announce(directory)
 
     def announce(self, directory: Path) -> None:
-        """Write the endpoint file into a private directory; each attempt may have its own."""
+        """Write the endpoint file into a private directory; each attempt may have its own directory."""
         file = os.open(directory / FILE, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         with os.fdopen(file, "w", encoding="utf-8") as opened:
             opened.write(self._endpoint)

@@ -1,4 +1,4 @@
-"""Say once what holds a job back: its all-reduce or, without --replan, a lasting straggler."""
+"""Report once what slows a job down: its all-reduce or, without --replan, a lasting straggler."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ MAX_NAMED = 4
 
 
 class StragglerWatch:
-    """Polls the workers on threads, from when their leader has described the job.
+    """Polls the workers on threads, starting when their leader has described the job.
 
     Args:
-        advise: prints a line of the launcher, unless there has been one on the same subject.
+        advise: given a subject and a line, prints the line unless a line on that subject has been printed.
     """
 
     def __init__(
@@ -104,13 +104,13 @@ def own_times(
     for replies in polls:
         rows = [replies[rank].rows[-1] for rank in range(ranks) if rank in replies and replies[rank].rows]
         now = [row["computed"] for row in rows if row["computed"]]
-        if len(now) < ranks:  # one is starting, or lost
+        if len(now) < ranks:  # a rank is starting, or lost
             before = []
             continue
         progress = [(new[0] - old[0], new[1] - old[1]) for new, old in zip(now, before, strict=False)]
         if any(updates == 0 for updates, _ in progress):
             continue
         before = now
-        if progress and all(updates > 0 and seconds > 0 for updates, seconds in progress):  # else one has restarted
+        if progress and all(updates > 0 and seconds > 0 for updates, seconds in progress):  # else a rank restarted
             compute_s = [seconds / updates for updates, seconds in progress]
             yield compute_s, [slowest_loading([row.get("loading")]) for row in rows]

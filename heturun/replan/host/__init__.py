@@ -1,8 +1,8 @@
 """The service that runs on every host of a job under --replan.
 
-It has its own command, directory and environment, and builds an agent's start message from a checked `Assignment`. So
-hosts that were reached by ssh and hosts that have joined are alike.
+The service has its own command, directory and environment, and builds an agent's start message from a checked
+`Assignment`. So a host that was reached by ssh and a host that has joined by itself work in the same way.
 
-It dials only members, and launchers or joining hosts that have proved the key. With --relay, or on one host without
---listen, it listens on the loopback interface only.
+The service connects only to members, and to launchers or joining hosts that have proved that they have the key. With
+--relay, or on one host without --listen, it listens on the loopback interface only.
 """

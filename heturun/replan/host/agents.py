@@ -23,7 +23,7 @@ from pipeline.cluster.relay.protocol import CONTROL_SERVER
 from pipeline.cluster.secure import channel as wire
 from pipeline.core.extra_arguments import ATTEMPT, RELAY_GATEWAY
 
-EXIT_S = 2 * GRACE_S  # for an agent to end its processes by itself, once the launcher has gone
+EXIT_S = 2 * GRACE_S  # time for an agent to end its processes by itself, once the launcher has gone
 
 
 class Agents:
@@ -33,7 +33,7 @@ class Agents:
         self._config = config
         self._directory = directory
         self._network = network
-        self._running: dict[subprocess.Popen[bytes], int] = {}  # with their attempts
+        self._running: dict[subprocess.Popen[bytes], int] = {}  # attempt number of each agent
         self._lock = threading.Lock()
 
     def run(self, assignment: Assignment, channel: wire.Channel) -> None:
@@ -50,7 +50,7 @@ class Agents:
             env[ATTEMPT] = str(assignment.attempt)
         command = agent_command(address, assignment.ranks, assignment.incarnation, lost_s=assignment.lost_s)
         with self._lock:
-            agent = subprocess.Popen(  # it ties itself to this thread
+            agent = subprocess.Popen(  # the agent ties its lifetime to this thread
                 [*command, "--start-on-stdin"],
                 env=env,
                 stdin=subprocess.PIPE,
@@ -69,7 +69,7 @@ class Agents:
             del self._running[agent]
 
     def end(self, *, before: float, within_s: float = 0.0) -> None:
-        """Kill the agents of the attempts before `before`, and so their processes, unless they exit `within_s`."""
+        """Kill the agents of attempts before `before`, and so their processes, unless they exit within `within_s`."""
         with self._lock:
             agents = [agent for agent, attempt in self._running.items() if attempt < before]
         for agent in agents:

@@ -38,7 +38,7 @@ _LAYOUT_NAME = r"[\w+ -]{1,1000}"
 
 @dataclass(frozen=True, kw_only=True)
 class HostConfig:
-    """What a host runs, and what it offers; it never comes over the network.
+    """What a host runs, and what it offers. This config never comes over the network.
 
     Attributes:
         env: changes to the service's environment; None unsets a variable.
@@ -67,9 +67,9 @@ class JobShape:
     """The hosts and the layout of an attempt.
 
     Attributes:
-        hosts: the number of workers of each.
+        hosts: the number of workers on each host.
         seconds: the values of `SECONDS_VARIABLES`.
-        switches: those of `SWITCHES` that are on.
+        switches: the variables in `SWITCHES` that are on.
     """
 
     hosts: Mapping[str, int]
@@ -112,7 +112,7 @@ class JobShape:
         return JobShape(hosts=hosts, chief=chief, placement=placement, layout=layout, seconds=seconds, switches=on)
 
     def plan(self, config: HostConfig, host: str) -> ProcessPlan:
-        """Return the job's processes as `host` would run them all; that host also has the coordinator."""
+        """Return the job's plan, built from the config of `host` for all processes; `host` also has the coordinator."""
         nodes = [
             Node(host=peer, workers=workers, chief=peer == self.chief, interface=config.interface, tunnel=config.tunnel)
             for peer, workers in self.hosts.items()
@@ -130,8 +130,8 @@ class Assignment:
     """The ranks that one agent runs.
 
     Attributes:
-        host, address: the name and the IP address of its host in this attempt.
-        port, key: of the attempt's control server on the launcher's host; the key is in hexadecimal.
+        host, address: the name and the IP address of the agent's host in this attempt.
+        port, key: the port and the hexadecimal key of the attempt's control server on the launcher's host.
     """
 
     attempt: int
@@ -163,7 +163,7 @@ class Assignment:
         """Return what the agent runs. `directory` is the host's state directory.
 
         Raises:
-            UserError: the ranks are not this host's, or are more than it offers.
+            UserError: the ranks are not this host's, or are more than the host offers.
         """
         plan = self.shape.plan(config, self.host)
         workers = {process.rank for process in plan.on(self.host)}
@@ -181,19 +181,19 @@ class Assignment:
 
 
 def name(value: object, pattern: str = HOST_NAME) -> str:
-    """Return a name from another host; raise `ValueError` if it is anything else, such as a path."""
+    """Validate a name received from another host; raise `ValueError` if it is anything else, such as a path."""
     if not isinstance(value, str) or re.fullmatch(pattern, value) is None:
         raise ValueError(f"expected a name, found {value!r:.60}")
     return value
 
 
 def number(value: object, most: int = 2**62) -> int:
-    """Return a whole number from another host; raise `ValueError` unless it is from 0 to `most`."""
+    """Validate a whole number received from another host; raise `ValueError` unless it is from 0 to `most`."""
     if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value <= most:
         raise ValueError(f"expected a whole number from 0 to {most}, found {value!r:.60}")
     return value
 
 
 def ip_address(value: object) -> str:
-    """Return an IP address from another host; raise `ValueError` if it is anything else."""
+    """Validate an IP address received from another host; raise `ValueError` if it is anything else."""
     return str(ipaddress.ip_address(name(value)))

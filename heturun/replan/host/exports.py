@@ -3,11 +3,11 @@
     receiver ── which files? ──► the host whose worker has written them
              ── each file ─────►
 
-The receiver asks only for the names that it knows itself, checks that each file is safetensors or JSON, and publishes
-them once all have arrived.
+The receiver asks only for file names that it knows itself, checks that each file is safetensors or JSON, and moves the
+files into place once all have arrived.
 
-They are the weights at the end of training, whatever the script does afterwards, and take room for one more copy in the
-sender's state directory. An adapter's config names the base model as the sender's script did.
+The files hold the weights at the end of training, whatever the script does afterwards. They take the space of one more
+copy in the sender's state directory. An adapter's config names the base model as the sender's script did.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ LIST = "export list"
 READ = "export read"
 RECEIVE = "export receive"
 CHUNK_BYTES = 1 << 18
-MAX_JSON_BYTES = 100 << 20  # as safetensors allows for its header
+MAX_JSON_BYTES = 100 << 20  # the limit that safetensors sets for its header
 _STEM = "(adapter_model|model|diffusion_pytorch_model|pytorch_lora_weights)"
 WEIGHTS = re.compile(_STEM + r"(-[0-9]{5}-of-[0-9]{5})?\.safetensors")
 INDEX = re.compile(_STEM + r"\.safetensors\.index\.json")

@@ -1,6 +1,6 @@
 """The key file that admits hosts to a job: 32 random bytes in hexadecimal, alone or in an invitation.
 
-Each attempt has a further key, which travels over the connections that this one protects.
+Each attempt has a further key, which travels over the connections that the job's key protects.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from pipeline.errors import UserError
 
 KEY_BYTES = 32
 MAX_FILE_BYTES = 1 << 16
-INVITATION = re.compile(r"heturun-invite/(?P<address>[^/]{3,300})/(?P<key>[0-9a-fA-F]{64})")  # in `squeezed` text
+INVITATION = re.compile(r"heturun-invite/(?P<address>[^/]{3,300})/(?P<key>[0-9a-fA-F]{64})")  # matches `squeezed` text
 
 
 def write_key(path: Path, key: bytes) -> None:
@@ -25,7 +25,7 @@ def write_key(path: Path, key: bytes) -> None:
 
 
 def write_secret(path: Path, text: str, *, option: str) -> None:
-    """Write a file with mode 0600. It appears whole, so that a host may poll for it."""
+    """Write a file with mode 0600, atomically, so that a host may poll for it."""
     temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
     try:
         with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
@@ -34,7 +34,7 @@ def write_secret(path: Path, text: str, *, option: str) -> None:
             os.fsync(file.fileno())
         os.replace(temporary, path)
     except OSError as error:
-        with suppress(OSError):  # it was never created
+        with suppress(OSError):  # the temporary file may never have been created
             temporary.unlink()
         raise UserError(f"{option} {path}: cannot be written ({error.strerror}); give another path") from None
 
@@ -68,5 +68,5 @@ def read_secret(path: Path, *, option: str, remedy: str) -> str:
 
 
 def squeezed(text: str) -> str:
-    """Return text without what pasting may add: white space, invisible characters and the marks of a quotation."""
+    """Return text without what pasting may add: white space, invisible characters and the ">" of quoted email."""
     return "".join(character for character in text if character.isprintable() and character not in " >")

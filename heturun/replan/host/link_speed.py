@@ -1,6 +1,6 @@
 """Measure the link from another host's service, over an ordinary connection to it.
 
-Each time is the shortest of a few requests, so other load on the hosts hardly affects it.
+Each timing is the minimum over a few requests, so other load on the hosts hardly affects it.
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ from heturun.replan.host import requests
 from heturun.replan.host.assignment import number
 from pipeline.cluster.secure import channel as wire
 
-FILLER = "filler"  # the request for meaningless bytes
+FILLER = "filler"  # type of the request for filler bytes
 FRAME_BYTES = 64 << 10
-FRAMES = (1, 4, 16, 64)  # of ever longer answers
+FRAMES = (1, 4, 16, 64)  # frames per reply, tried in this order
 REPEATS = 3
-# An answer that takes their sum tells the bandwidth.
+# A reply that takes ENOUGH_S plus ENOUGH_ROUND_TRIPS round trips is long enough to measure the bandwidth.
 ENOUGH_S = 0.05
 ENOUGH_ROUND_TRIPS = 4
 

@@ -32,7 +32,7 @@ class HostNetwork:
 
     Attributes:
         gateway: None unless the launcher has --relay.
-        launcher_ip: where agents dial the control server without it.
+        launcher_ip: the address at which agents reach the control server without --relay.
     """
 
     def __init__(self, member_id: str, key: bytes, serve: Callable[[wire.Channel], None], *, local_only: bool) -> None:
@@ -44,7 +44,7 @@ class HostNetwork:
         self._port = 0
         self._roster_changed = threading.Condition()
         self._roster_number = 0
-        self._addresses: dict[str, str] = {}  # by id
+        self._addresses: dict[str, str] = {}  # service address of each host id
         self.gateway: Gateway | None = None
         self.launcher_ip = LOOPBACK
 
@@ -55,7 +55,7 @@ class HostNetwork:
     def obey(self, message: wire.ControlMessage, launcher: wire.Channel) -> None:
         """Act on one of `NETWORK_MESSAGES`, from this host's own connection to the launcher."""
         if message["type"] == "listen" and self.is_relayed and message["relay"] is not True:
-            launcher.send({"problem": KEEPS_RELAY})  # its owner counts on having no open port
+            launcher.send({"problem": KEEPS_RELAY})  # the host's owner counts on having no open port
         elif message["type"] == "listen":
             self.launcher_ip = ip_address(message["launcher_ip"])
             launcher.send({"port": self._listen(relay=message["relay"] is True)})
@@ -70,7 +70,7 @@ class HostNetwork:
             self.gateway.begin_attempt(attempt)
 
     def _listen(self, *, relay: bool) -> int:
-        """Return the service's port, which is opened only now: under --relay it is on the loopback interface."""
+        """Open the service's port if necessary, and return it. Under --relay it is on the loopback interface."""
         if self._pending is not None and relay == self.is_relayed:
             return self._port
         self.close()
@@ -97,7 +97,7 @@ class HostNetwork:
             self.gateway.detach()
 
     def peers(self, request: wire.ControlMessage) -> Peers:
-        """Return those of a request's "peers" that are on the roster."""
+        """Return the hosts in a request's "peers" that are on the roster."""
         needed = number(request.get("roster", 0))
         with self._roster_changed:
             # The request may have overtaken the roster that it refers to.
@@ -122,9 +122,9 @@ class HostNetwork:
 
 
 def machine_id() -> str:
-    """Return a name that the processes of one machine or container share. Behind NAT, addresses do not tell."""
+    """Return a name that the processes of one machine or container share. Behind NAT, addresses are ambiguous."""
     facts = [socket.gethostname()]
-    with suppress(OSError):  # a sandbox may hide them
+    with suppress(OSError):  # a sandbox may hide these files
         facts.append(Path("/proc/sys/kernel/random/boot_id").read_text())
         facts.append(os.readlink("/proc/self/ns/net"))
     return hashlib.sha256(" ".join(facts).encode()).hexdigest()[:16]

@@ -38,8 +38,8 @@ def probe(
     """Return the speed and the bytes of memory of each worker that the host offers.
 
     Args:
-        reference: "identity", as rank 0 has published it, and "shape", the `JobShape` of that attempt.
-        state_directory: that of a joining host.
+        reference: the job's "identity", as rank 0 has published it, and "shape", the `JobShape` of that attempt.
+        state_directory: the state directory of a joining host.
         relay: the job has --relay.
 
     Raises:

@@ -46,7 +46,7 @@ def call(address: str, key: bytes, message: wire.ControlMessage, *, timeout_s: f
 
 
 def serve(channel: wire.Channel, handlers: Mapping[str, Handler], check: Callable[[wire.ControlMessage], None]) -> None:
-    """Answer the requests of a connection until it ends; `check` may refuse each one by raising."""
+    """Answer the requests of a connection until it ends; `check` may refuse a request by raising."""
     with closing(channel), suppress(OSError):  # the caller has gone
         while (message := channel.receive()) is not None:
             try:

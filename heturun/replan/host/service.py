@@ -1,20 +1,20 @@
 """The resident service of a host: it dials the launcher, runs an agent for each attempt, and answers requests.
 
-    service ── hello ─────────────────────────► launcher       it lasts, and tells each that the other lives
+    service ── hello ─────────────────────────► launcher       stays open, so each end knows that the other is alive
             ◄─ listen: with or without relay ──
-            ◄─ probe, if it is new; refused ───
+            ◄─ probe (if new); refused ────────
             ◄─ roster; the relay's token ──────                see `network.py`
             ◄─ job: attempt and member list ───                stored on the host's disk
-            ◄─ status, if it has joined ───────                see `status.py`
+            ◄─ status (joined hosts only) ─────                see `status.py`
             ── leaving, after SIGTERM ────────►
             ── warning, about its disk ───────►
             ◄─ end ────────────────────────────
 
     the launcher and other hosts ── requests ──► its own port, with the same key
 
-When the launcher goes without an "end", the service dials the stored members in turn, since a new launcher may start on
-any of them; under --relay it knows only the launcher's address.
-It obeys only the highest attempt number that it has seen.
+If the launcher disappears without an "end", the service dials the stored members in turn, since a new launcher may
+start on any of them; under --relay it knows only the launcher's address.
+The service obeys only the launcher with the highest attempt number that it has seen.
 """
 
 from __future__ import annotations
@@ -55,12 +55,12 @@ from pipeline.cluster.standby.owner import Standby
 from pipeline.cluster.version_check import version_info
 from pipeline.errors import UserError
 
-WAIT_S = 600.0  # for a launcher
-LEAVE_S = 300.0  # from SIGTERM to the launcher's word that this host's snapshots are safe
+WAIT_S = 600.0  # default time to wait for a launcher
+LEAVE_S = 300.0  # time from SIGTERM for the launcher to confirm that this host's snapshots are safe
 DIAL_S = 2.0
 REDIAL_S = 0.5
-REMIND_S = 60.0  # between two lines about a launcher that does not answer
-RETRY_WRITE_S = 5.0  # for the job's record, while the disk is full
+REMIND_S = 60.0  # interval between messages about a launcher that does not answer
+RETRY_WRITE_S = 5.0  # interval between tries to write the job's record while the disk is full
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -68,7 +68,7 @@ class ServiceOptions:
     """How a service finds its launcher.
 
     Attributes:
-        wait_s: for a launcher, at the start and after losing one.
+        wait_s: how long to wait for a launcher, at the start and after losing one.
         waits_for_name: also wait while the launcher's host name is unknown, which is more often a typing error.
         starter: the name of the launcher that has started the service; "" for `heturun join`.
         local_only: listen on the loopback interface only.
@@ -98,8 +98,8 @@ class HostService:
     """One host's part in a job; `note` prints a line for the host's user.
 
     Attributes:
-        handlers: by the type of request. Each connection has a thread of its own.
-        status: what the launcher has last said of the job.
+        handlers: the handler of each type of request. Each connection has a thread of its own.
+        status: the job's status, as the launcher last sent it.
         export_problem: why `ServiceOptions.export` has not received the weights; None once it has.
     """
 
@@ -107,7 +107,7 @@ class HostService:
         self._options = options
         self._key = key
         self._note = note
-        self._warnings: SimpleQueue[str] = SimpleQueue()  # those that the launcher has not heard yet
+        self._warnings: SimpleQueue[str] = SimpleQueue()  # warnings not yet sent to the launcher
         root = None if options.root is None else Path(options.root)
         self._state = StateDirectory(key, root, run=options.run, warn=self._warn)
         self.directory = self._state.path
@@ -117,13 +117,13 @@ class HostService:
         self._standby = Standby({**os.environ, **config.env})
         self._config = replace(config, env={**config.env, **self._standby.variables})
         self._agents = Agents(self._config, self.directory, self._network)
-        self._events: EventQueue[Exit | int] = EventQueue()  # a number is a signal's
+        self._events: EventQueue[Exit | int] = EventQueue()  # an int is a signal number
         self._lock = threading.RLock()
         self._channel: wire.Channel | None = None
         self._called: str | None = None  # the address of a new launcher
         self._devices: list[list[float]] = []
         self._admitted = self._obeying = self._leaving = self._closed = False
-        self._name = config.name  # as the launcher calls this host
+        self._name = config.name  # the launcher's name for this host
         self.status = JobStatus(note)
         self.export_problem: str | None = "the job has offered none; only heturun.fit and Trainer do"
         self.handlers: dict[str, requests.Handler] = {
@@ -165,7 +165,7 @@ class HostService:
         self._standby.close()
         self._state.close(finished=end.finished)
         if channel is not None:
-            channel.close()  # last, since the launcher takes it to mean that all is done
+            channel.close()  # last, since the launcher takes the closed connection to mean that all is done
         return end
 
     def _wait(self) -> Exit:
@@ -187,7 +187,7 @@ class HostService:
                 self._leaving = True
                 deadline = time.monotonic() + LEAVE_S
                 self._note(f"{signal_name}: leaving the job after a snapshot")
-                with suppress(OSError):  # `_dial` notices
+                with suppress(OSError):  # `_dial` notices the broken connection
                     channel.send({"type": "leaving"})
         return Exit(128 + signal.SIGTERM, f"the launcher did not let this host go within {LEAVE_S:g} s")
 
@@ -388,7 +388,7 @@ class HostService:
             raise requests.Superseded(f"attempt {message['attempt']} is over: this host has seen {self.attempt}")
 
     def _reach(self, message: wire.ControlMessage, _: wire.Channel) -> wire.ControlMessage:
-        """Say whether this host reaches the service of a member or candidate."""
+        """Report whether this host can reach the service of a member or candidate."""
         try:
             with closing(self._network.connect(message)) as channel:
                 channel.set_timeout(requests.CONNECT_S)
@@ -415,10 +415,10 @@ class HostService:
         return {}
 
     def _receive_export(self, message: wire.ControlMessage, _: wire.Channel) -> wire.ControlMessage:
-        """Fetch the final weights from the member that has them. The reply has a problem that no retry would mend."""
+        """Fetch the final weights from the member that has them. No retry can fix a "problem" in the reply."""
         if self._options.export is None:
             raise ValueError("this host has not asked for the weights")
-        if self.export_problem is None:  # the launcher has not heard of it
+        if self.export_problem is None:  # already received, but the launcher has missed the reply
             return {}
         target = Path(self._options.export)
         attempt = number(message["attempt"])
@@ -439,14 +439,14 @@ class HostService:
         return {}
 
     def _redial(self, message: wire.ControlMessage, channel: wire.Channel) -> wire.ControlMessage:
-        """Turn to the launcher that makes this request, if its attempt number is higher than the present one's."""
+        """Switch to the launcher that makes this request, if its attempt number is higher than this host's."""
         if self._network.is_relayed:  # the request seems to come from this host itself
             raise OSError("under --relay a host dials only the address that it was given")
         with self._lock:
             if number(message["attempt"]) > self.attempt:
                 self._called = wire.join_address(channel.peer_address, number(message["port"], 65535))
                 if (current := self._channel) is not None and self._obeying:
-                    with suppress(OSError):  # that launcher is dead
+                    with suppress(OSError):  # the old launcher is dead
                         current.send({"type": "superseded"})
                     current.close()
         return {"id": self._id}
@@ -456,7 +456,7 @@ def main() -> int:
     """Run the service that a launcher starts on a host of its cluster file; its arguments come on stdin."""
     request = json.loads(sys.stdin.readline())
     config = HostConfig(**request["config"])
-    if "umask" in request:  # the launcher's, so that all hosts write alike into a shared directory
+    if "umask" in request:  # the launcher's umask, so that all hosts create shared files with the same modes
         os.umask(request["umask"])
     try:
         os.chdir(config.directory)

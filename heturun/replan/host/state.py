@@ -1,7 +1,7 @@
 """What a host keeps of a job, in a private directory that outlives its service and the launcher.
 
     ROOT/heturun.UID.DIGEST.HOSTNAME.1/     DIGEST stands for the key; a second service on this host has .2
-        lock         held while a service uses the directory; it names that process
+        lock         held while a service uses the directory; it contains that service's process id
         job.json     the `StoredJob`
         job.key      the key, for a launcher that continues the job
         key-file     on the launcher's host: a link to its --key-file
@@ -10,7 +10,7 @@
 
 HOSTNAME only keeps the new directories of hosts with a shared ROOT apart: snapshots belong to the service that has the
 lock. A directory with snapshots is deleted only when its own job finishes, when a later job with the same --checkpoint
-directory does (`start_rule.py`), or by `heturun jobs --delete`.
+directory finishes (`start_rule.py`), or by `heturun jobs --delete`.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ TEST_WRITE_BYTES = 1 << 16
 
 
 def state_roots(environment: Mapping[str, str]) -> list[Path]:
-    """Return where state directories are looked for. A new one goes into the first place that can hold it."""
+    """Return the places that are searched for state directories. A new one is created in the first usable place."""
     roots = []
     if environment.get("TMPDIR"):
         roots.append(Path(environment["TMPDIR"]))
@@ -74,7 +74,7 @@ class SavedState:
 
     Attributes:
         job: None if the host was never admitted, or the record is damaged.
-        snapshot: the newest of which it has a part.
+        snapshot: the newest snapshot of which the directory has a part.
     """
 
     path: Path
@@ -114,14 +114,14 @@ class SavedState:
         """Return whether a service runs in the directory."""
         try:
             lock = _lock(self.path)
-        except OSError:  # it has just been deleted, or no service can write there
+        except OSError:  # the directory has just been deleted, or no service can write there
             return False
         if lock is not None:
             lock.close()
         return lock is None
 
     def holder(self) -> str:
-        """Describe the process that uses the directory. That of a killed launcher waits unseen for a new one."""
+        """Describe the process that uses the directory. It may be a service that waits unseen for a new launcher."""
         with suppress(OSError):
             if process := (self.path / "lock").read_text():
                 return process
@@ -143,18 +143,18 @@ def saved_states(key: bytes | None = None, root: Path | None = None) -> list[Sav
     digest = "*" if key is None else key_digest(key)
     states = []
     for place in _roots(root):
-        with suppress(OSError):  # this user may not read it
+        with suppress(OSError):  # this user may not read that place
             paths = sorted(place.glob(f"heturun.{os.getuid()}.{digest}.*"))
             states += [SavedState.read(path) for path in paths if _is_private(path)]
     return states
 
 
 class StateDirectory:
-    """A service's directory, locked until `close`: the free one with the key's newest snapshot, else an empty one.
+    """A service's directory, locked until `close`: the free directory with the key's newest snapshot, or an empty one.
 
     Args:
-        root: a place that goes before those of `state_roots`.
-        run: the job that the service will work for, if that is known; the snapshots of others are then left alone.
+        root: a place that is tried before those of `state_roots`.
+        run: the job that the service will work for, if that is known; other jobs' snapshots are then left alone.
         warn: prints a line.
 
     Raises:
@@ -249,7 +249,7 @@ class StateDirectory:
         return None
 
     def close(self, *, finished: bool) -> None:
-        """Unlock the directory; delete it if the job has finished, or if it holds nothing to continue it from."""
+        """Unlock the directory; delete it if the job has finished, or if it holds nothing to continue the job from."""
         self._spared.close()
         has_needed_key = self.job is not None and self.job.is_linked and self.job.saved
         if not finished and (has_needed_key or newest_snapshot(self.path) is not None):
@@ -260,12 +260,12 @@ class StateDirectory:
             _remove(self.path, self._lock)
         if not finished or self.job is None:
             return
-        for state in saved_states(self._key, self.path.parent):  # of services that have left
+        for state in saved_states(self._key, self.path.parent):  # directories of services that have left
             is_of_directory = state.job is None or (
                 state.job.is_linked and state.job.directory in ("", self.job.directory)
             )
             if state.run == self.job.run or (self.job.is_linked and is_of_directory):
-                with suppress(OSError):  # its own service deletes it, or another one does
+                with suppress(OSError):  # on an error, a running service deletes the directory
                     state.delete()
         for preserved_key in self.path.parent.glob(f"heturun.{os.getuid()}.{self._digest}.*.key"):
             preserved_key.unlink(missing_ok=True)
@@ -281,7 +281,7 @@ def link_key_file(directory: Path, key_file: Path) -> None:
 def preserve_key(key: bytes, directory: Path) -> Path:
     """Return a key file that remains after the job has stopped.
 
-    A state directory without snapshots is deleted, so the key is then written beside it.
+    A state directory without snapshots is deleted, so the key is then written next to it.
     """
     if newest_snapshot(directory) is not None:
         return directory / KEY_FILE
@@ -294,7 +294,7 @@ def newest_snapshot(directory: Path) -> SnapshotId | None:
     """Return the newest snapshot of which a state directory has a part, even one that this version cannot read."""
     store = SnapshotStore(directory / SNAPSHOTS)
     for snapshot in sorted(store.snapshots(), reverse=True):
-        with suppress(FileNotFoundError):  # it has just become obsolete
+        with suppress(FileNotFoundError):  # the snapshot has just been deleted as obsolete
             if not snapshot.token.startswith(TRANSIENT) and any(store.folder(snapshot).glob("part-*.json")):
                 return snapshot
     return None
@@ -340,13 +340,13 @@ def _remove(path: Path, lock: IO[str]) -> None:
 def _is_private(path: Path) -> bool:
     try:
         status = path.lstat()
-    except FileNotFoundError:  # its service has just deleted it
+    except FileNotFoundError:  # the directory's service has just deleted it
         return False
     return stat.S_ISDIR(status.st_mode) and status.st_uid == os.getuid() and not status.st_mode & 0o077
 
 
 def _lock(path: Path) -> IO[str] | None:
-    """Return the locked file of a directory; None if another service has it, or other users may write there."""
+    """Lock a directory and return its lock file; None if another service has the lock, or the path is not private."""
     if not _is_private(path):
         return None
     file = (path / "lock").open("a")

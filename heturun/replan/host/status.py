@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from heturun.launch.supervisor.job_view import JobView
 
-FIRST_S = 10.0  # between two lines of progress; the interval doubles while nothing else changes
+FIRST_S = 10.0  # first interval between progress lines; it doubles while nothing else changes
 LONGEST_S = 120.0
 
 
@@ -20,16 +20,16 @@ class JobStatus:
         self._state = "waiting for the launcher"
         self._work = ""
         self._line = ""
-        self._trained_after: int | None = None  # the relaunches before the last attempt that made a step
+        self._trained_after: int | None = None  # relaunch count of the last attempt that made a step
         self._interval_s = FIRST_S
         self._due_at = 0.0
 
     def update(self, view: JobView, host: str, now: float) -> None:
-        """Take a view in which this host has the name `host`."""
+        """Store a view in which this host is named `host`, and print a line if one is due."""
         self._view = view
         if view.step is not None:
             self._trained_after = view.relaunches
-        elif view.workers and view.relaunches == self._trained_after:  # they are exiting
+        elif view.workers and view.relaunches == self._trained_after:  # the workers are exiting
             return
         work = next((f"this host: {member.work}" for member in view.hosts if member.name == host), "")
         progress = _progress(view)
@@ -48,7 +48,7 @@ class JobStatus:
         self._note("".join(filter(str.isprintable, line)))
 
     def set_state(self, state: str) -> None:
-        """Drop the view, since this host is no member for now."""
+        """Drop the view and show `state` instead, since this host is not currently a member."""
         self._view = None
         self._state = state
         self._work = ""

@@ -1,4 +1,4 @@
-"""The record of a job, from which a new launcher continues it. Every member has a copy, and one lies beside the key."""
+"""A job's record, from which a new launcher continues it. Every member has a copy; another is next to the key file."""
 
 from __future__ import annotations
 
@@ -22,21 +22,21 @@ class StoredJob:
     """What a new launcher needs to continue a job.
 
     Attributes:
-        run: a random name, which tells this job from another one with the same key.
+        run: a random name, which distinguishes this job from other jobs with the same key.
         started_at: when the job began, in seconds since the epoch.
-        saved: whether it has taken a snapshot, which a new launcher must wait for.
-        step: that of the newest one; 0 if it is unknown.
+        saved: whether the job has taken a snapshot, which a new launcher must wait for.
+        step: the step of the newest snapshot; 0 if unknown.
         attempt: the highest attempt number.
-        port: the launcher's.
+        port: the launcher's port.
         members: the address of each member's service; under --relay, its name.
         description: the relaunch loop's JSON values.
         reference: the model, data and options that a newcomer must have; see `heturun.replan.host.probe`.
-        version: that of the launcher under which `reference` was published.
-        is_linked: whether it has no key file, and is found through its --checkpoint directory (`start_rule.py`).
-        directory: its --checkpoint directory on the launcher's host, or "".
-        host: the launcher's host name; "" if it is unknown.
-        origin: the real path that its first command gave to --resume, or ""; None if it is unknown.
-        checkpoint: the name of the directory's newest checkpoint when the launcher began, or ""; None if it is unknown.
+        version: the version of the launcher under which `reference` was published.
+        is_linked: whether the job has no key file, and is found through its --checkpoint directory (`start_rule.py`).
+        directory: the job's --checkpoint directory on the launcher's host, or "".
+        host: the launcher's host name; "" if unknown.
+        origin: the real path that the job's first command gave to --resume, or ""; None if unknown.
+        checkpoint: the name of the directory's newest checkpoint when the launcher began, or ""; None if unknown.
         has_link: whether the directory has been given the link file that names the job.
     """
 
@@ -94,7 +94,7 @@ class StoredJob:
 
 
 class Claim(NamedTuple):
-    """A copy of a job's record, with what lies beside it.
+    """A copy of a job's record, with the key and the snapshots that were found with it.
 
     Attributes:
         digest: the digest of the job's key.
@@ -103,7 +103,7 @@ class Claim(NamedTuple):
         snapshot_step: the step of the newest such part.
         checkpoint_run: the run id that the snapshots share with the job's checkpoints; "" if it is unknown.
         is_in_use: whether a service runs in the state directory.
-        has_record: False if only a directory's link tells of the job.
+        has_record: False if the job is known only from a directory's link file.
     """
 
     digest: str
@@ -147,7 +147,7 @@ def job_name(digest: str, run: str) -> str:
 
 
 def job_to_continue(records: Iterable[StoredJob]) -> StoredJob | None:
-    """Return the newest record of the job that began last. Jobs that have saved go before those that have not."""
+    """Return the newest record of the job that began last. Jobs that have saved take precedence over the others."""
     records = list(records)
     saved_runs = {job.run for job in records if job.saved}
     records = [replace(job, saved=job.run in saved_runs) for job in records]
@@ -190,5 +190,5 @@ def remove_link(job: StoredJob) -> None:
     """Remove the file in a job's --checkpoint directory, if it still names this job."""
     link = read_link(Path(job.directory)) if job.directory else None
     if link is not None and link.run == job.run:
-        with suppress(OSError):  # a launcher that still finds it names the remedy
+        with suppress(OSError):  # a launcher that still finds the link names the remedy
             Path(job.directory, LINK_FILE).unlink()

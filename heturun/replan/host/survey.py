@@ -36,7 +36,7 @@ def local_claims(directory: str, key_digest: str, names: Collection[str]) -> lis
             job = replace(job, host=host)
         key = None
         if state.name in names or (has_path and job.host == host):
-            with suppress(UserError):  # another state directory may have it
+            with suppress(UserError):  # another state directory may have the key
                 key = read_key(state.path / KEY_FILE, remedy="")
         claim = Claim(
             state.digest,
@@ -73,5 +73,5 @@ def _run_of_snapshots(state: SavedState) -> str:
 def main() -> int:
     """Print the claims on one line; the arguments of `local_claims` come on stdin."""
     claims = local_claims(**json.loads(sys.stdin.readline()))
-    print(f"\n{json.dumps([claim.to_values() for claim in claims])}")  # a login script may print before it
+    print(f"\n{json.dumps([claim.to_values() for claim in claims])}")  # newline: a login script may print first
     return 0

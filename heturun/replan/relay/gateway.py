@@ -46,7 +46,7 @@ class Gateway:
         serve_launcher: as for `Uplink`.
 
     Attributes:
-        name: what a `GatewayClient` needs.
+        name: the name by which a `GatewayClient` finds this gateway.
     """
 
     def __init__(
@@ -57,7 +57,7 @@ class Gateway:
         self._key = key
         self._service_address = service_address
         self._serve_launcher = serve_launcher
-        self._addresses: dict[tuple[int, int], str] = {}  # by service and attempt
+        self._addresses: dict[tuple[int, int], str] = {}  # keyed by (service, attempt)
         self._service_numbers = count(HOST_SERVICE + 1)
         self._attempt = 0
         self._uplink: Uplink | None = None
@@ -81,7 +81,7 @@ class Gateway:
             self._uplink.close()
 
     def begin_attempt(self, attempt: int) -> None:
-        """Break the streams of earlier attempts, and refuse new ones."""
+        """Break the streams of earlier attempts, and refuse new streams for those attempts."""
         self._attempt = attempt
         if self._uplink is not None:
             self._uplink.streams.begin_attempt(attempt)

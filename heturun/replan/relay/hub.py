@@ -2,7 +2,7 @@
 
 The hub dials nobody. Each connection has proved the job's key, and its first message has a member's token:
 
-    ATTACH   the member's line: calls go down it, heartbeats come up
+    ATTACH   the member's line: a lasting connection that carries calls to the member, and heartbeats from it
     OPEN     a stream to a member's service in an attempt, or to the attempt's control server
     ANSWER   the other half of a stream, with the ticket of its call
 
@@ -38,7 +38,7 @@ ATTACH = "relay attach"
 OPEN = "relay open"
 ANSWER = "relay answer"
 REQUESTS = (ATTACH, OPEN, ANSWER)
-MAX_PENDING_CALLS = 64  # that one member has made
+MAX_PENDING_CALLS = 64  # most unanswered calls of one member
 
 
 @dataclass(eq=False)
@@ -62,15 +62,15 @@ class Hub:
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
-        self._members: dict[str, _Member] = {}  # by id
-        self._calls: dict[str, _Call] = {}  # by ticket, while the caller waits
+        self._members: dict[str, _Member] = {}  # keyed by member id
+        self._calls: dict[str, _Call] = {}  # keyed by ticket, while the caller waits
         self._attempt = 0
         self._serve_control: Callable[[socket.socket], None] | None = None
 
     # --- for the launcher
 
     def admit(self, member_id: str, on_lost: Callable[[], object]) -> str:
-        """Return a new member's token. `on_lost` is called if its line does not come, falls silent or ends."""
+        """Return a new member's token. `on_lost` is called if its line is never attached, falls silent or ends."""
         member = _Member(secrets.token_hex(32), on_lost)
         with self._changed:
             self.revoke(member_id)
@@ -79,7 +79,7 @@ class Hub:
         return member.token
 
     def revoke(self, member_id: str) -> None:
-        """Make a member's token worthless, and break its streams."""
+        """Invalidate a member's token, and break its streams."""
         with self._changed:
             member = self._members.pop(member_id, None)
             if member is not None:
@@ -88,7 +88,7 @@ class Hub:
                 self._changed.notify_all()
 
     def begin_attempt(self, attempt: int) -> None:
-        """Break the streams of earlier attempts, and refuse new ones."""
+        """Break the streams of earlier attempts, and refuse new streams for those attempts."""
         with self._changed:
             self._attempt = attempt
             self._serve_control = None
@@ -96,7 +96,7 @@ class Hub:
                 member.streams.begin_attempt(attempt)
 
     def set_control_server(self, serve: Callable[[socket.socket], None]) -> None:
-        """Pass this attempt's control connections to `serve`, which returns when one has ended."""
+        """Pass this attempt's control connections to `serve`, which returns when its connection has ended."""
         self._serve_control = serve
 
     def connect(self, member_id: str, *, timeout_s: float) -> Channel:
@@ -145,7 +145,7 @@ class Hub:
             self._changed.notify_all()
 
     def _watch(self, member: _Member) -> None:
-        """Follow a member's heartbeats. TCP cannot tell that it lives, since a proxy may be what maps the port."""
+        """Follow a member's heartbeats. TCP cannot show that the member is alive, since a proxy may map the port."""
         with self._changed:
             self._changed.wait_for(lambda: member.line is not None or member.has_left, OPEN_S)
         if member.line is not None:
@@ -195,7 +195,7 @@ class Hub:
             self._calls[ticket] = call
             self._changed.wait_for(lambda: called.line is not None or called.has_left, timeout_s)
         if called.line is not None:
-            with suppress(OSError):  # `_watch` notices
+            with suppress(OSError):  # `_watch` notices the broken line
                 called.line.send({**message, "ticket": ticket})
         with self._changed:
             self._changed.wait_for(lambda: call.answer is not None or called.has_left, deadline - time.monotonic())
