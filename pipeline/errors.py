@@ -10,7 +10,7 @@ from typing import TypeVar
 from typing_extensions import override
 
 T = TypeVar("T")
-# Characters, in an error message.
+# Limits for error messages, in characters.
 MAX_WORD_LENGTH = 300
 MAX_LINE_LENGTH = 1200
 
@@ -87,7 +87,7 @@ class UserError(ValueError):
 
     @cached_property
     def remedy(self) -> str:
-        """What the user can do about it; "" if the message does not say."""
+        """What the user can do about the problem; "" if the message does not say."""
         return str(self).partition("; ")[2]
 
     @override
@@ -96,7 +96,7 @@ class UserError(ValueError):
 
 
 class TrainingDiverged(UserError):
-    """The loss is no longer finite. A restart would not mend that, so the launcher makes none."""
+    """The loss is no longer finite. A restart would not fix that, so the launcher does not restart the job."""
 
 
 class DamagedSample(UserError):
@@ -114,7 +114,7 @@ class DamagedSample(UserError):
 
 
 def problem_of(error: BaseException) -> str:
-    """Return the message of any error; that of a `UserError` without its remedy."""
+    """Return the message of any error, without the remedy if it is a `UserError`."""
     return error.problem if isinstance(error, UserError) else str(error)
 
 
@@ -173,7 +173,7 @@ class Preempted(SystemExit):
     """The job has saved after the signal `number`, and this process exits with status 128 + `number`.
 
     Attributes:
-        whole_job: whether all pipelines stop; otherwise this one leaves an elastic job.
+        whole_job: whether all pipelines stop; otherwise only this pipeline leaves an elastic job.
     """
 
     def __init__(self, number: int, *, whole_job: bool) -> None:

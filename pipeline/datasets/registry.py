@@ -18,7 +18,7 @@ class DatasetEntry(RegistryEntry):
 CIFAR = "`--data DIR` with torchvision's `cifar-10-batches-py` or `cifar-100-python`"
 SYNTHETIC_HELP = "generated images or tokens, for benchmarks"
 
-DATASETS: Mapping[str, dict[str, DatasetEntry]] = {  # by kind of sample
+DATASETS: Mapping[str, dict[str, DatasetEntry]] = {  # kind of sample -> name -> entry
     "images": {
         "cifar10": DatasetEntry(entry_point="pipeline.datasets.vision.cifar:load_cifar10", help=CIFAR),
         "cifar100": DatasetEntry(entry_point="pipeline.datasets.vision.cifar:load_cifar100", help=CIFAR),

@@ -51,7 +51,7 @@ def _images(options: Options, part: int, size: int) -> Split:
 
 @dataclass(frozen=True, eq=False)
 class NoisyPatterns:
-    """Image i is the enlarged 4x4 pattern of class labels[i] plus as much noise: about mean 0, variance 1."""
+    """Image i is the enlarged 4x4 pattern of class labels[i] plus equally strong noise: about mean 0, variance 1."""
 
     labels: Tensor  # (size,)
     image_size: int
@@ -102,12 +102,12 @@ class CountingSequences:
 
     @property
     def max_predictions(self) -> int:
-        """The most masked tokens of a sequence: six standard deviations above their mean."""
+        """The maximum number of masked tokens in a sequence: six standard deviations above the mean."""
         mean = self.length * MASKED_SHARE
         return math.ceil(mean + 6 * math.sqrt(mean * (1 - MASKED_SHARE)))
 
     def draw(self, index: int) -> tuple[Tensor, Tensor, int, int]:
-        """(tokens (length,), masked (length,) bool, position of the first [SEP], next sentence label)."""
+        """Return (tokens (length,), masked (length,) bool, position of the first [SEP], next sentence label)."""
         tokens, masked, not_next = self.draw_batch([index])
         return tokens[0], masked[0], self.middle, int(not_next[0])
 
@@ -117,7 +117,7 @@ class CountingSequences:
         return self.length // 2
 
     def draw_batch(self, indices: Sequence[int]) -> tuple[Tensor, Tensor, Tensor]:
-        """(tokens (samples, length), masked (samples, length) bool, next sentence labels (samples,))."""
+        """Return (tokens (samples, length), masked (samples, length) bool, next sentence labels (samples,))."""
         words = self.vocab_size - FIRST_WORD
         first_and_jump = torch.empty(len(indices), 2, dtype=torch.int64)
         not_next = torch.empty(len(indices), dtype=torch.int64)
@@ -150,7 +150,7 @@ class _TokenSamples(BatchSamples):
 
 
 class TokenInputs(_TokenSamples):
-    """(input_ids, segment_ids, input_mask), each (length,) int64."""
+    """BERT's inputs: (input_ids, segment_ids, input_mask), each (length,) int64."""
 
     @override
     def together(self, keys: list[tuple[int, int]]) -> Batch:
@@ -161,7 +161,7 @@ class TokenInputs(_TokenSamples):
 
 
 class TokenTargets(_TokenSamples):
-    """(labels (length,) int64 with -1 where nothing is masked, next sentence label () int64)."""
+    """BERT's targets: (labels (length,) int64 with -1 where nothing is masked, next sentence label () int64)."""
 
     @override
     def together(self, keys: list[tuple[int, int]]) -> Batch:

@@ -36,7 +36,7 @@ class Chain:
 class RandomResizedCrop:
     """A random part of the image, of 8 to 100 % of its area and 3:4 to 4:3 in shape, resized to a square.
 
-    (Szegedy et al., Going Deeper with Convolutions, 2014.) Draws in the order of torchvision's class.
+    (Szegedy et al., Going Deeper with Convolutions, 2014.) Draws random numbers in the same order as torchvision.
     """
 
     size: int

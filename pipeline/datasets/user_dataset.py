@@ -41,18 +41,18 @@ from pipeline.loading.sampler import ENDLESS
 from pipeline.loading.seeding import TRAIN, VALIDATION, seeded_for_loading, seeded_for_sample
 from pipeline.loading.streams import StreamReader, is_stream, validation_samples
 
-VALIDATION_KEYS = ("val", "validation", "valid", "test")  # of a dict of data sets, in the order of preference
-STREAM_LABELS = 10_000  # are read to count the classes of a stream without a length
+VALIDATION_KEYS = ("val", "validation", "valid", "test")  # keys in a dict of data sets, in order of preference
+STREAM_LABELS = 10_000  # number of labels that are read to count the classes of a stream without a length
 
 
 def load_user_dataset(given: str, options: Options, loaders: LoaderOptions | None = None) -> Splits:
     """Call FILE.py:NAME with the fields of `options` that it asks for (or `options` itself), and return its data.
 
     Raises:
-        UserError: there is no such function, it returns something else, or its labels are not repeatable.
+        UserError: there is no such function, it returns no data set, or its labels are not repeatable.
     """
     offered = {field.name: getattr(options, field.name) for field in dataclasses.fields(options)}
-    with seeded_for_loading(options.seed):  # the file's top level may draw, too
+    with seeded_for_loading(options.seed):  # the file's top-level code may draw random numbers too
         returned = load_plugin(given, option="--dataset", offered={**offered, "options": options})()
     split_of = partial(_split, given, seed=options.seed, loaders=loaders or IN_PROCESS)
     if isinstance(returned, Splits):
@@ -68,13 +68,13 @@ def load_user_dataset(given: str, options: Options, loaders: LoaderOptions | Non
             options.warn(f"--dataset {given}: the validation set is empty; training goes on without validation")
         else:
             second = split_of(held_out, split=VALIDATION)
-    if first.num_classes is not None and second is not None:  # a rare class may be in one of them only
+    if first.num_classes is not None and second is not None:  # a rare class may be in only one split
         first = dataclasses.replace(first, num_classes=max(first.num_classes, second.num_classes or 0))
     return Splits(first, second)
 
 
 def _train_and_validation(plugin: str, returned: Any, warn: Callable[[str], None]) -> tuple[Any, Any]:
-    """Tell a data set from a tuple, list (as `random_split` returns) or dict of data sets."""
+    """Return (train, validation or None) from a data set, or a tuple, list (`random_split`) or dict of data sets."""
     if isinstance(returned, Mapping) and "train" in returned:
         key = next((key for key in VALIDATION_KEYS if key in returned), None)
         unused = [repr(name) for name in returned if name not in ("train", key)]
@@ -96,7 +96,7 @@ def _train_and_validation(plugin: str, returned: Any, warn: Callable[[str], None
 
 
 def _is_dataset(value: Any) -> bool:
-    """Whether this is a data set, and not a sample or a part of one."""
+    """Whether `value` is a data set, and not a sample or a part of a sample."""
     if isinstance(value, tuple | list):  # a list of samples, unless it is one sample
         is_sample = len(value) == 2 and all(isinstance(part, Tensor) for part in as_tuple(value[0]))
         return not is_sample and all(isinstance(item, tuple | list | Mapping) for item in value)
@@ -154,7 +154,7 @@ def _check_first_sample(plugin: str, data: Any, seed: int, split: int) -> None:
 
 
 def _check_labels_repeat(plugin: str, reader: PairReader) -> None:
-    """Refuse labels that depend on a generator which cannot be seeded from here: two reads would disagree on them."""
+    """Refuse labels that depend on a random generator which heturun cannot seed: two reads would disagree on them."""
     size = len(reader)
     for index in range(0, size, math.ceil(size / REPEATED_SAMPLES)):
         first = [label.clone() for label in reader.read(index)[1]]
@@ -168,14 +168,14 @@ def _check_labels_repeat(plugin: str, reader: PairReader) -> None:
 
 
 def _declared_classes(data: Any) -> int | None:
-    """Return the length of `classes`, as torchvision's data sets have it."""
+    """Return the length of the attribute `classes`, which torchvision's data sets have; None without it."""
     return None if getattr(data, "classes", None) is None else len(data.classes)
 
 
 def _classes_behind(data: Any) -> int | None:
     """Return the number of classes that the data sets behind a Subset or ConcatDataset declare.
 
-    Subclasses of these two may map labels to others, so they are not looked into.
+    Subclasses of Subset and ConcatDataset may remap the labels, so they are not unwrapped.
     """
     if type(data) is Subset:
         return _classes_behind(data.dataset)

@@ -19,7 +19,7 @@ from pipeline.models.replay.units import named_state
 ADAPTER_CONFIG = "adapter_config.json"
 ADAPTER_FILE = "adapter_model.safetensors"
 DIFFUSERS_LORA_FILE = "pytorch_lora_weights.safetensors"
-PEFT_PREFIX = "base_model.model."  # of the names in a `PeftModel`
+PEFT_PREFIX = "base_model.model."  # prefix of the tensor names in a `PeftModel`
 
 
 class LoraFile(NamedTuple):
@@ -27,7 +27,7 @@ class LoraFile(NamedTuple):
 
     Attributes:
         names: a name in the file -> that tensor's name in the model.
-        metadata: has the `LoraConfig`, without which diffusers takes alpha to equal the rank.
+        metadata: contains the `LoraConfig`, without which diffusers takes alpha to equal the rank.
     """
 
     names: dict[str, str]
@@ -62,10 +62,10 @@ def adapter_folder(adapter: str) -> Path:
 
 
 def adapter_names(model: Any, adapter: str) -> dict[str, str]:
-    """Return the name under which peft saves each tensor of an adapter -> its name in the model. It needs no values.
+    """Return the name under which peft saves each adapter tensor -> its name in the model. Reads no tensor values.
 
     Raises:
-        UserError: peft saves something else than the model's tensors.
+        UserError: peft saves computed values instead of the model's own tensors.
     """
     from peft import get_peft_model_state_dict
 
@@ -87,7 +87,7 @@ def diffusers_lora_files(model: Any) -> dict[str, LoraFile]:
     if not is_diffusers_model(base) or any(config.peft_type != "LORA" for config in configs.values()):
         return {}
 
-    # A pipeline gives each of its components the entries that start with that component's name.
+    # A diffusers pipeline gives each of its components the entries that start with that component's name.
     is_unet = any("UNet" in kind.__name__ for kind in type(base).__mro__)
     component = "unet" if is_unet else "transformer"
     files = {}
@@ -106,5 +106,5 @@ def diffusers_lora_files(model: Any) -> dict[str, LoraFile]:
 
 
 def trains_only(model: Any, names: Collection[str]) -> bool:
-    """Whether all of a model's trained parameters are among those with these names."""
+    """Whether `names` includes all of a model's trained parameters."""
     return all(name in names for name, weight in model.named_parameters() if weight.requires_grad)

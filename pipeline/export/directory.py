@@ -43,12 +43,12 @@ def is_exported_file(path: Path) -> bool:
 def replace_export(source: Path, target: Path, *, init: str | None = None) -> None:
     """Move each file of `source` into `target` atomically, and then remove what is left of an earlier export.
 
-    A model stays if it is the base of the new adapter: named in its config, or by `init`.
+    A model in `target` is kept if it is the new adapter's base, as named in the adapter's config or by `init`.
     """
     adapter_config = source / ADAPTER_CONFIG
     named_base = _read_json(adapter_config).get("base_model_name_or_path")
     is_base = adapter_config.exists() and (is_same_path(named_base, target) or is_same_path(init, target))
-    if any(source.rglob(DIFFUSERS_LORA_FILE)):  # it names no base, and no loader takes a model for it
+    if any(source.rglob(DIFFUSERS_LORA_FILE)):  # such a LoRA names no base, and no loader mistakes a model for it
         is_base = True
     old_files = _adapter_files(target)
     if not is_base:

@@ -28,9 +28,9 @@ from pipeline.train.loop.worker import Worker
 from pipeline.train.saving.gather import empty_on_host, gather_weights, run_on_main_pipeline
 from pipeline.unchanged.trainer_program import is_trainer_program
 
-Weights = dict[str, Tensor]  # by name in the whole model; a tied weight under one of its names
-IS_NONE = "._is_none"  # follows the name of a buffer that is None, in an entry of `Weights` without a meaningful value
-ORIGIN = "._origin"  # follows the name of a frozen weight, in an entry that has its `Origin` in place of its value
+Weights = dict[str, Tensor]  # name in the whole model -> tensor; a tied weight appears under one of its names
+IS_NONE = "._is_none"  # name suffix that marks a buffer as None in `Weights`; the entry's value is meaningless
+ORIGIN = "._origin"  # name suffix of a frozen weight whose entry has its `Origin` in place of its value
 
 
 def stage_weights(stage: Stage, *, copy: bool = True) -> Weights:
@@ -44,7 +44,7 @@ def stage_weights(stage: Stage, *, copy: bool = True) -> Weights:
 
 
 def _copied(weights: Weights, stage: Stage) -> Weights:
-    """Copy a stage's weights to the CPU, except the frozen parameters that are there."""
+    """Copy a stage's weights to the CPU; frozen parameters that are already on the CPU are not copied."""
     frozen = flattened(stage.weights.frozen)
     return {
         name: tensor.to("cpu", copy=name not in frozen, memory_format=torch.contiguous_format)
@@ -58,7 +58,7 @@ def collect_weights(
     """Return the whole model's weights on the main rank, and None on the others. All ranks call it, at a sync point.
 
     Args:
-        local_weights: its `stage_weights`, which may be live: the main rank copies them, the others only send them.
+        local_weights: this rank's `stage_weights`, possibly live: the main rank copies them, the others only send them.
         on_disk: keep what is received in a temporary file, for a model that may not fit into memory.
         model: if its export is an adapter, the frozen weights that `init` has are not sent; see `LeftOutWeights`.
     """
@@ -73,7 +73,7 @@ def collect_weights(
 
     def gather_on(receiver: int) -> Weights:
         arrivals = gather_weights(local_weights, world, wants=lambda _: world.stage == receiver, allocate=allocate)
-        if is_trainer_program():  # in which no rank holds a whole model
+        if is_trainer_program():  # in such a program no rank holds a whole model
             return {name: host_store().map_or_keep(tensor) for name, tensor in arrivals}
         return dict(arrivals)
 
@@ -86,7 +86,8 @@ def collect_weights(
 def _empty_on_disk(shape: Sequence[int], dtype: torch.dtype) -> Tensor:
     size = math.prod(shape)
     if size:
-        with suppress(OSError), tempfile.NamedTemporaryFile(prefix="heturun-weights-") as file:  # else in memory
+        # on failure, fall back to memory
+        with suppress(OSError), tempfile.NamedTemporaryFile(prefix="heturun-weights-") as file:
             os.posix_fallocate(file.fileno(), 0, size * dtype.itemsize)  # a full disk fails here, not with SIGBUS
             return torch.from_file(file.name, shared=True, size=size, dtype=dtype).view(shape)
     return empty_on_host(shape, dtype)
@@ -96,7 +97,7 @@ class LeftOutWeights:
     """The frozen weights that `collect_weights` has not gathered, which are read from their source when needed.
 
     Args:
-        init: this host's, which under --replan replaces the sources, since those may be other hosts' paths.
+        init: this host's --init. Under --replan it replaces the recorded sources, which may be other hosts' paths.
     """
 
     def __init__(self, weights: Mapping[str, Tensor], init: str | None = None) -> None:
@@ -122,12 +123,12 @@ class LeftOutWeights:
         return entries
 
     def part_of_adapters(self, model: Any) -> list[str]:
-        """Return the names of those that peft saves with the adapters, as it may the embeddings."""
+        """Return the names of the left-out weights that peft saves with the adapters, such as the embeddings."""
         from peft import get_peft_model_state_dict
 
         tensors = dict(named_state(model))
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # saving gives them again
+            warnings.simplefilter("ignore")  # saving issues the same warnings again
             saved = {
                 name for adapter in model.peft_config for name in get_peft_model_state_dict(model, adapter_name=adapter)
             }
@@ -146,7 +147,7 @@ def values_by_id(model: nn.Module, weights: Mapping[str, Tensor]) -> dict[int, T
 
 
 def with_wrappers(model: object, weights: Mapping[str, Any]) -> dict[str, Any]:
-    """Return `weights` with the model's tensor subclasses whole again, as its state dict has them."""
+    """Return `weights` with the model's tensor subclasses reassembled from their parts, as in its state dict."""
     whole = dict(weights)
     if not isinstance(model, nn.Module):
         return whole
@@ -162,7 +163,7 @@ def with_wrappers(model: object, weights: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def put_weights(model: nn.Module, weights: Mapping[str, Tensor]) -> None:
-    """Make these values the model's. Parameters share their memory; buffers, which a forward may change, do not."""
+    """Assign `weights` to the model. Parameters share their memory; buffers, which a forward may change, are copied."""
     values = values_by_id(model, weights)
     for _, tensor in named_state(model):
         value = values.pop(id(tensor), None)
@@ -172,7 +173,7 @@ def put_weights(model: nn.Module, weights: Mapping[str, Tensor]) -> None:
 
 
 def copy_weights(model: nn.Module, weights: Mapping[str, Tensor]) -> None:
-    """Copy these values into the memory of the model's tensors, except those that are on another stage."""
+    """Copy `weights` into the memory of the model's tensors, except the tensors that are on another stage."""
     values = values_by_id(model, weights)
     for _, tensor in named_state(model):
         value = values.pop(id(tensor), None)
@@ -191,5 +192,5 @@ def put_missing_state(model: nn.Module, weights: Mapping[str, Tensor]) -> None:
 
 
 def like(tensor: Tensor, value: Tensor) -> Tensor:
-    """Return `value` as a parameter of the same class if `tensor` is one."""
+    """Return `value`, as a parameter of the same class if `tensor` is a parameter."""
     return parameter_like(tensor, value) if isinstance(tensor, nn.Parameter) else value

@@ -2,11 +2,11 @@
 
 transformers     a `save_pretrained` directory with the config, and the tokenizer or processor
 peft             a directory with the adapter alone
-diffusers        a `save_pretrained` directory, or with a LoRA one for `load_lora_weights`
+diffusers        a `save_pretrained` directory, or for a LoRA a directory for `load_lora_weights`
 anything else    one safetensors file that `load_state_dict` takes strictly; also for any path that ends in .safetensors
 
 Without a diffusers pipeline, `model.load_lora_adapter(path, use_safetensors=True)` loads such a LoRA; a U-Net also
-needs `prefix="unet"`. A diffusers model that trains other weights beside its LoRA is written whole.
+needs `prefix="unet"`. A diffusers model that trains other weights besides its LoRA is written whole.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ logger = get_logger(__name__)
 WEIGHTS_FILE = "model.safetensors"
 
 
-_FILES = {"config": "config.json", "generation_config": "generation_config.json"}  # by the model's attribute
+_FILES = {"config": "config.json", "generation_config": "generation_config.json"}  # the model's attribute -> file name
 
 
 def export_model(
@@ -93,7 +93,7 @@ def export_model(
     unchecked_ids = {id(layer.weight) for _, layer in quantised_layers(trained)}  # packed bits may look like NaN
     is_adapter = not is_file and exports_adapters_alone(source)
     is_plain_directory = not (is_file or is_adapter or hasattr(source, "hf_quantizer"))
-    if is_plain_directory:  # its config has no quantisation
+    if is_plain_directory:  # the exported config declares no quantisation
         trained = with_tensors(trained, dequantised)
     if is_adapter:  # an adapter does not need the base model's weights
         unchecked_ids |= {id(weight) for weight in trained.parameters() if not weight.requires_grad}
@@ -106,14 +106,14 @@ def export_model(
 
 
 def export_path(path: object) -> Path:
-    """Return the path that `export` was given; raise `UserError` if it is none."""
+    """Return the path that `export` was given; raise `UserError` if it is not a path."""
     if not isinstance(path, str | os.PathLike):
         raise UserError(f"export was given a {type(path).__name__}; expected a path")
     return Path(path).expanduser()
 
 
 def report_no_processing_class(model: nn.Module, target: Path) -> None:
-    """Log that a directory gets no tokenizer, unless the model is diffusers', whose pipeline has that."""
+    """Log that a directory gets no tokenizer, except for a diffusers model, whose pipeline holds the tokenizer."""
     if not is_diffusers_model(base_model_of(model)):
         logger.info(f"{target} gets no tokenizer or processor; to include one, give processing_class=")
 
@@ -137,7 +137,7 @@ def whole_model(model: nn.Module | LayeredModel, weights: Mapping[str, Any]) -> 
     weights |= {name: weights[name].clone() for name in shared_names}
     twin = _twins(source, weights)
     try:
-        whole = copy_modules(source, twin)  # which also binds the methods that attributes hold to the copy
+        whole = copy_modules(source, twin)  # also rebinds to the copy the methods that attributes hold
     except UserError:
         whole = with_tensors(source, twin)
     put_missing_state(whole, weights)
@@ -207,7 +207,7 @@ def _save_pretrained(model: nn.Module, target: Path, directory: Path) -> None:
 
 
 def _drop_methods_of_original(model: nn.Module) -> None:
-    """Let a shallow copy use its class's `save_pretrained`, if its own attribute binds that to the original."""
+    """Let a shallow copy use its class's `save_pretrained`, if an instance attribute binds it to the original model."""
     attribute = vars(model).get("save_pretrained")
     of_class = getattr(type(model), "save_pretrained", None)
     if attribute is None or of_class is None:
@@ -219,7 +219,7 @@ def _drop_methods_of_original(model: nn.Module) -> None:
 
 def saving_on_this_rank(model: nn.Module) -> AbstractContextManager[None]:
     """Return a context in which transformers writes a model's files on any rank of a process group."""
-    if not hasattr(type(model), "should_save_on_this_rank"):  # earlier versions do so anyway
+    if not hasattr(type(model), "should_save_on_this_rank"):  # earlier versions of transformers write on any rank
         return nullcontext()
     return patches.SAVING_RANK.applied(model, should_save_on_this_rank=bool)
 
@@ -236,7 +236,7 @@ def _pack_extra_state(model: nn.Module, state: dict[str, Any], prefix: str, meta
 
 
 def _finite(weights: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
-    """Return `weights`; raise `UserError` if one has no value or contains NaN."""
+    """Return `weights`; raise `UserError` if a tensor has no value or contains NaN."""
     for name, tensor in weights.items():
         if tensor.is_meta:
             raise UserError(f"{name} has no value, so nothing was exported; give init= a file that holds it")
@@ -302,7 +302,7 @@ def write_directory(
 
 
 def _follow_umask(directory: Path) -> None:
-    """Give the weights in a new directory a new file's permissions; safetensors 0.8 lets only their owner read them."""
+    """Give the weight files in a new directory the umask's permissions; safetensors 0.8 lets only the owner read."""
     usual_mode = directory.stat().st_mode & 0o666
     for file in directory.rglob("*.safetensors"):
         if file.is_file() and not file.is_symlink():
@@ -313,7 +313,7 @@ def _follow_umask(directory: Path) -> None:
 def tolerate_bad_configs(model: nn.Module) -> None:
     """Make the model's configs warn, rather than raise, if they are invalid when saved.
 
-    The model gets copies of them, since saving changes a config.
+    The model gets copies of its configs, since saving changes a config.
     """
     for name in _FILES:
         if hasattr(vars(model).get(name), "to_json_file"):
@@ -341,7 +341,7 @@ def _save_unchecked(config: Any, name: str, directory: str) -> bool:
     path = Path(directory, _FILES[name])
     try:
         _serialisable(config).to_json_file(path)
-        if name == "generation_config":  # a model loads without one, but not with one that is refused
+        if name == "generation_config":  # a model loads without this file, but not with an invalid one
             type(config).from_pretrained(directory)
     except Exception:
         path.unlink(missing_ok=True)

@@ -32,10 +32,10 @@ from pipeline.stage.weight_average import AVERAGE
 
 
 def export_checkpoint(checkpoint: Path, target: Path, init: str | None = None) -> str:
-    """Export a checkpoint, or the newest in a directory, and return a line that says what was written.
+    """Export a checkpoint, or the newest checkpoint in a directory, and return a line that says what was written.
 
     Args:
-        init: where the frozen weights are that it leaves out, if they have moved. An adapter needs none of them.
+        init: the new location of the frozen weights that the checkpoint leaves out. An adapter does not need them.
 
     Raises:
         UserError: there is no intact checkpoint, or the target cannot be written.
@@ -58,7 +58,7 @@ def export_checkpoint(checkpoint: Path, target: Path, init: str | None = None) -
     message = f"exported {what} {values['step']} to {target}"
     if target.suffix == ".safetensors":
         write_file(read(all_names), target, metadata)
-        if values.get("config"):  # BERT's
+        if values.get("config"):  # only BERT's checkpoints have this config
             message += write_config_and_tokenizer(values["config"], files, target)
         return message
     stored_layout = files.pop(LAYOUT_FILE, None)
@@ -79,13 +79,13 @@ def export_checkpoint(checkpoint: Path, target: Path, init: str | None = None) -
 
 
 def merge_stored(path: Path, target: Path, init: str | None = None) -> str:
-    """Export a checkpoint, or an adapter that peft has saved, as a merged model; return a line about it.
+    """Export a checkpoint, or an adapter that peft has saved, as a merged model; return a summary line.
 
     Args:
         init: the base model, if it is not where the checkpoint or the adapter says.
 
     Raises:
-        UserError: there is no adapter, it cannot be merged, or the target cannot be written.
+        UserError: there is no adapter, the adapter cannot be merged, or the target cannot be written.
     """
     folder = _find_checkpoint(path)
     if folder is None and not (path / ADAPTER_CONFIG).is_file():
@@ -126,7 +126,7 @@ def _check_target(target: Path) -> None:
 
 
 def _with_averages(source: Source, averages: Mapping[str, Tensor]) -> Source:
-    """Return the weights of `source` with those of --model-ema in their place, in the weights' dtypes."""
+    """Return `source` with the averages of --model-ema in place of its weights, cast to the weights' dtypes."""
 
     def read(name: str) -> Tensor:
         weight = source.read(name)
@@ -158,7 +158,7 @@ def stored_files(directory: Path) -> dict[str, bytes]:
 
 
 def _read(source: Source, ties: Mapping[str, str], names: Mapping[str, str]) -> dict[str, Tensor]:
-    """Return name in a file -> tensor, for `names` and for the scales of those that are quantised."""
+    """Return name in a file -> tensor, for `names` and for the scales of the quantised weights among them."""
     stored_names: dict[str, str] = {}
     for key, name in names.items():
         stored_names[key] = ties.get(name, name)

@@ -1,4 +1,4 @@
-"""What a model's directory has beside its weights: configs, the tokenizer, and the names of the weights in its files.
+"""The files of a model's directory other than its weights: configs, the tokenizer, and the weights' names in each file.
 
 Checkpoints hold these files too, so that `heturun export` needs neither the script nor the model's class.
 """
@@ -44,7 +44,7 @@ logger = get_logger(__name__)
 
 DIFFUSERS_WEIGHTS_FILE = "diffusion_pytorch_model.safetensors"
 
-# These are in a checkpoint only.
+# Only checkpoints have these files, not exports.
 LAYOUT_FILE = "layout.json"
 METADATA_FILE = "layout_metadata.json"  # a file of weights -> its safetensors metadata, if it has its own
 MERGE_FOLDER = "for_merging"  # the configs of the base model and of its adapters
@@ -56,7 +56,7 @@ class ModelFiles:
     """The files of one model.
 
     Attributes:
-        processing_class: its tokenizer or processor; None if there is none yet, and False if none is wanted.
+        processing_class: the model's tokenizer or processor; None if there is none yet, and False if none is wanted.
     """
 
     def __init__(self, model: object, processing_class: Any = None) -> None:
@@ -127,7 +127,7 @@ def _is_peft(model: Any) -> bool:
 
 
 def learns_prompts(model: Any) -> bool:
-    """Whether peft saves the output of a model's prompt encoder, in place of its weights."""
+    """Whether peft saves the output of a model's prompt encoder, in place of the encoder's weights."""
     return _is_peft(model) and any(config.is_prompt_learning for config in model.peft_config.values())
 
 
@@ -142,7 +142,7 @@ def _has_added_adapter(model: Any) -> bool:
 
 
 def _describe_export(model: Any, directory: Path) -> None:
-    """Write the configs of a model's export, and which weights its other files have."""
+    """Write the configs of a model's export, and the layout that lists the weights in each of its weight files."""
     lora_files = diffusers_lora_files(model)
     if _is_peft(model):
         for adapter, config in model.peft_config.items():
@@ -152,7 +152,7 @@ def _describe_export(model: Any, directory: Path) -> None:
         _write_adapter_config(model, config, directory)
     elif not lora_files:
         write_model_configs(model, directory)
-    if learns_prompts(model):  # its adapter holds none of its weights
+    if learns_prompts(model):  # such an adapter holds none of the model's weights
         return
 
     layout = layout_of(model) | {path: file.names for path, file in lora_files.items()}
@@ -169,7 +169,7 @@ def _write_merge_configs(model: Any, directory: Path) -> None:
         write_model_configs(base, directory)
     for adapter, config in model.peft_config.items():
         config = copy.copy(config)
-        if hasattr(config, "fan_in_fan_out"):  # peft leaves it as the last layer needed it
+        if hasattr(config, "fan_in_fan_out"):  # peft leaves this flag as the last adapted layer needed it
             config.fan_in_fan_out = any(vars(module).get("fan_in_fan_out") for module in model.modules())
         _write_adapter_config(model, config, directory / adapter_folder(adapter))
 
@@ -199,7 +199,7 @@ def write_model_configs(model: Any, directory: Path) -> None:
 
 
 def _adapter_layout(model: Any) -> Layout:
-    """Return the layout of a model whose export is its adapters alone, and nothing for any other."""
+    """Return the layout of a model whose export is its adapters alone; empty for any other model."""
     if _is_peft(model):
         return {str(adapter_folder(name) / ADAPTER_FILE): adapter_names(model, name) for name in model.peft_config}
     if _has_added_adapter(model):
@@ -216,7 +216,7 @@ def _holds_adapters(path: Path, model: Any) -> bool:
 
 
 def layout_of(model: Any) -> Layout:
-    """Return where the model's library looks for each weight. It needs no values, so any stage can call it."""
+    """Return where the model's library looks for each weight. Reads no tensor values, so any stage can call it."""
     adapter_layout = _adapter_layout(model)
     if adapter_layout:
         return adapter_layout
@@ -244,7 +244,7 @@ def without_base_matrices(model: Any, weights: Mapping[str, Tensor]) -> dict[str
 
     # Whether peft saves the embeddings may depend on an answer of the hub, which need not be the same on all ranks.
     for method in ("get_input_embeddings", "get_output_embeddings"):
-        with suppress(AttributeError, NotImplementedError):  # the model has none
+        with suppress(AttributeError, NotImplementedError):  # the model has no such embeddings
             saved_ids.update(map(id, getattr(model, method)().parameters()))
 
     ignored = set()
@@ -259,7 +259,7 @@ def load_exported(model: nn.Module, path: Path) -> None:
     """Copy the weights of an export into this rank's tensors. A model that `learns_prompts` needs a checkpoint.
 
     Raises:
-        UserError: the export lacks a trained weight, or has another shape for one. Nothing is changed then.
+        UserError: the export lacks a trained weight, or has it in another shape. Nothing is changed then.
     """
     state = dict(named_state(model))
     readers: dict[int, Callable[[], Tensor]] = {}

@@ -45,7 +45,7 @@ def cut(
 
     Args:
         example: a small batch: a dict of tensors, (input, label), or whatever `loss` takes.
-        loss: (model, batch) -> a scalar mean, or (that, {name: mean}). By default `model(**batch).loss` for a dict,
+        loss: (model, batch) -> a scalar mean, or (mean, {name: mean}). By default `model(**batch).loss` for a dict,
             and the cross-entropy for (input, label).
         check: on rank 0, compare the cut model with the whole one.
         init: initial weights, as a hub name, a directory or a file. The model may then be on the meta device: each rank
@@ -80,7 +80,7 @@ def cut_for_run(
     check: bool,
     stored: Stored | None = None,
 ) -> replay.CutModel:
-    """Return the model as the blocks of this run: one, unless it has several stages or measures them.
+    """Return the model as this run's blocks: a single block, unless the run has several stages or measures blocks.
 
     Args:
         stored: the result of `prepare_for_trials`. The blocks read it themselves; the worker must not load it again.
@@ -112,7 +112,7 @@ def prepare_for_trials(model: nn.Module, settings: Settings) -> Stored | None:
     """Give a model on the meta device its buffers, so that trial forwards run it like any other.
 
     Returns:
-        The readers of its weights; None for a model that has weights.
+        The readers of the model's stored weights; None for a model that already has weights.
 
     Raises:
         UserError: `settings.init` does not provide what the model lacks.
@@ -129,7 +129,7 @@ def prepare_for_trials(model: nn.Module, settings: Settings) -> Stored | None:
 
 
 def trial_conditions(settings: Settings, world: World) -> Conditions:
-    """Return the conditions of this rank's trial forwards, which are those of its training."""
+    """Return the device and precision of this rank's trial forwards, which are the same as in training."""
     return Conditions(world.device, AMP[settings.amp])
 
 
@@ -139,7 +139,7 @@ def is_on_meta(model: object) -> bool:
 
 
 def _is_at_hand(init: str | None) -> bool:
-    """Whether a run that needs no weights can look at those of `init` without downloading them; says why not."""
+    """Whether a run that needs no weights can check `init` without downloading it; if not, logs the reason."""
     if init is None:
         return False
     if is_hub_model_id(init):
@@ -154,7 +154,7 @@ def _is_at_hand(init: str | None) -> bool:
 
 
 def _without_weights(model: nn.Module) -> Stored:
-    """Return zeros in place of stored tensors; tracing and measuring read only those of buffers."""
+    """Return readers of zeros in place of stored tensors; tracing and measuring read only the buffers."""
 
     def zeros(tensor: torch.Tensor, name: str) -> torch.Tensor:
         return torch.zeros(tensor.shape, dtype=tensor.dtype, device="cpu")

@@ -6,9 +6,9 @@ from collections.abc import Callable
 
 from pipeline.cluster.world import World
 
-_open: list[tuple[World, Callable[[], None]]] = []  # of a Trainer or a Pipeline, with the function that closes it
-# The worlds of jobs that were refused or have failed. They are closed only when the script starts another job: until
-# then, the other ranks would take that for the cause.
+_open: list[tuple[World, Callable[[], None]]] = []  # each open Trainer's or Pipeline's world, and its close function
+# The worlds of jobs that were refused or have failed. They are closed only when the script starts another job: before
+# that, the other ranks would mistake the closed connections for the cause of the failure.
 _abandoned: list[World] = []
 
 

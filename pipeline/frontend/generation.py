@@ -37,21 +37,21 @@ class Call(IntEnum):
     GENERATE = 0
     EXPORT = 1
     OTHER = 2
-    FETCH = 3  # it needs the other stages' weights, which they send from `serve_lone_call`
+    FETCH = 3  # the rank needs the other stages' weights, which they send from `serve_lone_call`
 
 
 class CalledAlone(UserError):
-    """Another stage has gone on to another call. It runs its `Generation.serve_lone_call`, and then waits."""
+    """Another stage has moved on to a different call. That stage runs `Generation.serve_lone_call`, and then waits."""
 
 
 class Generation:
-    """Generates with a model that `worker` holds one stage of; all ranks construct it. It outlives the worker.
+    """Generates with a model that `worker` holds one stage of. All ranks construct this object; it outlives the worker.
 
     Without a worker, the model is whole, and stays on its device. `for_forward` connects the stages even if the model
     has no `generate`.
 
     Attributes:
-        serve_lone_call: what this rank does when another gets `CalledAlone`.
+        serve_lone_call: what this rank does when another rank gets `CalledAlone`.
     """
 
     def __init__(self, model: object, worker: Worker | None = None, *, for_forward: bool = False) -> None:
@@ -71,13 +71,13 @@ class Generation:
             if world.pipeline_group() is not None:
                 self._link = StageLink(world)
             elif not world.placement.is_rectangle:
-                world.barrier(CONNECTING)  # as the deeper pipelines do
+                world.barrier(CONNECTING)  # the deeper pipelines enter this barrier too
             self._patience_s = patience_s(worker)
 
     def announce(self, call: Call) -> None:
-        """Announce a call other than `generate` to the pipeline's ranks, since one may be waiting in `generate`.
+        """Announce a call other than `generate` to the pipeline's ranks, since one of them may be in `generate`.
 
-        That rank takes part in an export. For any other call it gets `CalledAlone`, and is waited for.
+        That rank takes part in an export. For any other call it gets `CalledAlone`, and this rank waits for it.
         """
         if self._link is None:
             return
@@ -89,10 +89,10 @@ class Generation:
             self.serve_lone_call()
 
     def announce_fetch(self) -> None:
-        """Wait until every other stage is about to fetch the weights too, or to serve this one.
+        """Wait until every other stage is about to fetch the weights too, or to send its weights to this stage.
 
         Raises:
-            UserError: one does not come.
+            UserError: another stage does not arrive in time.
         """
         assert self._link is not None
         try:
@@ -126,7 +126,7 @@ class Generation:
         function: Any
         if method:
             function = method
-        elif hasattr(model_class, "generate"):  # a caller may have put `pipe.generate` in place of the instance's
+        elif hasattr(model_class, "generate"):  # a caller may have replaced the instance's method by `pipe.generate`
             function = partial(model_class.generate, model)
         else:
             function = model.generate
@@ -142,7 +142,7 @@ class Generation:
         return result
 
     def meet(self, args: Sequence[Any], kwargs: Mapping[str, Any], join_export: Callable[[], object]) -> None:
-        """Wait until all stages are about to call the model with these arguments; raises as a call does."""
+        """Wait until all stages are about to call the model with these arguments; raises like `__call__`."""
         if self._link is not None:
             assert isinstance(self._model, nn.Module)
             self._meet(self._link, fingerprint(self._model, args, kwargs), join_export)
@@ -182,13 +182,14 @@ def main_stage(world: World) -> int:
 def patience_s(worker: Worker) -> float:
     """Return how long this rank waits for the others to call `generate`.
 
-    The main stage is the one that calls it alone by mistake, so it gives up early. It is also the one that is late for
-    a good reason, such as an export, so the others wait for the whole timeout.
+    If a stage calls `generate` alone by mistake, it is the main stage, so that stage times out early. The main stage is
+    also the stage that is late for a good reason, such as an export, so the others wait for the whole timeout.
     """
     world = worker.world
     if world.stage != main_stage(world):
         return world.timeout_s
-    closing_s = CLOSE_S if worker.settings.report_to else 0.0  # by which the logging rank may leave `fit` later
+    # closing the trackers may delay the logging rank's return from `fit`
+    closing_s = CLOSE_S if worker.settings.report_to else 0.0
     short_wait_s = max(MIN_PATIENCE_S, world.timeout_s / 10)
     return min(world.timeout_s, short_wait_s + closing_s)
 
@@ -236,7 +237,7 @@ def adapter_switches(model: nn.Module) -> str:
 
 @contextmanager
 def _evaluating(model: nn.Module, device: torch.device | None) -> Iterator[None]:
-    """Put the model in evaluation mode and its stage on `device`, which it has left if `fit` has returned."""
+    """Put the model in evaluation mode, and this rank's weights on `device`, which they leave when `fit` returns."""
     with ExitStack() as undo:
         undo.callback(saved_modes(model))
         model.eval()
@@ -252,7 +253,7 @@ def _move_stage(model: nn.Module, device: torch.device, undo: ExitStack) -> None
     elsewhere = [tensor for tensor in tensors if not tensor.is_meta and tensor.device != device]
     if not elsewhere:
         return
-    undo.callback(move_attached, model)  # it runs once the weights are back
+    undo.callback(move_attached, model)  # this callback runs after the weights are moved back
     for tensor in elsewhere:
         undo.callback(setattr, tensor, "data", tensor.data)
         tensor.data = tensor.data.to(device)

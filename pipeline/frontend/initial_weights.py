@@ -1,8 +1,8 @@
 """Give all ranks the same initial weights, although each has built its own model without a seed.
 
-A static job copies rank 0's. In an elastic job every pipeline copies its first stage's here, which makes tied copies
-equal, and `Replicas.initial_sync` then copies the first pipeline's state. Only tensors that differ are sent,
-and no frozen weights that a snapshot is about to restore: rank 0's may be the ones that are not the job's.
+A static job copies rank 0's weights. In an elastic job every pipeline copies its first stage's weights, which makes
+tied copies equal, and `Replicas.initial_sync` then copies the first pipeline's state. Only tensors that differ are
+sent, and no frozen weights that a snapshot is about to restore: rank 0's values may differ from the job's.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from pipeline.models.tensor_subclasses import flattened
 from pipeline.replan.snapshots import frozen_to_be_restored
 from pipeline.replicas.collectives import Collectives
 
-TOLERANCE = 1e-4  # of constants that two hosts compute with different rounding
+TOLERANCE = 1e-4  # relative tolerance for constants that two hosts compute with different rounding
 
 
 def share_initial_weights(model: LayeredModel, collectives: Collectives) -> None:
@@ -97,7 +97,8 @@ def _copy_first(
                 )
     for name in first:
         checksums = {of_rank[name][1] for of_rank in (first, *others)}
-        if len(checksums) > 1 and None not in checksums:  # else it is read from `init`, or from a snapshot
+        # a tensor without a checksum is read from `init` or a snapshot
+        if len(checksums) > 1 and None not in checksums:
             value = tensors[name].detach().cpu().contiguous()
             dist.broadcast(as_bytes(value), src=dist.get_global_rank(group, 0), group=group)
             tensors[name].data.copy_(value)

@@ -34,7 +34,7 @@ from pipeline.unchanged.accelerate_state import has_own_group, has_prepared_load
 logger = get_logger(__name__)
 
 _WHERE = f"on heturun's command line, after the script, or in {USER_ARGS}"
-_worlds: list[World] = []  # of the runs of this process, under a launcher
+_worlds: list[World] = []  # one world per run of this process, under a launcher
 
 
 def report_uncaught_errors() -> None:
@@ -48,7 +48,7 @@ def _report(kind: type[BaseException], error: BaseException, trace: TracebackTyp
     if not isinstance(error, Exception):
         sys.__excepthook__(kind, error, trace)
         return
-    # torch.distributed wraps this hook, and drops what it has printed when the SystemExit with the status passes.
+    # torch.distributed wraps this hook, and discards the hook's output if the hook raises SystemExit.
     with redirect_stderr(sys.__stderr__), report_failures():
         raise error
 
@@ -59,8 +59,8 @@ def join_job(options: Options, *, amp_source: str = "keyword", wrapper: Distribu
     Without a layout, every process is a pipeline of one stage.
 
     Args:
-        amp_source: as `World.amp_source`, unless --amp overrides the script.
-        wrapper: the one in which the script has given its model.
+        amp_source: the value for `World.amp_source`, unless --amp overrides the script.
+        wrapper: the DDP wrapper in which the script has passed its model, if any.
 
     Raises:
         UserError: the options disagree with the processes that were started.
@@ -97,7 +97,7 @@ def join_job(options: Options, *, amp_source: str = "keyword", wrapper: Distribu
         take_over(keeps_group=_has_group_of_a_job())
     if world.size > 1:
         use_threads(world)
-        if world.launcher == "mpirun" and not settings.dry_run:  # no other place can hold the start-up progress
+        if world.launcher == "mpirun" and not settings.dry_run:  # the start-up progress can only be kept in the store
             world.open_store(None)
     return world
 
@@ -113,13 +113,13 @@ def _has_script_group(world: World, wrapper: DistributedDataParallel | None) -> 
     if has_own_group():  # under torchrun, TrainingArguments start Accelerate's group unasked
         if wrapper is not None or has_prepared_loader():
             return True
-        # With one stage the group does no harm. With several, `OwnBatchCheck` finds out whether a loader has used it.
+        # With one stage the group is harmless. With several stages, `OwnBatchCheck` detects if a loader has used it.
         return may_have_prepared_loader() and max(world.placement.depths) == 1
     return True
 
 
 def check_may_run_again(settings: Settings, world: World) -> None:
-    """Refuse a second run that needs heturun's coordinator, which has ended with the first.
+    """Refuse a second run that needs heturun's coordinator, which has ended with the first run.
 
     A run that was refused before it connected has not used the coordinator.
     """
@@ -131,7 +131,7 @@ def check_may_run_again(settings: Settings, world: World) -> None:
 
 
 def chief_host(world: World) -> str:
-    """Return the host that is to hold the results: the cluster's chief, else that of rank 0."""
+    """Return the host that is to hold the results: the cluster's chief, else rank 0's host."""
     return str(started_for(os.environ).get("chief") or world.places[0].host)
 
 
@@ -146,7 +146,7 @@ def _script_directory() -> Path:
 
 def _check_placement(options: Options, me: RankInfo, directory: Path) -> None:
     """Raise `UserError` if the script asks for another layout than the one that was started."""
-    if me.launcher == "heturun":  # it has read the flags, so only a keyword argument can disagree
+    if me.launcher == "heturun":  # heturun has read the flags, so only a keyword argument can disagree
         wanted = options.keywords.get("placement")
     else:
         wanted = options.settings.placement
@@ -169,7 +169,7 @@ def _check_placement(options: Options, me: RankInfo, directory: Path) -> None:
 
 
 def _check_started_for(options: Options, started: Mapping[str, Any]) -> None:
-    """Raise `UserError` if the synchroniser or its servers are not those that the launcher has read from the flags."""
+    """Raise `UserError` if the synchroniser or its servers differ from what the launcher has read from the flags."""
     if not started:
         return
     settings = options.settings

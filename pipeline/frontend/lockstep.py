@@ -5,9 +5,9 @@ Every stage runs the method's own code. The stage that holds a unit computes it,
     stage 0    embed  layer0  ......  ......  choose a token    embed  layer0 ...      ...... received
     stage 1    .....  ......  layer1  head    choose a token    .....  ......
 
-The same goes for code outside the units that reads a weight or draws random numbers. Unlike the replay that trains,
-this needs no trace, so a unit may be called any number of times and in any order. A key-value cache holds the keys and
-values of the stage's own layers, and for the others stand-ins of the right length.
+Code outside the units that reads a weight or draws random numbers is shared in the same way. Unlike the replay that
+trains, lockstep needs no trace, so a unit may be called any number of times and in any order. A key-value cache holds
+the keys and values of the stage's own layers, and for the other layers stand-ins of the right length.
 
 Sampling uses the first stage's generator. A static or quantised cache is allocated whole on every stage.
 """
@@ -50,12 +50,12 @@ from pipeline.models.tensor_access import (
 from pipeline.torch_internals import without_mode
 
 _CACHE_UPDATES = ("update", "update_conv_state", "update_recurrent_state")  # methods of transformers' caches
-_CHECKED_ELEMENTS = 1 << 16  # of the largest integer tensor whose values the stages compare at every call
-_FAILED = -1  # in place of a checksum
+_CHECKED_ELEMENTS = 1 << 16  # size of the largest integer tensor whose values the stages compare at every call
+_FAILED = -1  # sent in place of a checksum by a stage that has failed
 
 
 class Lockstep(TorchFunctionMode):
-    """One call on all stages of a pipeline.
+    """Runs one call on all stages of a pipeline in lockstep.
 
     Args:
         borrowed: the ids of tied parameters that another stage trains, and whose copy here may be out of date.
@@ -93,8 +93,8 @@ class Lockstep(TorchFunctionMode):
         """Return the function's result.
 
         Raises:
-            PeerLost: it has failed on another stage.
-            UserError: the stages have taken different paths through it.
+            PeerLost: the function has failed on another stage.
+            UserError: the stages have taken different paths through the function.
         """
         with self._undo:
             token = FORWARD_DEVICE.set(self._device)
@@ -111,7 +111,7 @@ class Lockstep(TorchFunctionMode):
             return result
 
     def _agree(self, name: str, mine: int, lengths: Sequence[int] = (0, 0)) -> list[list[int]]:
-        """Check that all stages are at call `name` with the checksum `mine`; return the `lengths` that each gave."""
+        """Check that all stages are at call `name` with the checksum `mine`; return every stage's `lengths`."""
         self._all_know_of_failure = True  # an error in here reaches every stage
         rows = self._link.gather([zlib.crc32(name.encode(), mine), *lengths])
         checksums = [row[0] for row in rows]
@@ -151,7 +151,7 @@ class Lockstep(TorchFunctionMode):
         return [self._names[id(tensor)] for tensor in tensors_in(value) if id(tensor) in self._names]
 
     def _gather_on_one(self, names: Sequence[str]) -> int:
-        """Return the stage that holds most of these weights, having sent it copies of the others for this call."""
+        """Return the stage that holds most bytes of these weights, after sending it the rest for this call."""
         bytes_by_stage = Counter[int]()
         for name in names:
             stage, size = self._holders[name]
@@ -254,8 +254,8 @@ class Lockstep(TorchFunctionMode):
         return result
 
     def _packed(self, value: Any, arguments: Sequence[Any]) -> list[Tensor]:
-        """Return the bytes of a value's description, followed by those of its tensors."""
-        # Every stage has the arguments, so a reference stands for them, as for a tensor that occurs again.
+        """Serialise a value: return the bytes of its description, followed by the bytes of each of its tensors."""
+        # Every stage has the arguments, so they are sent as references. So is a tensor that occurs again.
         known = {id(argument): ["argument", index] for index, argument in enumerate(arguments)}
         parts: list[Tensor] = []
 
@@ -269,7 +269,7 @@ class Lockstep(TorchFunctionMode):
         return [json_bytes(description), *parts]
 
     def _unpacked(self, data: Tensor, described: int, arguments: Sequence[Any]) -> Any:
-        """Rebuild a value from the bytes of `_packed`, of which the first `described` are its description."""
+        """Rebuild a value from the output of `_packed`, whose first `described` bytes are the description."""
         tensors: list[Tensor] = []
         offset = described
 
@@ -278,7 +278,7 @@ class Lockstep(TorchFunctionMode):
             kind = leaf[0]
             if kind == "argument":
                 return arguments[leaf[1]]
-            if kind != "tensor":  # one that has occurred before
+            if kind != "tensor":  # a reference to an earlier tensor
                 return tensors[leaf[1]]
             _, name, shape, stays_on_host = leaf
             dtype = getattr(torch, name)
@@ -314,7 +314,7 @@ def _set_items(container: Any, items: Sequence[tuple[Any, Any]]) -> None:
 
 
 def _caches_in(arguments: Sequence[Any]) -> list[Any]:
-    """Return transformers' caches among a unit's arguments; that of an encoder-decoder model consists of two."""
+    """Return transformers' caches among a unit's arguments; an encoder-decoder cache counts as its two parts."""
     caches = []
     for argument in arguments:
         if not hasattr(type(argument), "get_seq_length"):

@@ -31,8 +31,8 @@ class Options(NamedTuple):
     """The settings of a call, and where they came from.
 
     Attributes:
-        keywords: field -> value, of the keyword arguments that are in effect.
-        flags: the same of the flags.
+        keywords: field -> value, for the keyword arguments that are in effect.
+        flags: field -> value, for the flags that are in effect.
         notes: a line for each option that a flag has displaced.
     """
 
@@ -105,7 +105,7 @@ def _options_of(merged: Merged) -> Options:
 
 
 def _note_on(words: Sequence[str]) -> str:
-    """Return the remedy for an unknown flag among these."""
+    """Return the remedy for an unknown flag among `words`."""
     known_names = {spelling for flag in FLAGS for spelling in (flag.field, flag.alias)}
     for argument in words:
         if not argument.startswith("--"):
@@ -122,7 +122,7 @@ def _note_on(words: Sequence[str]) -> str:
 
 def default_argv() -> list[str]:
     """Return the script's arguments; none in a notebook or under pytest, where they are another program's."""
-    # The variables that pytest sets would not do: a script that a test starts inherits them.
+    # pytest's environment variables are unreliable here: a script that a test starts inherits them.
     main_thread_id = threading.main_thread().ident or 0
     frames = traceback.walk_stack(sys._current_frames().get(main_thread_id))
     in_pytest = any(str(frame.f_globals.get("__name__")).startswith("_pytest.") for frame, _ in frames)

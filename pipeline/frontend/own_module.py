@@ -22,8 +22,8 @@ from pipeline.models.tensor_access import keeping_views
 def set_up_module(model: nn.Module, device: torch.device) -> Iterator[ExitStack]:
     """Prepare a module for a run on `device`, in training mode; yield the stack on which the run's clean-up goes.
 
-    However the run ends, the module then has its modes, devices and gradients again, and every weight that is not
-    released has memory of its own. Only the loss of a peer leaves the weights on their GPU.
+    However the run ends, the module's modes, devices and gradients are restored, and every weight that is not
+    released has memory of its own. Only after the loss of a peer do the weights stay on their GPU.
     """
     tensors = [(name, tensor) for name, tensor in held_tensors(model) if not (tensor.is_meta or is_lazy(tensor))]
     devices = {name: tensor.device for name, tensor in tensors}
@@ -59,7 +59,7 @@ def _move_back(model: nn.Module, devices: dict[str, torch.device], addresses: se
     """Return tensors to their `devices`, and copy parameters out of the stage's flat buffers.
 
     Args:
-        addresses: those of the frozen tensors before the run. A tensor that is still there needs no copy.
+        addresses: the frozen tensors' memory addresses before the run. A tensor that has not moved needs no copy.
     """
     model_device = next(iter(devices.values()), torch.device("cpu"))
     for name, tensor in held_tensors(model):
@@ -70,7 +70,7 @@ def _move_back(model: nn.Module, devices: dict[str, torch.device], addresses: se
         is_parameter = isinstance(tensor, nn.Parameter)
         if name in devices:
             device = devices[name]
-        elif is_parameter or tensor.is_cuda:  # it got its value during the run
+        elif is_parameter or tensor.is_cuda:  # the tensor got its value during the run
             device = model_device
         else:
             device = tensor.device
@@ -95,7 +95,7 @@ def _put_gradient(parameter: torch.Tensor, gradient: torch.Tensor) -> None:
 
 @contextmanager
 def replaced(owner: object, **values: Any) -> Iterator[None]:
-    """Give an object these attributes in the body."""
+    """Set these attributes on `owner` for the duration of the `with` block."""
     attributes = vars(owner)
     with ExitStack() as undo:
         for name in values:

@@ -35,12 +35,12 @@ class Result:
     Attributes:
         steps: the number of optimiser steps of the run, including those before a resume.
         val_losses: the loss of every validation.
-        metrics: those of the last validation, or of the best one if its weights were loaded, under their `eval_` names;
-            and those of `test`, if it has labels, under their `test_` names.
+        metrics: the metrics of the last validation, or of the best validation if its weights were loaded, under their
+            `eval_` names; and the metrics of `test`, if it has labels, under their `test_` names.
         predictions: the model's outputs for `test`, as in `EvalPrediction`.
         best_metric: the value of `metric_for_best_model` in the best validation.
-        best_global_step: the step of that validation.
-        best_model_checkpoint: its checkpoint, if that was kept.
+        best_global_step: the step of the best validation.
+        best_model_checkpoint: the checkpoint of the best validation, if it was kept.
         settings: all options of the run.
     """
 
@@ -72,7 +72,7 @@ class Result:
 
     @cached_property
     def weights(self) -> Mapping[str, Any] | None:
-        """On the main rank, the final state dict; a tied weight has one of its names.
+        """On the main rank, the final state dict; a tied weight appears under one of its names.
 
         Raises:
             UserError: the frozen weights of a peft model are read from `init` now, and have changed there.
@@ -96,7 +96,7 @@ class Result:
     def model(self) -> nn.Module | None:
         """On the main rank, the whole trained model in host memory and evaluation mode; None on the others.
 
-        It is built at the first use, without the other ranks.
+        The model is built on first use, without the other ranks.
         """
         if self.weights is None:
             return None
@@ -105,10 +105,10 @@ class Result:
     def generate(self, *args: Any, **kwargs: Any) -> Any:
         """Return the result of the trained model's `generate` in evaluation mode, on all ranks of this pipeline.
 
-        They all call it with the same arguments, and each computes its own stage. Other pipelines need not call it.
+        These ranks call it with the same arguments, and each computes its own stage. Other pipelines need not call it.
 
         Raises:
-            UserError: another rank of the pipeline does not, or the model has no `generate`.
+            UserError: another rank of the pipeline does not make the same call, or the model has no `generate`.
         """
         generation = self._generation or Generation(self._model)
         return generation(args, kwargs)
@@ -120,12 +120,12 @@ class Result:
         any other model a safetensors file. The files of an earlier export at that path are replaced, and no others.
 
         Args:
-            processing_class: the tokenizer or processor of a directory, in place of that of `fit`.
+            processing_class: the tokenizer or processor to save in a directory; overrides the one given to `fit`.
             merge: write the whole model, with its active adapters merged into its weights.
 
         Raises:
             UserError: the path cannot be written, the weights are NaN, or an adapter cannot be merged. That adapter is
-                then exported beside the path.
+                then exported unmerged, next to the path.
         """
         processor = checked_processing_class(processing_class)
         if processor is None:
@@ -143,7 +143,7 @@ class Result:
 
     def _write(self, target: Path, processor: Any) -> Path:
         if self._left_out.origins and target.suffix != ".safetensors" and exports_adapters_alone(self._module):
-            # Of the frozen weights, only those that are saved with an adapter need to be read.
+            # Only the frozen weights that are saved with an adapter need to be read.
             frozen_weights = self._left_out.read(self._left_out.part_of_adapters(self._module))
             weights = {**frozen_weights, **(self._weights or {}), **self._unset}
         else:
@@ -161,14 +161,14 @@ class Result:
         init = self.settings.init
         try:
             return merge_trained(module, weights, self._left_out, target, init=init, processing_class=processor)
-        except Exception as error:  # it ends the script, which may hold the only copy of what was trained
+        except Exception as error:  # the error ends the script, which may hold the only copy of the weights
             reason = str(error) if isinstance(error, UserError) else f"merging failed ({type_and_message(error)})"
             unmerged = self._write(_unmerged_path(target), processor)
             raise UserError(f"{reason}; the result is exported unmerged, to {unmerged}") from error
 
 
 def _unmerged_path(target: Path) -> Path:
-    """Return a path beside `target` at which there is nothing yet."""
+    """Return an unused path next to `target`."""
     stem = f"{os.path.abspath(target).removesuffix('.safetensors')}-unmerged"
     path = Path(stem)
     numbers = count(2)

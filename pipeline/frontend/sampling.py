@@ -19,7 +19,7 @@ from pipeline.train.plan import sampler_order
 
 
 def with_sampler(split: Any, loaded: Loaded, settings: Settings, *, pipelines: int, first_epoch: int = 0) -> Any:
-    """Return the split whose epochs are those of the sampler, if there is one.
+    """Return the split with its epochs in the order of the user's sampler; unchanged without a sampler.
 
     Raises:
         UserError: --partition-data also sets the order, or `drop_last` leaves no batch.
@@ -39,7 +39,7 @@ def with_sampler(split: Any, loaded: Loaded, settings: Settings, *, pipelines: i
 
 
 def stored_order(resume: ResumeState | None) -> str | None:
-    """Return the order of the epoch in which a checkpoint was written, if it has one."""
+    """Return the sample order of the epoch in which a checkpoint was written, if the checkpoint stores it."""
     if resume is None or not resume.position.samples:
         return None
     from pipeline.checkpointing import dcp  # slow to import
@@ -71,7 +71,7 @@ def share_pass(order: SamplerOrder, epoch: int, collectives: Collectives, is_mai
     """Give all ranks of a `Pipeline` the main rank's order of an epoch."""
     epochs = range(epoch, epoch + 1)
     while not order.share(epochs, draws=is_main(), from_drawer=partial(text_of_one_rank, collectives)):
-        collectives.barrier()  # the main rank was lost, and another is now
+        collectives.barrier()  # the main rank was lost, and another rank has taken over
     _check(order, epochs, collectives)
 
 

@@ -1,7 +1,7 @@
 """What `fit` and `Pipeline` do with the rest of a DDP script: its process group, and the wrapper of its model.
 
 With one stage, heturun's ranks are DDP's. The script then keeps its group for its own barriers and collectives, and
-the job makes further groups beside it.
+the job creates its own groups in addition.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ Model = TypeVar("Model")
 
 
 def without_ddp(model: Model) -> tuple[Model, DistributedDataParallel | None]:
-    """Return the module inside DDP's wrapper, and that wrapper; any other model as it is, and None."""
+    """Return (the module inside DDP's wrapper, the wrapper), or (model, None) for a model without DDP."""
     wrapper = getattr(model, "_orig_mod", model)  # `torch.compile` may have wrapped it again
     if isinstance(wrapper, DistributedDataParallel):
         return cast(Model, wrapper.module), wrapper

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-_OURS: Mapping[str, str] = {  # their names -> ours
+_OURS: Mapping[str, str] = {  # Trainer's or DataLoader's names -> what to give `fit` instead
     "args": "the options as keyword arguments, or use heturun.Trainer",
     "train_dataset": "it as the second argument, data",
     "eval_dataset do_eval": "val=",

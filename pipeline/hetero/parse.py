@@ -9,8 +9,8 @@ A profile is NAME:ARGUMENTS; several are joined with "+":
     turns:factor=5,lasts=10                     each pipeline in turn is slow for 10 s
     trace:speeds.csv                            speeds over time, from a file (`parse_trace`)
     link:stage=0,bandwidth=100Mbit              the bandwidth between stages, in each direction
-    link:between=replicas,bandwidth=100Mbit     that of each worker to other pipelines and to parameter servers
-    busy.yml                                    a list of the same, also written as slow: {stage: 1, factor: 2}
+    link:between=replicas,bandwidth=100Mbit     each worker's bandwidth to other pipelines and to parameter servers
+    busy.yml                                    a list of profiles, also written as slow: {stage: 1, factor: 2}
     neighbours:scale=60                         the preset config/hetero/neighbours.yml, with time sped up 60 times
 
 Random profiles, where 3-5 is drawn uniformly from that range:
@@ -21,7 +21,7 @@ Random profiles, where 3-5 is drawn uniformly from that range:
     flap:bandwidth=1Gbit,every=600,probability=1,lasts=10-60,factor=4-10      a link with such periods
     away:stays=9360,lasts=180-600               preemption: the pipeline's processes are killed, and may return later
 
-Each may select a pipeline, a stage and a host; `last` is the last pipeline or stage.
+Each profile may select a pipeline, a stage and a host; `last` is the last pipeline or stage.
 """
 
 from __future__ import annotations
@@ -60,8 +60,8 @@ from pipeline.hetero.slowdowns import (
 )
 
 Read = Callable[[str], str]
-_PLUS = re.compile(r"(?<![\d.][eE])\+|\+(?!\d)")  # but not that of 1e+9
-_DASH = re.compile(r"(?<![\d.][eE])[-\u2013]")  # but not that of 5e-05
+_PLUS = re.compile(r"(?<![\d.][eE])\+|\+(?!\d)")  # a plus sign, except in an exponent as in 1e+9
+_DASH = re.compile(r"(?<![\d.][eE])[-\u2013]")  # a dash, except in an exponent as in 5e-05
 _TIME = "time_s"
 
 
@@ -117,7 +117,7 @@ def _scale(part: str, rest: str) -> float:
 
 
 def _rules_in(file: str, read: Read) -> tuple[Rule, ...]:
-    """Parse a YAML file of rules. The files that it names are relative to it."""
+    """Parse a YAML file of rules. Paths in the file are relative to its directory."""
     text = read(file)
     try:
         entries = parse_yaml(text, as_text=True)
@@ -386,7 +386,7 @@ def parse_trace(text: str, *, file: str, selector: Selector) -> tuple[Trace, ...
     `pipeline.core.io.csv_table` describes the accepted CSV dialects.
 
     Raises:
-        UserError: with the file and the line.
+        UserError: the trace is invalid; the message names the file and the line.
     """
     try:
         table = parse_table(text, column=_TIME)

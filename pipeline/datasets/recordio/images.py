@@ -45,7 +45,7 @@ def load(options: Options) -> Splits:
     train_files = _training_files(options.data_dir)
     val_files = [held_out for path in train_files if (held_out := _held_out(path)) is not None]
     if not options.training and all("train" not in path.stem for path in train_files):
-        val_files = list(train_files)  # only the validation records are there
+        val_files = list(train_files)  # only the validation records are present
     if not val_files and options.validation:
         options.warn(f"recordio: no *val*.rec beside {train_files[0]}; training goes on without validation")
     train = open_records(train_files)

@@ -1,4 +1,4 @@
-"""The text files beside a .rec: .idx has its record offsets, .lst the images that it was made from.
+"""The text files next to a .rec: .idx has its record offsets, .lst the images that it was made from.
 
 .idx    number <tab> offset                                     17  0
 .lst    number <tab> label [<tab> label ...] <tab> path         17  3.000000  ape/17.jpg

@@ -77,9 +77,9 @@ def split_lists(
 
 @dataclass(frozen=True, kw_only=True)
 class Encoding:
-    """How an image is stored; `resize` is the length of its shorter side in pixels, 0 leaves it.
+    """How an image is stored; `resize` is the length of its shorter side in pixels, and 0 keeps the size.
 
-    `color`: 1 colour, 0 grey, -1 as it is. `quality`: 1 to 100 of a JPEG, 1 to 9 of a PNG.
+    `color`: 1 colour, 0 grey, -1 unchanged. `quality`: 1 to 100 for a JPEG; for a PNG, the compression level 1 to 9.
     """
 
     pass_through: bool = False

@@ -1,7 +1,7 @@
 """An image in a record: 24 bytes of header, its labels where there are several, the bytes of a JPEG or PNG.
 
-flag (4)   label (4)   number (8)   0 (8)   | image             flag 0: the label stands in the header
-flag k     0           number       0       | k labels | image  each a float32
+flag (4)   label (4)   number (8)   0 (8)   | image             flag 0: the label is stored in the header
+flag k     0           number       0       | k labels | image  each label is a float32
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ HEADER = struct.Struct("<IfQQ")
 
 
 class ImageRecord(NamedTuple):
-    """An encoded image with its ID and label. `label` is a tuple if it was packed as a list, even of one."""
+    """An encoded image with its ID and label. `label` is a tuple if it was packed as a list, even of length 1."""
 
     label: float | tuple[float, ...]
     number: int
@@ -23,7 +23,7 @@ class ImageRecord(NamedTuple):
         """Return the single label.
 
         Raises:
-            ValueError: there are several, or none.
+            ValueError: the record has several labels, or none.
         """
         if not isinstance(self.label, tuple):
             return self.label

@@ -33,7 +33,7 @@ def part_by_bytes(offsets: NDArray[np.int64], size: int, *, part: int, parts: in
 
 
 def part_by_index(records: int, *, part: int, parts: int) -> slice:
-    """Return the records of shard `part`; all shards but the last have the same number.
+    """Return the records of shard `part`; all shards but the last have the same number of records.
 
     Raises:
         UserError: the shard is empty.
@@ -75,13 +75,13 @@ class RoundBatches:
         """None: there is no last batch."""
 
     def keys(self, number: int) -> list[tuple[int, int]]:
-        """(epoch, record) of each sample in batch `number`."""
+        """Return (epoch, record) for each sample in batch `number`."""
         first = number * self.batch_size
         places = (divmod(place, self.size) for place in range(first, first + self.batch_size))
         return [(epoch, self._record(epoch, place)) for epoch, place in places]
 
     def epoch(self, number: int) -> range:
-        """Return the batches of an epoch, up to the one with its last record."""
+        """Return the batches of an epoch, up to the batch that contains the epoch's last record."""
         return range(_share(number * self.size, self.batch_size), _share((number + 1) * self.size, self.batch_size))
 
     def _record(self, epoch: int, place: int) -> int:

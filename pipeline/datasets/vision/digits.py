@@ -1,6 +1,6 @@
 """scikit-learn's bundled handwritten digits: 1797 images of 8x8, enlarged; needs no download.
 
-One fifth of each class is held out for validation, always the same one. Training images are moved by up to two
+A fixed fifth of each class is held out for validation. Training images are shifted by up to two
 of 32 pixels, half an original pixel.
 (E. Alpaydin, C. Kaynak, Optical Recognition of Handwritten Digits, UCI, 1998.)
 """
@@ -20,11 +20,11 @@ from pipeline.datasets.base import Labels, Options, Split, Splits, generator_for
 from pipeline.datasets.images import Images, TensorImages
 from pipeline.datasets.transforms import Chain, Normalise, PadAndCrop
 
-# Of the enlarged training images, from 0 to 1.
+# Pixel statistics of the enlarged training images, on a scale from 0 to 1.
 MEAN = 0.3057
 STD = 0.3236
 _SPLIT_SEED = 1797
-_DATA_FILE = "datasets/data/digits.csv.gz"  # within scikit-learn
+_DATA_FILE = "datasets/data/digits.csv.gz"  # path inside the scikit-learn package
 
 
 def load(options: Options) -> Splits:

@@ -20,7 +20,7 @@ from pipeline.datasets.transforms import Chain, Normalise, PadAndCrop, RandomFli
 from pipeline.errors import UserError
 
 DEBIAN = Path("/usr/share/datasets/fashion-mnist")
-# Of the training images, from 0 to 1.
+# Pixel statistics of the training images, on a scale from 0 to 1.
 MEAN = 0.2860
 STD = 0.3530
 BYTES = 8  # IDX's type code for uint8

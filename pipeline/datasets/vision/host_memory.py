@@ -1,8 +1,8 @@
 """A file in memory that a user's processes on one host find by a name, without sending a message.
 
-It needs no room in /dev/shm, and ends with the last process that has it. Each of them listens on an abstract socket,
-NAME-0, NAME-1 ..., and never accepts: a connection only tells the caller whose /proc/PID/fd has the file. So a process
-that is restarted finds it as long as any other lives, even a frozen one.
+The file needs no space in /dev/shm, and is freed when the last process closes it. Each process listens on an abstract
+socket, NAME-0, NAME-1 ..., and never accepts: a connection only tells the caller whose /proc/PID/fd has the file. So a
+restarted process finds the file as long as any other process is alive, even a frozen one.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ from pathlib import Path
 
 from pipeline.core.system_calls import memfd_create
 
-ADDRESSES = 32  # further processes use the file without offering it
-LISTEN_S = 0.05  # for a process that has just taken an address to listen on it
+ADDRESSES = 32  # number of socket addresses; further processes use the file without offering it
+LISTEN_S = 0.05  # time for a process that has just bound an address to start listening on it
 _CREDENTIALS = struct.Struct("iII")  # process, user, group
 
 
 class HostMemory:
-    """The file `name` of `size` bytes, which begin as zeros and take memory only once they are written.
+    """The in-memory file `name` of `size` bytes, which begin as zeros and take memory only once they are written.
 
-    Without a name, or where the others cannot be reached, it is shared only with this process's forks.
+    Without a name, or if the other processes cannot be reached, the file is shared only with this process's forks.
     """
 
     def __init__(self, name: str | None, size: int) -> None:
@@ -42,7 +42,7 @@ class HostMemory:
         addresses = [f"\0{self._name}-{number}" for number in range(ADDRESSES)]
         is_adopted = False
         for address in addresses:
-            # Of processes that begin at once, one gets the address, and the others then find its file.
+            # If several processes start at once, one binds the address, and the others then find its file.
             is_adopted = is_adopted or any(map(self._adopt, addresses))
             try:
                 listener.bind(address)
@@ -54,7 +54,7 @@ class HostMemory:
                 return
 
     def _adopt(self, address: str) -> bool:
-        """Replace this file by that of the process at `address`; return whether there is one."""
+        """Replace this file by the file of the process at `address`; return whether that succeeded."""
         with suppress(OSError), socket.socket(socket.AF_UNIX) as caller:
             caller.setblocking(False)
             caller.connect(address)
@@ -65,7 +65,7 @@ class HostMemory:
         return False
 
     def _reopen(self, link: Path) -> bool:
-        with suppress(OSError):  # its owner may have closed it
+        with suppress(OSError):  # the other process may have closed the descriptor
             is_named = os.readlink(link).startswith(f"/memfd:{self._name} ")
             if is_named and not os.path.samestat(link.stat(), os.fstat(self.descriptor)):  # ranks may be threads
                 with link.open("r+b", buffering=0) as file:

@@ -1,4 +1,4 @@
-"""Images as files of their own, in a folder per class. Names that begin with a dot are ignored."""
+"""Images stored one per file, in a folder per class. Names that begin with a dot are ignored."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def scan(
 ) -> ImageFiles:
     """List the images of the classes `present`, labelled by position in `classes` (default: in `present`).
 
-    `ignore` is called with every other file.
+    `ignore` is called with every file that is not named as an image.
     """
     numbers = {name: number for number, name in enumerate(classes or present)}
     paths: list[bytes] = []

@@ -50,7 +50,7 @@ from pipeline.errors import UserError
 
 logger = get_logger(__name__, rank_zero_only=True)
 
-NORMALISE = Normalise((0.485, 0.456, 0.406), (0.229, 0.224, 0.225))  # of ImageNet
+NORMALISE = Normalise((0.485, 0.456, 0.406), (0.229, 0.224, 0.225))  # ImageNet's mean and std
 SIZES_LOOKED_AT = 200  # image headers that are sampled to choose the default size
 THUMBNAIL = 64  # the largest side, in pixels, that gets CIFAR's transforms
 
@@ -67,10 +67,10 @@ def load(options: Options) -> Splits:
 def sources_below(
     options: Options, held_out: Sequence[Sequence[str]], *, what: str, remedy: str
 ) -> tuple[Source | None, Source | None]:
-    """Return the training images below --data, and the first of the splits `held_out` that is there.
+    """Return the training split below --data, and the first of the splits `held_out` that exists.
 
     Raises:
-        UserError: there are no training images, and they are needed or there are no others.
+        UserError: there are no training images, and either the run trains or there are no validation images.
     """
     directory = options.inventory.resolve(required_data_dir(options.data_dir, what=what, remedy=remedy))
     train = find_source(directory, TRAIN)
@@ -89,7 +89,7 @@ def sources_below(
 
 
 def report_unread(directory: Path | None, splits: Sequence[Source | None], options: Options) -> None:
-    """Name what lies beside the splits, in --data `directory` and in their own folders."""
+    """Report the unused files next to the splits, in --data `directory` and in the splits' own folders."""
     sources = [source for source in splits if source is not None]
     with_classes = [source.directory for source in sources if source.folders]
     label_file = Path(options.val_labels or "").name
@@ -115,7 +115,7 @@ def from_folders(train: Path, val: Path | None, options: Options) -> Splits:
 
 
 def from_sources(train: Source | None, val: Source | None, options: Options) -> Splits:
-    """Load the splits. Without `train`, the validation images stand in for it, and define the classes."""
+    """Load the splits. Without `train`, the validation images replace the training images and define the classes."""
     train_images = None if train is None else list_images(train, options, is_training=True)
     val_images = None
     if val is not None and options.validation:
@@ -144,7 +144,7 @@ def from_sources(train: Source | None, val: Source | None, options: Options) -> 
 
 
 def _warn_of_numbered_folders(listing: Listing, options: Options, *, is_training: bool) -> None:
-    """Warn if the folders that define the classes are named by numbers, and get other ones."""
+    """Warn if the class folders are named by numbers that differ from the class indices that they get."""
     names = listing.labels.names
     if not names or not all(name.isdecimal() for name in names):
         return

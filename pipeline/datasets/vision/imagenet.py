@@ -1,6 +1,6 @@
 """ImageNet in any form of `layouts.py`: below --data DIR, or in IMAGENET_TRAIN_ROOT and IMAGENET_VAL_ROOT.
 
-(J. Deng et al., ImageNet: A Large-Scale Hierarchical Image Database, 2009.) A part of it is read too, with a warning.
+(J. Deng et al., ImageNet: A Large-Scale Hierarchical Image Database, 2009.) A subset is accepted, with a warning.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from pipeline.datasets.vision.imagefolder import from_sources, report_unread, so
 from pipeline.datasets.vision.layouts import VALIDATION, Source, source_in
 
 CLASSES = 1000
-IMAGES = {"training": 1_281_167, "validation": 50_000}  # of ILSVRC 2012
+IMAGES = {"training": 1_281_167, "validation": 50_000}  # split sizes in ILSVRC 2012
 _REMEDY = (
     "give --data DIR with train/<class>/*.JPEG and val/ in it, or with *train*.tar or *train*.parquet, "
     "or set IMAGENET_TRAIN_ROOT and IMAGENET_VAL_ROOT"

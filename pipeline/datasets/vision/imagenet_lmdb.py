@@ -34,21 +34,21 @@ from pipeline.datasets.vision.imagefolder import treatments
 from pipeline.errors import UserError
 from pipeline.loading.loader import Key
 
-NUM_CLASSES = 1000  # counting them would read the whole file
-# Entries that are no samples.
+NUM_CLASSES = 1000  # counting the classes would read the whole file
+# Keys of the entries that are not samples.
 KEYS = b"__keys__"
 LENGTH = b"__len__"
 _REMEDY = "give --data DIR with train.lmdb and val.lmdb in it"
 _NOT_MESSAGEPACK = (ValueError, TypeError, KeyError, msgpack.UnpackException)
 
-# LMDB lets a process open a file only once, and workers may be threads of one.
-_OPEN: dict[tuple[int, int], lmdb.Environment] = {}  # by device and inode
+# LMDB lets a process open a file only once, and workers may be threads of one process.
+_OPEN: dict[tuple[int, int], lmdb.Environment] = {}  # (device, inode) -> open database
 _OPENING = threading.Lock()
 
 
 @dataclass(frozen=True, eq=False)
 class LmdbImages(EncodedImages):
-    """The images in an LMDB; calling it with an index decodes one."""
+    """The images in an LMDB; calling this object with an index decodes that image."""
 
     path: Path
     keys: NDArray[np.bytes_]  # (size,)
@@ -103,7 +103,7 @@ def load(options: Options) -> Splits:
         UserError: train.lmdb is missing, or a database is empty, truncated or of another format.
     """
     data_dir = required_data_dir(options.data_dir, what="imagenet-lmdb", remedy=_REMEDY)
-    names = ("train.lmdb",) if options.training else ("train.lmdb", "val.lmdb")  # the last stands in for the first
+    names = ("train.lmdb",) if options.training else ("train.lmdb", "val.lmdb")  # val.lmdb may replace train.lmdb
     candidates = [directory / name for name in names for directory in (data_dir, data_dir / "lmdb")]
     train_path = next((path for path in candidates if path.exists()), None)
     if train_path is None:
@@ -149,7 +149,7 @@ def _opened(path: Path) -> lmdb.Environment:
         if identity not in _OPEN:
             environment = lmdb.open(str(path), subdir=path.is_dir(), readonly=True, lock=False, readahead=False)
             needed = (environment.info()["last_pgno"] + 1) * environment.stat()["psize"]
-            if file.st_size < needed:  # reading there would end the process by SIGBUS
+            if file.st_size < needed:  # reading past the end would kill the process with SIGBUS
                 environment.close()
                 raise UserError(f"{path}: truncated after {file.st_size} of {needed} bytes; copy it again")
             _OPEN[identity] = environment

@@ -45,15 +45,15 @@ KNOWN_NAMES = (
 REMEDY = f"put {DEVKIT}.tar.gz or Kaggle's {KAGGLE_LABELS} into --data DIR, or give --val-labels FILE"
 _IMAGE_NUMBER = re.compile(r"_val_(\d{8})")
 _DELIMITED = re.compile(r'("[^"]*"|[^\s,;]*) *(?P<delimiter>[,;\t])')
-_HEADING = re.compile(r"[^\d.]+")  # its first cell, such as Kaggle's ImageId, is no image's name
-_HEADING_ROWS = 5  # with a title above it
+_HEADING = re.compile(r"[^\d.]+")  # the first cell of a heading row, such as Kaggle's ImageId, is no image's name
+_HEADING_ROWS = 5  # rows that are searched for the heading, which may have a title above it
 _NUMBER = re.compile(r"-?\d+", re.ASCII)
 _SPREADSHEET_NUMBER = re.compile(r"\d{1,9}(\.\d+)?(E\+0\d)?")
 _BEFORE_BOXES = re.compile(r"n\d{8}(?=\s)|\d+(?=\s[\s\d]+$)")
 
 
 class _LabelFile(NamedTuple):
-    """The labels in a file: by the stem of an image's name, or else one for each image in turn."""
+    """The labels in a file: keyed by the stem of an image's name, or else one label per image, in order."""
 
     by_image: dict[str, str]
     in_order: list[str]
@@ -80,7 +80,7 @@ def read_labels(path: Path, file_names: Sequence[str]) -> ClassLabels:
     """Return the labels that the file or the devkit at `path` gives to these images.
 
     Raises:
-        UserError: it cannot be read, or lacks an image.
+        UserError: the file cannot be read, or lacks the label of an image.
     """
     label_file = _read(path)
     stems = [PurePosixPath(name).stem for name in file_names]
@@ -96,7 +96,7 @@ def read_labels(path: Path, file_names: Sequence[str]) -> ClassLabels:
 
 
 def _match_lines(labels: Sequence[str], stems: Sequence[str], path: Path) -> dict[str, str]:
-    """Give each image the line of the number in its name, so that a missing image shifts no label."""
+    """Label each image by the line whose number is in the image's name, so that a missing image shifts no label."""
     numbers = {stem: int(match[1]) for stem in stems if (match := _IMAGE_NUMBER.search(stem))}
     if numbers:
         return {stem: labels[number - 1] for stem, number in numbers.items() if 1 <= number <= len(labels)}
@@ -139,7 +139,7 @@ def _read_text_file(path: Path) -> _LabelFile:
 
 
 def _rows(path: Path) -> list[list[str]]:
-    """Return the cells of each line that is not blank or a comment. Without a delimiter, a line has at most two."""
+    """Return the cells of each line that is not blank or a comment; a line without a delimiter has one or two."""
     rows = []
     for line in map(str.strip, read_text(path, remedy=REMEDY).splitlines()):
         if len(line) > csv.field_size_limit():
@@ -156,7 +156,7 @@ def _rows(path: Path) -> list[list[str]]:
 
 
 def _by_image(rows: Sequence[Sequence[str]], path: Path) -> dict[str, str]:
-    """Return the class of each image's stem, from rows that begin with its name and its class."""
+    """Return image stem -> class, from rows that begin with an image's name and its class."""
     by_image: dict[str, str] = {}
     for name, text, *_ in rows:
         label = _class_in(text, path)
@@ -182,7 +182,7 @@ def _class_in(cell: str, path: Path) -> str:
 
 
 def _check_one_kind(labels: Sequence[str], path: Path) -> None:
-    """Refuse a stray word among numbers or WordNet IDs: as a class or a line of its own, it would shift the others."""
+    """Refuse a stray word among numbers or WordNet IDs: as an extra class or line, it would shift the other labels."""
     for kind, pattern in (("class numbers", _NUMBER), ("WordNet IDs such as n01440764", WORDNET_ID)):
         others = Counter(label for label in labels if not pattern.fullmatch(label))
         strays = [label for label, count in others.items() if count == 1]
@@ -227,7 +227,7 @@ def _through_devkit(numbers: Sequence[str], meta: bytes, path: Path) -> _LabelFi
 
 
 def _devkit_names(meta: bytes, path: Path) -> dict[str, str]:
-    """Return the devkit's number of each class -> its name. The file also lists WordNet's inner nodes."""
+    """Return the devkit's class number -> WordNet ID. meta.mat also lists WordNet's inner nodes, which are skipped."""
     from scipy.io import loadmat
 
     try:

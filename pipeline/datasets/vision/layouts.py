@@ -4,7 +4,7 @@ class folders       train/<class>/*.JPEG                    val/<class>/*.JPEG
 a flat folder       train/n01440764_10026.JPEG              val/*.JPEG, with a label file (`label_files.py`)
 tars                *-train-0000.tar                        *-validation-00.tar
                     ILSVRC2012_img_train.tar                ILSVRC2012_img_val.tar, with a label file
-those, unpacked     n01440764.tar, n01443537/*.JPEG         ILSVRC2012_val_00000001.JPEG
+the tars, unpacked  n01440764.tar, n01443537/*.JPEG         ILSVRC2012_val_00000001.JPEG
 Parquet             data/train-00000-of-00294.parquet       data/validation-00000-of-00014.parquet
 """
 
@@ -30,7 +30,7 @@ OFFICIAL = "ILSVRC2012_img_"  # followed by train or val
 OFFICIAL_VALIDATION_IMAGE = "ILSVRC2012_val_"
 SHARD_SUFFIXES = (".tar", ".parquet")
 COMPRESSED = (".tar.gz", ".tgz", ".tar.xz", ".tar.bz2", ".tar.zst")
-SEARCHED_FOLDERS = 100  # for data in an unexpected place
+SEARCHED_FOLDERS = 100  # most folders that are searched for data in an unexpected place
 _OTHER_DOWNLOADS = re.compile(r"ILSVRC\d+_(bbox|img_train_t3|devkit)")  # boxes, the dogs of another task, labels
 
 
@@ -46,7 +46,7 @@ def find_source(directory: Path, words: Sequence[str]) -> Source | None:
     """Return the split that one of `words` names, as a folder or else in the names of its shards.
 
     Raises:
-        UserError: its files are of a form that cannot be read.
+        UserError: the split's files are in a format that cannot be read.
     """
     roots = _roots(directory)
     candidates = [root / name for root in roots for word in words for name in (word, OFFICIAL + word)]
@@ -62,7 +62,7 @@ def find_source(directory: Path, words: Sequence[str]) -> Source | None:
 
 
 def source_in(folder: Path) -> Source:
-    """Return the split that fills `folder`. An archive that was unpacked there may have added a level."""
+    """Return the split that `folder` holds. An archive that was unpacked there may have added a directory level."""
     folders, files = entries(folder)
     folders = [path for path in folders if path.name != DEVKIT]
     if len(folders) == 1 and (folders[0].name in (folder.name, "images") or folders[0].name.startswith(OFFICIAL)):
@@ -72,7 +72,7 @@ def source_in(folder: Path) -> Source:
     if any(is_image_name(path.name) for path in files):
         return Source(folder)
     archive = folder / f"{OFFICIAL}train.tar"
-    if archive in files:  # it holds the tar of every class
+    if archive in files:  # this archive contains the tar of every class
         files = [path for path in files if not _is_class_tar(path)]
     return Source(folder, _shards(files))
 
@@ -96,7 +96,7 @@ def with_unpacked_classes(directory: Path) -> Source | None:
 
 
 def unread(directory: Path | None, sources: Sequence[Source]) -> list[Path]:
-    """Return what lies beside the splits and their label files, in --data `directory` and in their own folders."""
+    """Return the unused paths next to the splits and label files, in --data `directory` and the splits' folders."""
     used: set[Path] = set()
     for source in sources:
         used.update([source.directory, *source.directory.parents, *source.shards, *source.folders])
@@ -114,7 +114,7 @@ def unread(directory: Path | None, sources: Sequence[Source]) -> list[Path]:
 
 
 def advice_for(directory: Path, words: Sequence[str]) -> str | None:
-    """Return what to do about a directory without the split `words`, if data lie in or below it."""
+    """Return advice for a directory without the split `words`, if there are data in or below that directory."""
     if is_split(directory):
         absolute = Path(os.path.abspath(directory))
         if absolute.name in (*TRAIN, *VALIDATION) and find_source(absolute.parent, words):
@@ -126,7 +126,7 @@ def advice_for(directory: Path, words: Sequence[str]) -> str | None:
         if not waiting:
             break
         folder = waiting.pop(0)
-        with suppress(UserError):  # what cannot be read is not worth advising
+        with suppress(UserError):  # do not recommend data that cannot be read
             folders, files = entries(folder)
             waiting += folders
             arrow_files += [path for path in files if path.suffix == ".arrow"]
@@ -148,17 +148,17 @@ def _is_class_tar(path: Path) -> bool:
 
 
 def _classes(directory: Path, folders: Sequence[Path], files: Sequence[Path]) -> Source:
-    """Return the classes that are `folders`, and those that are still tars among `files`."""
+    """Return the split whose classes are the `folders`, and the class tars among `files` if any is not unpacked."""
     tars = {path.stem: path for path in files if _is_class_tar(path)}
     if tars.keys() <= {folder.name for folder in folders}:
         return Source(directory, folders=folders)
-    # The unpacking broke off, so a folder beside its tar may be incomplete.
+    # The unpacking was interrupted, so a folder next to its tar may be incomplete.
     return Source(directory, list(tars.values()), [folder for folder in folders if folder.name not in tars])
 
 
 def _named_shards(root: Path, words: Sequence[str]) -> Source | None:
     in_name = re.compile(rf"(.*?)(?<![a-z])({'|'.join(words)})(?![a-z])")
-    series: dict[str, list[Path]] = {}  # by what precedes the split's name
+    series: dict[str, list[Path]] = {}  # prefix before the split's name -> shards
     for path in entries(root).files:
         match = in_name.match(path.name)
         if match and path.name.endswith(SHARD_SUFFIXES + COMPRESSED) and not _OTHER_DOWNLOADS.match(path.name):

@@ -1,7 +1,7 @@
 """The labelled images of one split, in whatever form they are stored, and the numbering of their classes.
 
 A class has the same number in every form: the position of its name among the sorted names of the training classes.
-Numbers that are stored beside the training images are taken as they are.
+Class numbers that are stored with the training images are used unchanged.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ class ClassLabels:
 
     Attributes:
         numbers: (images,) int64; positions in `names` if the classes have names.
-        names: sorted. They may include classes without an image.
+        names: the sorted class names, which may include classes without an image.
         count: the number of classes, if it is known.
-        stored_names: in place of `names`, what a file calls its own `numbers`, in their order.
+        stored_names: if `names` is None, the names that a file gives to its class numbers, in numerical order.
     """
 
     numbers: NDArray[np.int64]
@@ -44,7 +44,7 @@ class ClassLabels:
 
     @staticmethod
     def of_texts(texts: NDArray[np.bytes_], other_names: Sequence[str] = ()) -> ClassLabels:
-        """Return the labels that are written as numbers or as names; `other_names` are classes too."""
+        """Parse labels that are written as numbers or as names; `other_names` are further classes."""
         distinct, positions = np.unique(texts, return_inverse=True)
         words = [os.fsdecode(text) for text in distinct]
         if all(_NUMBER.fullmatch(word) for word in words):
@@ -74,8 +74,8 @@ class Listing:
     """The images of a split and their labels.
 
     Attributes:
-        path: where they are, for messages.
-        shard_shuffle: the order in which they are fast to read, if not any order is.
+        path: where the images are, for messages.
+        shard_shuffle: an order in which the images are fast to read; None if every order is fast.
     """
 
     path: Path
@@ -86,7 +86,7 @@ class Listing:
 
 @dataclass(frozen=True, eq=False)
 class _JoinedImages(EncodedImages):
-    """The images of two listings, in an `order` that numbers those of the second after those of the first."""
+    """The images of two listings, permuted by `order`, which indexes the concatenation of `first` and `second`."""
 
     first: Listing
     second: Listing
@@ -128,7 +128,7 @@ def class_in_name(file_name: str) -> str:
 
 
 def count_classes(train: Listing, val: Listing | None) -> int:
-    """Return the number of classes: as `train` declares it, else as far as the labels go.
+    """Return the number of classes that `train` declares, or else the largest label plus one.
 
     Raises:
         UserError: a label is negative, or too large for a class.
@@ -166,7 +166,7 @@ def in_training_numbers(val: Listing, train: Listing, count: int) -> NDArray[np.
             return _matched_by_name(val, ClassLabels(labels.numbers, val_classes), train.path, train_classes)
     train_names = train.labels.names
     if labels.names is None and train_names and all(map(_NUMBER.fullmatch, train_names)):
-        # The folders 0, 1, 2 ... 10 are sorted as text, so these labels name them.
+        # The folders 0, 1, 2 ... 10 are sorted as text, so these labels are folder names, not positions.
         by_number = {int(name): name for name in train_names}
         distinct, positions = np.unique(labels.numbers, return_inverse=True)
         labels = ClassLabels(positions, [by_number.get(number, str(number)) for number in distinct.tolist()])
@@ -180,7 +180,7 @@ def in_training_numbers(val: Listing, train: Listing, count: int) -> NDArray[np.
                 "matched; give both in the same form"
             )
         stated = [int(name) for name in labels.names if _NUMBER.fullmatch(name)]
-        if sorted(stated) == list(range(count)):  # the folders 0, 1, 2 ... 10 again
+        if sorted(stated) == list(range(count)):  # folders named 0, 1, 2 ... 10, which are sorted as text
             return np.array(stated, dtype=np.int64)[labels.numbers]
         return labels.numbers
     return _matched_by_name(val, labels, train.path, train_names)
@@ -189,7 +189,7 @@ def in_training_numbers(val: Listing, train: Listing, count: int) -> NDArray[np.
 def _need_matching(val_names: list[str], train_names: list[str]) -> bool:
     """Return whether the splits number their classes differently, or may do so.
 
-    The Hub's ImageNet has names in words, but in the order of the WordNet IDs that its class folders have.
+    The Hub's ImageNet names its classes in words, but orders them by WordNet ID, as class folders are ordered.
     """
     if val_names == train_names:
         return False

@@ -1,7 +1,7 @@
 """Images in Parquet files, as the Hugging Face Hub has them: a column "image" of {bytes, path}, and a column "label".
 
 A row can only be read together with its whole row group. So an epoch takes the row groups in a random order, and
-shuffles the rows of as many at a time as fit into `WINDOW_BYTES` (`loading/shard_shuffle.py`).
+shuffles the rows of as many groups at a time as fit into `WINDOW_BYTES` (`loading/shard_shuffle.py`).
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ IMAGE_COLUMNS = ("image", "img", "jpg", "jpeg", "png", "webp")
 LABEL_COLUMNS = ("label", "labels", "cls", "fine_label")
 WINDOW_BYTES = 1 << 30  # about 9,000 of ImageNet's images
 MIN_WINDOW_GROUPS = 4
-CACHED_WINDOWS = 2.5  # loader processes begin the next window before they have finished one
+CACHED_WINDOWS = 2.5  # loader processes begin the next window before the current one is finished
 VALIDATION_CACHE_BYTES = 1 << 29  # validation reads in order
-FEW_CLASSES = 32  # in a window
-# The first of these that is set tells a job from others on its host: of heturun, torchrun, mpirun and srun.
+FEW_CLASSES = 32  # warn if a window mixes fewer classes than this
+# The first of these variables that is set identifies a job on its host. heturun, torchrun, mpirun and srun set them.
 JOB_VARIABLES = ("HETURUN_CONTROL", "MASTER_PORT", "PMIX_NAMESPACE", "SLURM_JOB_ID")
 
 
@@ -107,10 +107,10 @@ def list_parquet(
     """Return the images of these files, in the order in which they are stored.
 
     Args:
-        shuffled: whether they are for training, and so are not read in that order.
+        shuffled: whether the images are for training, and so are not read in the stored order.
 
     Raises:
-        UserError: a file is damaged, has no images or no labels, or numbers its classes unlike the others.
+        UserError: a file is damaged, has no images or no labels, or numbers its classes differently from the others.
     """
     groups: list[_RowGroup] = []
     texts: list[bytes] = []
@@ -140,14 +140,14 @@ def list_parquet(
     if not images.encoded(0).read(1):
         raise UserError(f"{images.place(0)}: the image is not embedded; give the folders of the images instead")
     class_labels = _with_class_names(ClassLabels.of_texts(np.array(texts)), common.class_names)
-    if not shuffled or len(groups) <= window:  # all fit into the cache
+    if not shuffled or len(groups) <= window:  # read in order, or all groups fit into the cache
         return Listing(paths[0].parent, images, class_labels)
     _warn_of_few_classes(class_labels, shards, paths[0], warn)
     return Listing(paths[0].parent, images, class_labels, shards)
 
 
 def _cache_name(paths: Sequence[Path], environment: Mapping[str, str]) -> str | None:
-    """Return a name for these files in this job. Another job reads other windows, and would evict this one's."""
+    """Return a cache name for these files in this job. Another job reads other windows, and would evict this job's."""
     job = next(filter(None, map(environment.get, JOB_VARIABLES)), None)
     if job is None:
         return None

@@ -1,13 +1,13 @@
 """A cache of Parquet row groups that the ranks of a host share with each other and with their loader processes.
 
 Consecutive batches draw on the same row groups, and go to different pipelines and processes. With a `ShardCache` in
-each, every one of them would read and hold all groups. Ranks in separate containers do not find each other's cache.
+each, every process would read and hold all groups. Ranks in separate containers do not find each other's cache.
 
     memory    | end, start of each group | group 7 | group 2 | (free) | group 4 |     a ring: the oldest is overwritten
     a group   | start, size and checksum of each row | the rows' bytes |
 
-A pipeline may be killed or frozen at any moment, and the others must go on. So only its checksum makes a row valid, and
-locks merely avoid repeated work: a killed process does not keep them, and a frozen one is soon passed by.
+A pipeline may be killed or frozen at any moment, and the others must continue. So only its checksum makes a row valid.
+Locks merely avoid repeated work: a killed process releases them, and a frozen process is bypassed after a short wait.
 """
 
 from __future__ import annotations
@@ -27,22 +27,22 @@ import xxhash
 
 from pipeline.datasets.vision.host_memory import HostMemory
 
-# How long a process that holds a lock is waited for: one that reads a group, and one that takes room in the ring.
-READER_WAIT_S = 2.0  # and a second more for each `SLOW_BYTES_PER_S` of a group
+# How long to wait for a lock's holder: a process that reads a group, or a process that reserves space in the ring.
+READER_WAIT_S = 2.0  # plus the group's size divided by `SLOW_BYTES_PER_S`
 SLOW_BYTES_PER_S = 20e6
 RING_WAIT_S = 0.1
 POLL_S = 0.002
 _ROW = struct.Struct("<3Q")
 _POSITION_BYTES = 8
 _RING_LOCK = 0  # group g has the lock g + 1
-_thread_locks: dict[int, threading.Lock] = {}  # by process: record locks do not exclude its threads
+_thread_locks: dict[int, threading.Lock] = {}  # process ID -> lock; record locks do not exclude other threads
 
 
 class RowGroupCache:
     """Keeps the rows of the groups that were read last, in `capacity` bytes. Create it before the processes fork.
 
     Args:
-        name: the caches of one name on a host are one; it must stand for the groups' contents.
+        name: caches of the same name on a host share their memory, so the name must identify the groups' contents.
         group_bytes: the size of the largest group.
     """
 
@@ -52,7 +52,7 @@ class RowGroupCache:
         self._table_bytes = _POSITION_BYTES * (groups + 1)
         self._memory = HostMemory(name and f"{name}-{capacity}", self._table_bytes + capacity)
         self._file = self._memory.descriptor
-        # Positions count all bytes ever written, and start after one lap, so that 0 is none.
+        # Positions count all bytes ever written, and start at `capacity`, so that 0 means "not cached".
         table = np.frombuffer(mmap.mmap(self._file, self._table_bytes), dtype=np.int64)
         self._end = table[:1]
         self._starts = table[1:]
@@ -103,7 +103,7 @@ class RowGroupCache:
 
     @contextmanager
     def _locked(self, number: int, wait_s: float) -> Iterator[None]:
-        """Hold a lock. After each `wait_s` in vain the waiters turn to a spare one, so only one of them goes ahead."""
+        """Hold a lock. After each timeout of `wait_s` the waiters try the next spare lock, so only one proceeds."""
         candidates = itertools.count(number, len(self._starts) + 1)
         held = next(byte for byte in candidates if self._acquire(byte, wait_s))
         try:

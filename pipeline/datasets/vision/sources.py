@@ -39,7 +39,7 @@ def list_images(source: Source, options: Options, *, is_training: bool) -> Listi
     """Return the labelled images of a split.
 
     Raises:
-        UserError: it has no images, or their classes are unknown.
+        UserError: the split has no images, or their classes are unknown.
     """
     options.inventory.check_complete(source.shards)
     source = source._replace(shards=options.inventory.distinct(source.shards))
@@ -72,7 +72,7 @@ def _describe(source: Source) -> str:
 
 
 def with_all_classes(val: Listing, options: Options) -> Listing:
-    """Return validation images that have no training images beside them, with the classes that they lack too."""
+    """For a run without training images: return `val` with all classes that a label file lists, even absent ones."""
     labels = val.labels
     names = label_files.listed_classes(_places_of_label_files(val.path, options))
     if labels.names is not None and set(labels.names) < set(names):
@@ -131,7 +131,7 @@ def _repeats(index: Index) -> list[int]:
 def _labels(
     names: NDArray[np.bytes_], texts: NDArray[np.bytes_], directory: Path, options: Options, is_training: bool
 ) -> ClassLabels:
-    """Return the labels of the images `names`: their own `texts`, or else those of a label file."""
+    """Return the labels of the images `names`, from their own `texts` or else from a label file."""
     unlabelled = names[texts == b""]
     label_file = None if is_training else options.val_labels
     if label_file is None and not len(unlabelled):
@@ -151,7 +151,7 @@ def _labels(
 
 
 def _places_of_label_files(directory: Path, options: Options) -> list[Path]:
-    """Return the directories in which the labels of the images in `directory` may lie."""
+    """Return the directories that may hold the label file for the images in `directory`."""
     directory = Path(os.path.abspath(directory))
     places = [directory, directory.parent]
     if options.data_dir is not None:

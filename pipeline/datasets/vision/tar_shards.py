@@ -35,18 +35,18 @@ from pipeline.datasets.image_io import EncodedImages, is_image_name, unreadable
 from pipeline.datasets.vision.listing import class_in_name
 from pipeline.errors import UserError
 
-INDEX_FORMAT = 1  # part of an index's name
-LONGEST_WAIT_S = 900.0  # for another rank's index; then this one makes its own
+INDEX_FORMAT = 1  # format version; hashed into the name of an index file
+LONGEST_WAIT_S = 900.0  # longest wait for another rank's index; then this rank builds its own
 POLL_S = 0.2
 MAX_LABEL_BYTES = 1 << 20
-PROGRESS_EVERY = 1000  # members
+PROGRESS_EVERY = 1000  # tar members between two progress reports
 
 Index = NDArray[np.void]  # per image: "offset" and "size" in bytes, its "name", and its "label" as text or b""
 
 
 @dataclass(frozen=True, eq=False)
 class TarImages(EncodedImages):
-    """Images in the files `paths`; `files` gives the file of each row of `index`."""
+    """Images in the tar files `paths`; `files` gives the position in `paths` for each row of `index`."""
 
     paths: Sequence[Path]
     files: NDArray[np.int32]
@@ -118,7 +118,7 @@ class _IndexCache:
         return None
 
     def make(self, tar: Path, *, wait_s: float) -> Index | None:
-        """Index a tar and store the result; None if another process is still at it after `wait_s` seconds."""
+        """Index a tar and store the result; None if another process is still indexing it after `wait_s` seconds."""
         path = self._path_of(tar)
         with _locked(path.with_suffix(".lock"), wait_s) as may_start:
             index = self.load(tar)
@@ -140,7 +140,7 @@ class _IndexCache:
 
 @contextmanager
 def _locked(path: Path, wait_s: float) -> Iterator[bool]:
-    """Yield whether no other process holds the lock. It only avoids repeated work, so a lock that fails is free."""
+    """Yield whether no other process holds the lock. The lock only avoids repeated work, so errors count as free."""
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         file = path.open("wb")
@@ -206,7 +206,7 @@ def _text_type(texts: Sequence[bytes]) -> str:
 
 
 def _members(file: IO[bytes], start: int, *, nested: bool = False) -> Iterator[_Member]:
-    """Yield the files of the tar that begins at `start`, and those of the tars in it."""
+    """Yield the files of the tar that begins at `start`, and the files of the tars nested in it."""
     file.seek(start)
     with tarfile.open(fileobj=file, mode="r:") as archive:
         for number, member in enumerate(archive):

@@ -1,7 +1,7 @@
 """Export a model with its adapters merged into its weights, holding one layer in memory at a time.
 
 trained.py   the model and the weights of a `Result`                    ─┐
-stored.py    those of a checkpoint or an adapter, by `skeletons.py`     ─┴─► export.py ─► layers.py ─► shards.py
+stored.py    a checkpoint or a saved adapter, with `skeletons.py`       ─┴─► export.py ─► layers.py ─► shards.py
 
 peft itself merges each layer, so no adapter's arithmetic is repeated here.
 """

@@ -123,10 +123,10 @@ class _Ties:
         self.broken: list[str] = []
 
     def without_copies(self, tensors: NamedTensors) -> NamedTensors:
-        """Leave out the further names of tied weights, unless a tie is broken: one flag of the config unties all."""
+        """Leave out the aliases of tied weights, unless a tie is broken: one flag of the config unties all weights."""
         tied_names = {*self._original_of, *self._original_of.values()}
         checksums = {}
-        copies = {}  # by checksum, so that equal ones are held once
+        copies = {}  # checksum -> tensor, so that equal tensors are held once
         for name, tensor in tensors:
             if name in tied_names:
                 checksums[name] = checksum({VALUE: tensor})

@@ -1,7 +1,7 @@
 """Merge a model's adapters layer by layer: a copy of one layer gets its values, and peft merges that copy.
 
-The model gives only the structure, and is not changed. In two cases `merge_and_unload` alters what the model computes,
-and this does not: a quantised weight is not quantised again, and a tied weight is merged only where it has the adapter.
+The model gives only the structure, and is not changed. Unlike `merge_and_unload`, this module preserves what the model
+computes in two cases: a quantised weight is not requantised, and a tied weight is merged only in the adapted layer.
 """
 
 from __future__ import annotations
@@ -27,20 +27,20 @@ from pipeline.models.quantised import VALUE, Entries, dequantised_entries, is_qu
 from pipeline.models.replay.units import held_tensors, named_state, own_state
 from pipeline.stage.state_dict import EXTRA_STATE
 
-Readers = Mapping[str, Callable[[], Entries]]  # by name in the model; a tied weight needs only one of its names
+Readers = Mapping[str, Callable[[], Entries]]  # name in the model -> reader; a tied weight needs only one of its names
 
 
 def check_mergeable(config: Any) -> None:
-    """Raise `UserError` for an adapter that is no fixed change of the weights."""
+    """Raise `UserError` for an adapter that is not a fixed change of the weights."""
     if config.is_prompt_learning or config.is_adaption_prompt or config.peft_type == "XLORA":
         raise UserError(f"a {type(config).__name__} adapter cannot be merged, since it is no change of the weights")
 
 
 class LayerMerger:
-    """Computes the state of a model without adapters.
+    """Merges a model's adapters, and yields the state of the resulting model without adapters.
 
     Attributes:
-        plain: that model, of which only the structure and the configs count.
+        plain: the model without adapters; only its structure and its configs are meaningful.
 
     Raises:
         UserError: the adapters or the quantisation are of a kind that cannot be merged.
@@ -56,7 +56,7 @@ class LayerMerger:
 
     @cached_property
     def dtype(self) -> torch.dtype:
-        """The dtype of the first weight that is neither quantised nor an adapter's. Quantised ones get it, too."""
+        """The dtype of the first weight that is neither quantised nor an adapter's; dequantised weights get it too."""
         plain_ids = set(map(id, self.plain.parameters()))
         for name, weight in self._model.named_parameters():
             if id(weight) in plain_ids and name in self._readers:
@@ -101,7 +101,7 @@ class LayerMerger:
         failure = f"the adapter of {prefix.removeprefix(PEFT_PREFIX).removesuffix('.')} cannot be merged"
         for name, tensor in held_tensors(layer):
             is_needed = "trainable_tokens_original" not in name and "base_layer." not in name
-            if tensor.is_meta and is_needed:  # some operations would ignore it without an error
+            if tensor.is_meta and is_needed:  # some operations would silently ignore a meta tensor
                 raise UserError(f"{failure}, since its {name} is not among the saved weights")
         try:
             if hasattr(layer, "unload_and_optionally_merge_module"):
@@ -149,7 +149,7 @@ def check_quantisation(method: str) -> None:
 
 
 def _under_all_names(model: nn.Module, readers: Readers) -> Readers:
-    """Return `readers` with the names of tied weights that it lacks."""
+    """Return `readers`, extended to all names of each tied weight."""
     names_by_id = defaultdict(list)
     for name, tensor in named_state(model):
         names_by_id[id(tensor)].append(name)
@@ -188,7 +188,7 @@ def _without_adapters(module: Any) -> Any:
 
 
 def _replace_quantised_layers(model: Any) -> None:
-    """Give a model the layers that it has without quantisation, on the meta device, and peft's classes for those."""
+    """Replace quantised layers by plain layers on the meta device, and give their adapters peft's plain classes."""
     for module in list(model.modules()):
         for key, child in list(module._modules.items()):
             if is_quantised(child):

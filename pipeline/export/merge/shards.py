@@ -18,7 +18,7 @@ from pipeline.models.checksums import SLICE
 from pipeline.models.tensor_access import as_bytes
 
 NamedTensors = Iterator[tuple[str, Tensor]]
-SHARD_BYTES = 4 << 30  # a shard ends once it has so many; it is on the disk twice while it is written
+SHARD_BYTES = 4 << 30  # a shard ends once it reaches this size; it is on the disk twice while it is written
 
 
 def write_shards(tensors: NamedTensors, path: Path) -> None:
@@ -42,9 +42,9 @@ def write_shards(tensors: NamedTensors, path: Path) -> None:
 
 
 def write_stream(tensors: NamedTensors, path: Path, *, max_bytes: float = math.inf) -> dict[str, int]:
-    """Write tensors to one file atomically, until it has `max_bytes`; return the bytes of each that it has taken."""
+    """Write tensors to one file atomically, until it has `max_bytes`; return name -> bytes of each tensor written."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    # The header comes first and lists all tensors, so their data wait in another file.
+    # The header comes first and lists all tensors, so their data are spooled to a temporary file.
     with tempfile.TemporaryFile(dir=path.parent) as spool:
         entries = []
         starts = {}

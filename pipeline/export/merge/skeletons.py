@@ -20,7 +20,7 @@ from pipeline.core.io.safe_parse import parse_json
 from pipeline.errors import UserError
 from pipeline.export.merge.layers import check_quantisation
 
-Shapes = Mapping[str, torch.Size]  # by name in the model, without the prefix of a `PeftModel`
+Shapes = Mapping[str, torch.Size]  # name in the model, without the prefix of a `PeftModel` -> shape
 
 IN_THE_SCRIPT = "merge it in the script, with result.export(path, merge=True) or peft's merge_and_unload"
 _AUTO_CLASSES = {
@@ -33,17 +33,17 @@ _AUTO_CLASSES = {
 }
 _WRAPPER = re.compile(r"(?<=\.)(base_layer|original_module|token_adapter|modules_to_save\.[^.]+)\.")
 _CLASSIFIERS = ("score.weight", "classifier.weight", "classifier.out_proj.weight")
-_CONVOLUTIONS = {3: nn.Conv1d, 4: nn.Conv2d, 5: nn.Conv3d}  # by the dimensions of the weight
+_CONVOLUTIONS = {3: nn.Conv1d, 4: nn.Conv2d, 5: nn.Conv3d}  # the weight's number of dimensions -> layer class
 
 
 def with_adapter(base: Any, config: Any, adapter: str) -> nn.Module:
     """Return the `PeftModel` of a model on the meta device."""
     config = copy.deepcopy(config)
-    config.base_model_name_or_path = None  # peft would ask the hub about it
+    config.base_model_name_or_path = None  # peft would query the hub for the base model
     if isinstance(getattr(config, "init_lora_weights", None), str):  # such as PiSSA, which needs values
         config.init_lora_weights = True
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # they are about training
+        warnings.simplefilter("ignore")  # peft's warnings concern training
         return PeftModel(base, config, adapter)
 
 
@@ -55,7 +55,7 @@ def model_of_config(directory: Path) -> Any:
 def model_for_adapter(directory: Path, adapter_config: Any, shapes: Shapes) -> Any:
     """Return the model that a script has loaded from a base model's directory, and then trained an adapter on.
 
-    Its head and its vocabulary may differ from the base model's. They follow from the adapter's config and `shapes`.
+    The model's head and vocabulary may differ from the base model's; they follow from `adapter_config` and `shapes`.
     """
     plain_shapes = {_WRAPPER.sub("", name): shape for name, shape in shapes.items()}
     class_name = (adapter_config.auto_mapping or {}).get("base_model_class")

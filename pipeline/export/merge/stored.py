@@ -28,7 +28,8 @@ from pipeline.models.origins import Read
 from pipeline.models.quantised import VALUE, Entries, scale_names
 from pipeline.models.replay.units import named_state
 
-_CHANGES_BASE = ("pissa", "olora", "corda", "loftq", "lora_ga")  # how such values of `init_lora_weights` start
+# prefixes of the `init_lora_weights` values that change the base model
+_CHANGES_BASE = ("pissa", "olora", "corda", "loftq", "lora_ga")
 
 
 def merge_checkpoint(source: Source, ties: Mapping[str, str], files: Path, target: Path, init: str | None) -> Path:
@@ -36,18 +37,18 @@ def merge_checkpoint(source: Source, ties: Mapping[str, str], files: Path, targe
 
     Args:
         source: the checkpoint's weights.
-        ties: a further name of a tied weight -> its name in `source`.
+        ties: an alias of a tied weight -> its name in `source`.
         files: a directory with the checkpoint's configs and tokenizer.
         init: the run's initial weights.
 
     Raises:
-        UserError: the model cannot be built from the checkpoint, or as `export_merged`.
+        UserError: the model cannot be built from the checkpoint, or `export_merged` fails.
     """
     stored_names = {name: name for name in source.shapes} | dict(ties)
     scales = {scale for name in source.shapes for scale in scale_names(name, source.shapes).values()}
     readers = {}
     shapes = {}
-    has_prefix = any(name.startswith(PEFT_PREFIX) for name in source.shapes)  # not after `add_adapter`
+    has_prefix = any(name.startswith(PEFT_PREFIX) for name in source.shapes)  # names have no prefix after `add_adapter`
     for name, stored_name in stored_names.items():
         if stored_name not in scales:
             full_name = name if has_prefix else PEFT_PREFIX + name
@@ -77,7 +78,7 @@ def merge_adapter(directory: Path, target: Path, init: str | None) -> str:
     """Merge a saved adapter into `init`, or else into the model that its config names; return that base's name.
 
     Raises:
-        UserError: the base model cannot be read or does not fit, or as `export_merged`.
+        UserError: the base model cannot be read or does not fit the adapter, or `export_merged` fails.
     """
     with _building(str(directory)):
         config = _adapter_config(directory)
@@ -101,12 +102,12 @@ def merge_adapter(directory: Path, target: Path, init: str | None) -> str:
         raise UserError(f"{base_name} is stored quantised; give --init its original, or merge a checkpoint of the run")
     readers: dict[str, Callable[[], Entries]] = {}
     for name in adapter.shapes:
-        # peft, too, computes with an adapter of 16 bits in float32.
+        # peft also upcasts a 16-bit adapter to float32.
         dtype = torch.float32 if ".lora_" in name else None
         readers[model_names.get(name, name)] = partial(_value, adapter.read, name, dtype)
     _check_all_used(readers, model, str(directory))
     state = dict(named_state(model))
-    adapter_ids = {id(state[name]) for name in readers}  # it may have a tied weight under only one name
+    adapter_ids = {id(state[name]) for name in readers}  # the adapter may have a tied weight under only one name
     for name, stored in match(ModelState.of(model), base).found.items():
         if id(state.get(name)) not in adapter_ids:
             readers[name] = partial(_value, stored.read, stored.name)

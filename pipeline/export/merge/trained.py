@@ -28,7 +28,7 @@ def merge_trained(
     init: str | None,
     processing_class: Any,
 ) -> Path:
-    """Export `model` with the gathered `weights` and those that are `left_out`, as `export_merged` does."""
+    """Export `model` with the gathered `weights` and the frozen weights in `left_out`, as `export_merged` does."""
     weights = with_wrappers(model, weights)
 
     def read_gathered(name: str) -> Entries:

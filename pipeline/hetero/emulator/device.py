@@ -7,7 +7,7 @@ As on a GPU with queued work, host time between operations is hidden: updates wi
 loading, oversleeping. The device is delayed by waiting for messages and partners, by mixing, which uses its memory,
 and by a host that falls more than `MAX_RUN_AHEAD_S` behind.
 
-Under a zero-bubble schedule, each half of a backward takes half of its time.
+Under a zero-bubble schedule, each half of a backward takes half of the backward's time.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ class EmulatedHost:
     """What an emulated device and its NCCL (`nccl.py`) know of their host.
 
     Attributes:
-        stalled_until: the end of its last pause or slowed pass, before which it has launched no further receive.
-        blocked_until: the end of its last wait for a header, before which it has queued no further work.
+        stalled_until: the end of the host's last pause or slowed pass; it launches no receive before then.
+        blocked_until: the end of the host's last wait for a header; it queues no work before then.
     """
 
     stalled_until: float = -inf
@@ -49,7 +49,7 @@ class EmulatedDevice:
     """Stretches operations to the durations in `durations`. It is also the `Clock` of a simulated straggler.
 
     Args:
-        by_stage: `Action.stage` -> the durations on that stage, for a worker with several.
+        by_stage: `Action.stage` -> the durations on that stage, for a worker with several stages.
     """
 
     def __init__(

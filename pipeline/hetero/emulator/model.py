@@ -24,7 +24,7 @@ from pipeline.models.layered import Block, LayeredModel, Tensors
 from pipeline.transport.buffer_pool import BufferPool
 
 SPREAD = 0.5  # standard deviation of the samples
-MEASURED = 4096  # weights that enter the reported loss
+MEASURED = 4096  # number of weights that enter the reported loss
 
 
 class EmulatedOp(torch.autograd.Function):
@@ -58,7 +58,7 @@ class EmulatedBlock(nn.Module):
     def __init__(self, emulation: Emulation) -> None:
         super().__init__()
         self.weight = nn.Parameter(torch.randn(max(1, round(emulation.param_mb * 1e6 / 4))))
-        self._memory = BufferPool()  # of gradients
+        self._memory = BufferPool()  # reused buffers for the gradients
 
     @override
     def forward(self, x: Tensor) -> Tensor:
@@ -93,7 +93,7 @@ class EmulatedCriterion:
 
 
 def emulated_model(stages: int, emulation: Emulation) -> LayeredModel:
-    """Return a model with blocks for so many stages. `EmulatedDevice` gives its operations their duration."""
+    """Return a model with one block for each of `stages` stages. `EmulatedDevice` sets its operations' durations."""
     build = partial(EmulatedBlock, emulation)
     blocks = tuple(Block(f"stage{stage}", f"stage{stage}.", build) for stage in range(stages))
     return LayeredModel("emulated", blocks, 0, 0, sample_inputs, reference_cut=(1,) * stages)

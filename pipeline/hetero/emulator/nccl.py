@@ -1,7 +1,7 @@
 """NCCL between emulated GPUs: the real launch order and headers, and transfers that take the time of their bytes.
 
-A transfer begins when both ends have reached its exchange, and the one before it on its communicator has ended. Under
---nccl-duplex, a receive is taken to start with the worker's previous transfer, or when its host came back from a stall.
+A transfer begins when both ends have reached its exchange, and the previous transfer on its communicator has ended.
+Under --nccl-duplex, a receive is assumed to start with the worker's previous transfer, or when its host's stall ended.
 
 An emulated host does not really run ahead. Waiting for a header may therefore cost it more than it costs a GPU.
 """
@@ -23,11 +23,11 @@ from pipeline.hetero.emulator.device import NO_WAIT_S, EmulatedHost
 from pipeline.transport.nccl import NcclTransport
 from pipeline.transport.protocol import Tensors, Transport, WorkerId
 
-DATA_CHANNEL = "G"  # of the inner transport, beside that of the headers
+DATA_CHANNEL = "G"  # the inner transport's channel for tensors; the headers use another channel
 
 
 class _Batch(NamedTuple):
-    """A batch on the communicator that a worker receives from; one that only sends has no `buffers`."""
+    """A batch on the communicator that a worker receives from; a batch that only sends has no `buffers`."""
 
     buffers: Sequence[Tensor]
     sent_bytes: int
@@ -42,7 +42,7 @@ class EmulatedNccl(NcclTransport):
     """The endpoint of an emulated GPU; `inner` carries the tensors as well as the headers.
 
     Args:
-        bytes_per_s: of the link from each other worker.
+        bytes_per_s: peer -> bandwidth of the link from that peer.
         duplex: whether each direction has its own communicator.
     """
 

@@ -1,10 +1,10 @@
-"""The model of --emulate FILE: the blocks of `model.py`, each with the weights and the output size of a profiled one.
+"""The model of --emulate FILE: the blocks of `model.py`, each with the weights and output size of a profiled block.
 
     (x, loss so far)  ->  block 0  ->  filler, (x, + loss)  ->  block 1  ->  ...  ->  last block  ->  (x, loss)
 
-The filler is zeros that stand for a block's activations, and gets a gradient of its own size. Both take memory only
-where they travel between two stages. The filler comes first, as a real model's activations do, since Gloo receives only
-a message's first tensor ahead of its use.
+The filler is zeros that stand for a block's activations, and gets a gradient of its own size. Filler and gradient take
+memory only where they travel between two stages. The filler comes first, as a real model's activations do, since Gloo
+receives only a message's first tensor ahead of its use.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from pipeline.transport.buffer_pool import BufferPool
 
 VALUE_BYTES = 4
 CARRIED_VALUES = 2  # a sample and its loss
-STEMS = ("stem", "embeddings")  # as the built-in models name the blocks that --partition need not count
+STEMS = ("stem", "embeddings")  # the built-in models' names for first blocks that --partition need not count
 HEAD = "head"
 
 
@@ -54,7 +54,7 @@ class ProfiledBlock(nn.Module):
         for name, nbytes in parameter_bytes.items():
             self.register_parameter(name, nn.Parameter(torch.randn(max(1, nbytes // VALUE_BYTES))))
         self._width = width
-        self._memory = BufferPool()  # of gradients
+        self._memory = BufferPool()  # reused buffers for the gradients
 
     @override
     def forward(self, *inputs: Tensor) -> Tensors:
