@@ -79,7 +79,7 @@ def train(settings: Settings | Decisions, task: Task, world: World, *, hooks: Ru
     all ranks.
 
     Args:
-        settings: the options, or their `attempt_decisions` if the caller has added some.
+        settings: the options, or their `attempt_decisions` if the caller has added decisions of its own.
 
     Raises:
         UserError: the settings, layout, model and data do not fit together.
@@ -133,14 +133,14 @@ def _catching_signals(settings: Settings, world: World) -> AbstractContextManage
 
 @contextmanager
 def _closing_if_preempted(worker: FitLoop) -> Iterator[None]:
-    """Close the logs if the body stops on a signal; if the whole job does, no rank exits before all have saved."""
+    """Close the logs if the body stops on a signal; if the whole job stops, no rank exits before all have saved."""
     try:
         yield
     except Preempted as stop:
         worker.log.close()
         worker.progress.close()
         if stop.whole_job:
-            with suppress(PeerLost, TooFewReplicas):  # the checkpoint is complete, whoever goes away now
+            with suppress(PeerLost, TooFewReplicas):  # the checkpoint is complete, so losing a peer now is harmless
                 worker.collectives.barrier()
                 worker.replicas.close()
                 worker.transport.close()
@@ -150,7 +150,7 @@ def _closing_if_preempted(worker: FitLoop) -> Iterator[None]:
 
 @contextmanager
 def _recording_problems(worker: FitLoop) -> Iterator[None]:
-    """Write this rank's warnings to --out, and an error of the body if that ends the whole job."""
+    """Write this rank's warnings to --out, and also an exception from the body if it ends the whole job."""
     out = Path(worker.settings.out)
     with recording_warnings(out):
         try:
@@ -170,7 +170,7 @@ def train_rank(
     hooks: RunHooks = NO_HOOKS,
     snapshots: Snapshots | None = None,
 ) -> None:
-    """Plan the run, build the worker, train and write the results, over `transport` or that of --backend."""
+    """Plan the run, build the worker, train and write the results. `transport` defaults to --backend's transport."""
     world = collectives.world
     check_checkpoint_directory(decisions.settings, collectives)
     worker, machine = open_worker(FitLoop, decisions, task, collectives, transport, hooks=hooks, snapshots=snapshots)
@@ -187,13 +187,13 @@ def train_rank(
     summary_failure = ""
     finished = False
     with closing(worker.monitor), ExitStack() as watched, _closing_if_preempted(worker), checkpoints.open():
-        if not collectives.joined_late:  # else it copies a live replica
+        if not collectives.joined_late:  # a late joiner copies a live replica instead
             checkpoints.load()
         hooks.after_load(worker)
         position_stream(worker.plan, worker.task, collectives)
         end_startup_processes()
-        freeze_objects()  # else a collection scans all that was loaded in the middle of a step, and other ranks wait
-        watched.callback(gc.unfreeze)  # the script may go on, and drop its model
+        freeze_objects()  # else a garbage collection scans all loaded objects in mid-step, while other ranks wait
+        watched.callback(gc.unfreeze)  # the script may continue and drop its model
         if is_switched_on(os.environ, TRIAL):  # only the first trial measures the blocks
             forget_peak_memory(str(world.device))
         is_recorded = not worker.was_already_complete
@@ -202,7 +202,7 @@ def train_rank(
         collectives.barrier()
         if is_recorded:
             watched.enter_context(_recording_problems(worker))
-        watched.enter_context(ending_if_hung(worker))  # not before: skipping a stream may take any time
+        watched.enter_context(ending_if_hung(worker))  # only now, since skipping ahead in a stream may take any time
         started = perf_counter()
         with machine.until_preempted(), worker.interruptible():
             worker.run()
@@ -260,7 +260,7 @@ def write_trace(worker: Worker) -> str:
 def write_summary(worker: FitLoop) -> str:
     """Gather all ranks' reports, print the summary and write it to --out; return why writing failed, or "".
 
-    The lowest live rank does this. If it is lost meanwhile, the next one takes over.
+    The lowest live rank writes the summary. If it is lost meanwhile, the next rank takes over.
     """
     collectives = worker.collectives
     out = worker.settings.out
@@ -310,7 +310,7 @@ def deadline(settings: PlacementConfig) -> float:
 
 
 def loader_options(settings: Settings, world: World, *, is_given: bool = True) -> LoaderOptions:
-    """Return what the job asks of the loader processes of a user's data; `is_given` as in `LoaderOptions`."""
+    """Return the job's options for the loader processes of a user's data; `is_given` is as in `LoaderOptions`."""
     return LoaderOptions(
         workers=settings.workers or 0,
         is_given=is_given,
@@ -345,7 +345,7 @@ def use_threads(world: World) -> None:
 def with_seeded_samples(task: Task, seed: int) -> Task:
     """Return `task` with seeded samples in each split whose first sample draws from a global generator.
 
-    This covers scripts that build their own `Task`. What `--dataset FILE.py:NAME` gives is seeded already.
+    This covers scripts that build their own `Task`. The splits of `--dataset FILE.py:NAME` are seeded already.
     """
     train = seeded_if_random(task.train, seed=seed, split=TRAIN)
     val = seeded_if_random(task.val, seed=seed, split=VALIDATION)

@@ -1,4 +1,4 @@
-"""The points of a run at which its caller may act on every rank."""
+"""Hooks that let the caller of `train` act on every rank at fixed points of a run."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pipeline.train.loop.fit_loop import FitLoop
 class RunHooks:
     """Callbacks of `train`, which do nothing unless overridden.
 
-    All ranks make the same calls, so they may use collectives.
+    All ranks make the same calls, so the callbacks may use collectives.
 
     Attributes:
         writes_export: whether the caller writes --export, in place of the worker.
@@ -21,7 +21,7 @@ class RunHooks:
         """Called when the ranks are connected, before the stage is built."""
 
     def after_load(self, worker: FitLoop) -> None:
-        """Called when the stage has its weights, those of --init or --resume included."""
+        """Called when the stage has its weights, including any loaded by --init or --resume."""
 
     def finish(self, worker: FitLoop) -> None:
         """Called at the end on the ranks that are still in the job; all replicas have the same weights."""

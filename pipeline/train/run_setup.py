@@ -1,4 +1,4 @@
-"""What start-up has decided beyond the options. The metrics record it, so that `heturun compare` can name it."""
+"""Describe what start-up has decided beyond the options. The metrics record the description for `heturun compare`."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def _describe_devices(plan: RunPlan, collectives: Collectives) -> str:
     if plan.settings.emulate is not None:
         name = "emulated device"
     devices = _Devices({name: 1})
-    if not collectives.joined_late:  # else the job has recorded them already
+    if not collectives.joined_late:  # for a late joiner, the job has recorded the devices already
         devices = collectives.agree(devices, if_cut_off=devices)
     counts = [f"{workers} x {name}" for name, workers in sorted(devices.workers_by_name.items())]
     hosts = len({place.host for place in world.places})

@@ -1,7 +1,7 @@
 """Let a script's files and globals be finalised at exit, although daemon threads still refer to them.
 
-Python never frees what a daemon thread holds. heturun's threads lead to the worker, and from there to the script's
-callbacks, its model, the model's class and thus the script's globals.
+Python never frees what a daemon thread holds. heturun's threads refer to the worker, and through it to the script's
+callbacks, the model, the model's class and thus the script's globals.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from contextlib import suppress
 from pipeline.core.extra_arguments import TRIAL, is_switched_on
 
 _BUFFERED_FILES = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
-_UNFINISHED = ".tmp-"  # in the paths of heturun's own unfinished files, whose disk may hang
+_UNFINISHED = ".tmp-"  # marks the paths of heturun's own unfinished files, whose disk may hang
 
 
 def finalise_script_at_exit() -> None:
@@ -33,10 +33,12 @@ def finalise_script() -> None:
         sys.modules["__main__"] = main  # the last module is cleared first, while finalisers can still use the others
     gc.unfreeze()
     for candidate in gc.get_objects():
-        if issubclass(type(candidate), _BUFFERED_FILES):  # `isinstance` would wake lazy proxies
+        if issubclass(type(candidate), _BUFFERED_FILES):  # `isinstance` would make lazy proxies load their targets
             with suppress(OSError, ValueError):  # closed or unwritable, which Python's own finaliser ignores too
-                path = getattr(candidate, "name", None)  # pipes and sockets, which may block, have none or a number
+                # pipes and sockets, which may block, have no name or a numeric one
+                path = getattr(candidate, "name", None)
                 if isinstance(path, str) and _UNFINISHED not in path:
                     candidate.flush()
-    if is_switched_on(os.environ, TRIAL):  # the last collections cost each worker of a comparison over a second
+    # the final garbage collections cost each worker of a comparison over a second
+    if is_switched_on(os.environ, TRIAL):
         gc.freeze()

@@ -1,7 +1,7 @@
-"""What a run says of its devices, its partition and its weight prediction before the first step.
+"""Log a run's devices, partition and weight prediction before the first step.
 
-Dry runs, and the scripts with SDPipe's lines, print the tables behind a balanced partition. Other runs print a line per
-stage, and the tables go to a file. Nothing is measured for these lines, which would delay the first step.
+Dry runs, and scripts that log in SDPipe's format, print the tables behind a balanced partition. Other runs print a line
+per stage, and write the tables to a file. Nothing is measured for these lines, since that would delay the first step.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ logger = get_logger(__name__)
 
 
 class WorkerSummary(NamedTuple):
-    """A worker's place in its pipeline, its device, and what it holds there."""
+    """A worker's position in its pipeline, its device, and the layers and memory that it has on that device."""
 
     stage: int
     device: RankDevice
@@ -41,7 +41,7 @@ class WorkerSummary(NamedTuple):
 
 
 def describe_updates(plan: RunPlan, depths: Sequence[int]) -> dict[str, int | str | None]:
-    """Return the size and the staleness of a run's updates, by which `heturun compare` tells unlike runs apart."""
+    """Return the size and the staleness of a run's updates, by which `heturun compare` tells different runs apart."""
     settings = plan.settings
     weight_lag = None
     if len(depths) > 1 and settings.synchroniser == "hetpipe":
@@ -98,7 +98,7 @@ def report_prediction(stage: Stage, collectives: Collectives) -> None:
 
 
 def prediction_line(reasons: Mapping[tuple[int, int], str | None]) -> str:
-    """Return that line, given by (stage, pipeline) why each predicting worker makes no trial step, or None."""
+    """Return `report_prediction`'s line. `reasons` maps (stage, pipeline) to why it makes no trial step, or to None."""
     by_stage = defaultdict[int, set[str | None]](set)
     for (stage, _), reason in reasons.items():
         by_stage[stage].add(reason)
@@ -115,7 +115,7 @@ def prediction_line(reasons: Mapping[tuple[int, int], str | None]) -> str:
 
 
 def _gather(collectives: Collectives, values: Iterable[Any]) -> dict[int, list[Any]]:
-    """Return the live ranks' values on the lowest of them, by rank, and {} on the others."""
+    """Return {rank: values} of all live ranks on the lowest live rank, and {} on the others."""
     if collectives.joined_late:
         return {}
     rows = None
@@ -132,7 +132,7 @@ def describe_layers(names: Sequence[str], ranges: Iterable[tuple[int, int]]) -> 
     """
     joined: list[tuple[int, int]] = []
     for start, stop in ranges:
-        if joined and joined[-1][1] == start:  # as at the bottom of a V
+        if joined and joined[-1][1] == start:  # adjacent stages, as at the bottom of a V schedule
             joined[-1] = (joined[-1][0], stop)
         else:
             joined.append((start, stop))
@@ -158,7 +158,7 @@ def _without_common_path(names: Sequence[str]) -> list[str]:
 
 
 def device_lines(workers: Iterable[WorkerSummary]) -> list[str]:
-    """Return a line for each worker; replicas that hold the same on the same kind of device share one."""
+    """Return a line per worker; replicas with the same layers and memory on the same kind of device share a line."""
     places_by_line = defaultdict[tuple[int, str], Counter[str]](Counter)
     for worker in workers:
         device = worker.device

@@ -126,10 +126,10 @@ def prepare_run(decisions: Decisions, task: Task, world: World) -> tuple[Decisio
 
 
 def join_replicas(decisions: Decisions, world: World) -> tuple[Decisions, Collectives]:
-    """Decide the least number of replicas, and make the collectives of this rank's process."""
+    """Decide the minimum number of replicas, and create the collectives of this rank's process."""
     settings = decisions.settings
     world.replica_link = emulated_replica_link(settings, world)
-    if settings.elastic and not is_elastic(settings.synchroniser):  # it cannot lose a replica
+    if settings.elastic and not is_elastic(settings.synchroniser):  # such a synchroniser cannot lose a replica
         decisions = decisions.add(min_replicas=world.num_pipelines)
     if settings.is_elastic_on(world.num_pipelines):
         return decisions, ElasticCollectives(world, decisions.settings)
@@ -147,9 +147,9 @@ def open_worker(
     snapshots: Snapshots | None = None,
     trains: bool = True,
 ) -> tuple[W, PreemptibleMachine]:
-    """Plan and check the run, connect to the other ranks over `transport` or that of --backend, and build the worker.
+    """Plan and check the run, connect to the other ranks over `transport` (default: --backend's), and build the worker.
 
-    Also return the simulated machine of --hetero that it runs on. `trains` is False for a run that only evaluates.
+    Also return the worker's simulated machine of --hetero. `trains` is False for a run that only evaluates.
     """
     world = collectives.world
     settings = decisions.settings
@@ -157,7 +157,7 @@ def open_worker(
     if trains and settings.hetero:
         slowdowns = read_profile(settings.hetero)
     this_attempt = current_attempt(os.environ)
-    if this_attempt is None or not this_attempt.is_relaunch:  # rules name the first layout
+    if this_attempt is None or not this_attempt.is_relaunch:  # the rules of --hetero name places in the first layout
         check_places(slowdowns, world.places, has_servers=make_synchroniser(settings).uses_servers)
     slowdowns = slowdowns.on(world.places, seed=settings.seed)
     machine = _preemptible_machine(slowdowns, world)
@@ -248,7 +248,8 @@ def plan_and_check(
     collectives.connect()
     plan = with_launch_order(plan, needs_launch_order(settings.backend, world))  # now the same on all ranks
     warn_of_emulated_bfloat16(task, settings.amp, world, collectives)
-    if trains and not collectives.is_elastic:  # all wait for the slowest device, so name it even if nothing is balanced
+    # all ranks wait for the slowest device, so name it even if no partition is balanced
+    if trains and not collectives.is_elastic:
         profile.devices.gather(collectives)
     if trains:
         _log_excess_traffic(plan, world)
@@ -261,7 +262,7 @@ def plan_and_check(
         report_workload(plan, memory, collectives, profile=profile)
         if collectives.is_leader and not collectives.joined_late:
             log_speed_advice(plan, memory, profile=profile)
-    if not collectives.joined_late:  # else the job has checked them already
+    if not collectives.joined_late:  # for a late joiner, the job has checked the outputs already
         outputs = rank_outputs(settings, pipeline=world.pipeline, stage=world.stage, last_worker=plan.spec.last_worker)
         outputs = [output for output in outputs if trains or output.name == "export"]
         check_outputs_writable(outputs, rank=world.rank, host=world.host)
@@ -364,7 +365,7 @@ def _decide_plan(
 
 
 def _with_stored_prediction(decisions: Decisions, stored: Mapping[str, Any]) -> Decisions:
-    """Give a resumed HetPipe job its stored --predict-weights, which changes its algorithm, unless that is typed."""
+    """Restore a resumed HetPipe job's --predict-weights, which changes the algorithm, unless the user gives it."""
     settings = decisions.settings
     continues_hetpipe = settings.synchroniser == chosen(stored.get) == "hetpipe"
     if not continues_hetpipe or settings.pipeline not in STALE_SCHEDULES or "predict_weights" in settings.typed:
@@ -406,7 +407,7 @@ def _log_muon(settings: Settings, task: Task) -> None:
 
 
 def _preemptible_machine(slowdowns: Slowdowns, world: World) -> PreemptibleMachine:
-    """Return the simulated preemptible machine of this worker; while preempted, it learns when the job has finished."""
+    """Return this worker's simulated preemptible machine, which notices the job's end even while preempted."""
     control = world.control
     place = world.row[world.stage]
     threads = world.identity.threads
@@ -426,7 +427,8 @@ def describe_run(plan: RunPlan, world: World) -> str:
     spec = plan.spec
     per_worker = spec.stages_per_worker
     shape = world.placement.shape_text
-    if per_worker > 1 and world.placement.is_rectangle:  # `fit` may have chosen that, so the layout comes first
+    # `fit` may have chosen virtual stages itself, so the layout comes first
+    if per_worker > 1 and world.placement.is_rectangle:
         shape += f", as {spec.stages} virtual stages" + (" in a V" if spec.v_shaped else "")
     parts = [
         shape,
@@ -471,7 +473,7 @@ def set_up_device(settings: Settings, world: World) -> None:
     """Select the rank's device, unless the script has done so, make it the current one, and configure CUDA.
 
     Raises:
-        UserError: as `World.select_device`; or a GPU is reserved for this rank, but it would run on a CPU.
+        UserError: `World.select_device` raises it; or a GPU is reserved for this rank, but it would run on a CPU.
     """
     world.select_device(settings.device)
     if world.device.type != "cuda" and os.environ.get("HETURUN_REQUIRE_GPU"):
@@ -491,7 +493,7 @@ def set_up_device(settings: Settings, world: World) -> None:
 def with_activation_compression(
     inner: Transport, compression: str | None, model: LayeredModel, world: World, edges: Collection[Edge]
 ) -> Transport:
-    """Wrap `inner` if the option is set and the pipeline spans hosts; the world must be connected."""
+    """Wrap `inner` if `compression` is set and the pipeline spans hosts; the world must be connected."""
     if compression is None:
         return inner
     splits_a_pipeline = len({(place.pipeline, place.host) for place in world.places}) > world.num_pipelines

@@ -79,7 +79,7 @@ def run_in_threads(works: Sequence[Callable[[], None]], *, cause_s: float = CAUS
         error: BaseException | None = None
         try:
             work()
-        except BaseException as raised:  # raised by the main thread
+        except BaseException as raised:  # the main thread raises it again
             error = raised
         with changed:
             ended += 1

@@ -1,4 +1,4 @@
-"""Transports that move tensors between the workers of a pipeline. `choose_transport` picks the same on all ranks:
+"""Transports that move tensors between the workers of a pipeline. `choose_transport` picks one kind for all ranks:
 
 one GPU per rank        NCCL, in a launch order that all ranks share; headers over Gloo
 CPUs in an MPI world    MPI
@@ -46,10 +46,10 @@ def choose_transport(
     Args:
         backend: auto, mpi, gloo or nccl.
         edges: (source, destination, channel) of all device messages of the programs that will run.
-        stages_per_worker: stages per worker.
+        stages_per_worker: the number of virtual stages on each worker.
         edges_of: the `edges` of each pipeline, if they differ.
         reserved: this worker's `PipelineSpec.reserved_transfers`, for NCCL.
-        duplex: --nccl-duplex, which all ranks must give alike.
+        duplex: --nccl-duplex, which must be the same on all ranks.
 
     Raises:
         UserError: the backend cannot work with this layout or launcher.
@@ -62,7 +62,7 @@ def choose_transport(
         from pipeline.transport.local import local_transports
 
         if name == "mpi" and not world.placement.is_rectangle:
-            world.pipeline_comm()  # deeper pipelines may need all ranks for theirs
+            world.pipeline_comm()  # deeper pipelines may need all ranks to create their communicators
         return local_transports(1)[0]
     if name == "mpi":
         transport: Transport = _mpi(world, who)

@@ -1,8 +1,8 @@
 """Pools of receive buffers, each reused once no tensor refers to it any more.
 
 A received tensor needs its own memory, since autograd may keep it for long. Allocating costs more than a small
-transfer, and the page faults of new memory cost more than a large one. So a slot keeps one tensor of a given layout and
-hands out aliases of it:
+transfer, and the page faults of new memory cost more than a large transfer. So a slot keeps one tensor of a given
+layout and hands out aliases of it:
 
     slot    kept tensor  --+
                            +-- storage     only the slot refers to it -> idle, can be handed out again
@@ -25,8 +25,8 @@ from pipeline.torch_internals import storage_use_count
 from pipeline.transport.protocol import Layout, bytes_of
 
 MAX_CACHED_SIZES = 8  # distinct buffer sizes in a pool
-ALWAYS_CACHED_BYTES = 16 << 20  # of other sizes, which are never evicted
-MAX_SLOTS = 64  # per ring; only a caller that keeps every tensor needs more, and the oldest is dropped
+ALWAYS_CACHED_BYTES = 16 << 20  # extra bytes that the less recently used sizes may hold without eviction
+MAX_SLOTS = 64  # most slots per ring; only a caller that keeps every tensor needs more, and the oldest is dropped
 
 
 class ReceiveSlot(Protocol):
@@ -173,9 +173,9 @@ class BufferPool:
             return taken
 
     def _evict(self) -> None:
-        """Evict the least recently used sizes until they hold at most twice the largest: an input and a mean.
+        """Evict the least recently used sizes until the older sizes hold at most twice the largest (an input, a mean).
 
-        Groups of three, four or five send thirds, quarters or fifths, and each size would keep a whole vector.
+        Groups of 3, 4 or 5 replicas send thirds, quarters or fifths, and each size would keep a whole vector's memory.
         """
         allowed = 2 * max(self._rings) + ALWAYS_CACHED_BYTES
         while sum(size * len(ring) for size, ring in list(self._rings.items())[:-1]) > allowed:

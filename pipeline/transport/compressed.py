@@ -1,6 +1,6 @@
 """Compression of activations and their gradients on top of any transport.
 
-It wraps the transport, so schedules, stages and backends do not know of it.
+`CompressedTransport` wraps another transport, so schedules, stages and backends do not know of the compression.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from pipeline.transport.protocol import NEIGHBOUR_CHANNELS, Tensors, Transport, 
 
 
 class Codec(Protocol):
-    """Turns the tensors of a message into smaller ones, and back."""
+    """Compresses the tensors of a message, and decompresses them."""
 
     def encode(self, tensors: Tensors, *, gradients: bool, exact: int = 0) -> Tensors:
         """Return the message for `tensors`, of which the first `exact` are not compressed."""
@@ -26,7 +26,7 @@ class CompressedTransport:
 
     Args:
         peers: the workers with which messages are compressed; they must wrap their transports too.
-        exact_inputs: a stage's outputs -> how many of them, from the first, are data and must arrive exactly.
+        exact_inputs: given a stage's outputs, returns how many leading tensors are data and must arrive exactly.
     """
 
     def __init__(

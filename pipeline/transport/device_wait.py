@@ -1,4 +1,4 @@
-"""Host waits for a CUDA event or stream, with a deadline.
+"""Wait on the host for a CUDA event or stream, with a deadline.
 
 `synchronize()` blocks for ever behind a kernel that never ends, such as an NCCL transfer whose peer is gone. These
 waits poll instead, and raise an error that says who waited for what.
@@ -14,7 +14,7 @@ from pipeline.core.nccl_kernels import DUPLEX_REMEDY
 from pipeline.errors import PeerOverdue
 
 MAX_POLL_S = 1e-3
-POLL_FRACTION = 1 / 32  # of the time waited so far, so that polling lengthens a wait by about 3 % at most
+POLL_FRACTION = 1 / 32  # sleep for this fraction of the time waited so far, which adds about 3 % at most
 
 
 @dataclass(frozen=True)
@@ -23,7 +23,7 @@ class DeviceWaiter:
 
     Args:
         who: the worker's name in error messages, such as "stage 1 of pipeline 0".
-        is_duplex: whether its transfers have one NCCL communicator per direction.
+        is_duplex: whether the worker's transfers have one NCCL communicator per direction.
     """
 
     who: str = "this worker"

@@ -1,7 +1,7 @@
 """Gloo operations with a `ProgressDeadline`, which moves while other ranks make progress.
 
-Gloo fixes an operation's timeout when it begins. So the operation gets none, and the ticker's thread keeps the
-deadline. When that passes, it closes the group's connections, as Gloo's own timeout would.
+Gloo fixes an operation's timeout when it begins. So the operation gets no timeout, and the ticker's thread watches the
+deadline. When the deadline passes, that thread closes the group's connections, as Gloo's own timeout would.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class GlooWait:
     """A context for waits on a group. It yields the timeout to give to `Work.wait`.
 
     Args:
-        group: None for a rank that is alone. Its NCCL operations keep torch's timeout.
+        group: None for a rank that is alone. The group's NCCL operations keep torch's timeout.
         of_collectives: whether the body launches collectives, which take their timeout from the group.
 
     Raises:
@@ -33,7 +33,8 @@ class GlooWait:
     """
 
     def __init__(self, group: dist.ProcessGroup | None, timeout_s: float, *, of_collectives: bool = True) -> None:
-        self._group: Any = group if BOARD.values is not None else None  # without a board, Gloo's timeout does
+        # without a progress board, Gloo's timeout suffices
+        self._group: Any = group if BOARD.values is not None else None
         self._timeout_s = timeout_s
         self._of_collectives = of_collectives
         self._deadline = ProgressDeadline(timeout_s)
@@ -59,7 +60,7 @@ class GlooWait:
     def _check(self) -> None:
         if self._wake_ups or self._deadline.expired():
             self._wake_ups += 1
-            # With several network interfaces, the tag chooses which one's connections close.
+            # With several network interfaces, the tag chooses the interface whose connections close.
             _close_connections(self._group, tag=_UNUSED_TAG + self._wake_ups)
 
 

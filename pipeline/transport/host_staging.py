@@ -37,8 +37,8 @@ class StagedTransport(BaseTransport):
     def __init__(self, inner: Transport, device: torch.device, waiter: DeviceWaiter = DEFAULT_WAITER) -> None:
         self._inner = inner
         self._device = device
-        self._stream: Any = _stream(device)  # to the host
-        self._inbound: Any = _stream(device)  # to the device; separate, so that the two directions overlap
+        self._stream: Any = _stream(device)  # copies to the host
+        self._inbound: Any = _stream(device)  # copies to the device; separate, so that the two directions overlap
         self._waiter = waiter
         self._sender = SenderThread("staged-sender")
         self._sends: deque[Future[None]] = deque()

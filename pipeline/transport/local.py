@@ -75,8 +75,8 @@ def local_transports(
     """Create one connected transport per worker.
 
     Args:
-        stages_per_worker: stages per worker.
-        devices: one per worker; without them, tensors stay on the sender's device.
+        stages_per_worker: the number of virtual stages on each worker.
+        devices: each worker's device; without them, tensors stay on the sender's device.
     """
     ranks = range(workers)
     queues: Queues = {

@@ -10,12 +10,12 @@ starts only after the computations that were launched before it. A receive that 
 it waits, and cuDNN's channels-last BatchNorm, which needs all SMs at once, could then wait for it for ever.
 
 Under --nccl-duplex, each direction has its own communicator, and receives wait for no computation. NCCL then needs one
-launch order on all ranks, so both ends launch the forward direction first, which is that towards the higher worker.
+launch order on all ranks, so both ends first launch the forward direction, towards the higher worker.
 
 The host waits for headers only, never for a send. No header can be left out, since any message may have new shapes.
-But that of a reserved transfer (`reservations.py`) is read only in `recv`, so a stalled peer holds up no earlier work.
-The launch order is the same either way. It allows for a host that waits while a kernel is loaded, so users need not set
-CUDA_MODULE_LOADING.
+But the header of a reserved transfer (`reservations.py`) is read only in `recv`, so a stalled peer holds up no earlier
+work. The launch order is the same either way. That order allows for a host that waits while a kernel is loaded, so
+users need not set CUDA_MODULE_LOADING.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class NcclPeer(NamedTuple):
 
     Attributes:
         shared: carries both directions.
-        by_direction: under --nccl-duplex, those towards the higher and towards the lower worker.
+        by_direction: under --nccl-duplex, the groups towards the higher and towards the lower worker.
     """
 
     rank: int
@@ -111,7 +111,7 @@ class _ArrivingMessage(NamedTuple):
 
 @dataclass
 class _Inbox:
-    """The transfers from one peer that have yet to be divided into messages, and the headers read of them."""
+    """The transfers from one peer that have yet to be divided into messages, and their headers read so far."""
 
     reservation: Reservation = field(default_factory=Reservation)
     num_launched: int = 0
@@ -137,7 +137,7 @@ class NcclTransport(BaseTransport):
     Args:
         host: carries headers, norms and batch numbers.
         peers: the workers with which device messages are exchanged, by index.
-        reserved: how many transfers to each of them may be reserved ahead; by default none.
+        reserved: how many transfers to each peer may be reserved ahead; by default none.
     """
 
     def __init__(
@@ -158,7 +158,7 @@ class NcclTransport(BaseTransport):
         self._timeout_s = timeout_s
         self._channels = channels_of(who.stages_per_worker)
         self._duplex_peers: set[int] = set()
-        self._receive_streams: dict[int, Any] = {}  # by duplex peer; they wait for no computation
+        self._receive_streams: dict[int, Any] = {}  # duplex peer -> a stream that waits for no computation
         self._queued = defaultdict[int, list[_QueuedMessage]](list)
         self._policies = defaultdict[int, ReservationPolicy](ReservationPolicy)
         self._policies.update({peer: ReservationPolicy(ahead) for peer, ahead in reserved.items()})
@@ -248,7 +248,7 @@ class NcclTransport(BaseTransport):
     def _launch_batch(
         self, peer: int, outgoing: Sequence[Tensor], incoming: Sequence[Tensor], *, is_forward: bool
     ) -> Sequence[Any]:
-        """Return the unfinished works. They run on the group's own stream, after what the current one has queued."""
+        """Launch a batch and return its unfinished works. They run on the group's stream, after the current stream."""
         rank, group, by_direction = self._peers[peer]
         if peer in self._duplex_peers:
             forward, backward = by_direction
@@ -308,7 +308,7 @@ class NcclTransport(BaseTransport):
         tensors = iter(receive.buffers if misfits is None else [tensor.to(self._device) for tensor in misfits])
         for channel, microbatch, layouts, host in messages:
             own = tuple(islice(tensors, len(layouts)))
-            # Its own buffers suffice: a message that is used late must not keep the others' memory.
+            # Keep only the message's own buffers: a message that is used late must not hold the others' memory.
             kept = receive._replace(buffers=own) if misfits is None else receive
             self._arriving[peer, channel].append(_ArrivingMessage(microbatch, own, host, kept))
 
@@ -324,7 +324,7 @@ class NcclTransport(BaseTransport):
     def _wait_for_host(self, source: int, channel: str, number: int) -> Tensors:
         try:
             return self._host.recv(source, channel, number)
-        except PeerOverdue as error:  # its host may be waiting for its GPU
+        except PeerOverdue as error:  # the peer's CPU may be waiting for its GPU
             raise self._overdue(str(error)) from error
 
     def _overdue(self, problem: str) -> PeerOverdue:

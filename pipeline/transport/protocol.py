@@ -69,9 +69,9 @@ class Transport(Protocol):
         """
 
     def release(self, to: int, channel: str, *, keep: int) -> None:
-        """Free what was sent on a host channel, but for the last `keep` messages; the others must have been received.
+        """Free the messages sent on a host channel except the last `keep`; the freed ones must have been received.
 
-        A transport may learn that by itself only from a peer that sends something back.
+        Without this call, a transport may learn that a message has arrived only if the peer sends something back.
         """
 
     def exchange(self, peer: int, *, sends: bool, receives: bool) -> None:
@@ -187,7 +187,7 @@ class WorkerId:
 
     Attributes:
         hosts: the host of each worker of the pipeline.
-        stages_per_worker: stages per worker. With one stage each, messages call a worker "stage".
+        stages_per_worker: virtual stages on each worker. With one stage each, messages call a worker "stage".
     """
 
     stage: int = 0

@@ -1,12 +1,12 @@
 """Reserve the layouts of future NCCL transfers, so that their receiver can launch them before their headers come.
 
-    transfer     0  1  2  3  4  5  6  7        from the fourth equal one on, each header reserves the next few
+    transfer     0  1  2  3  4  5  6  7        from the fourth equal transfer on, each header reserves the next few
     tensors      a  a  a  a  a  b  b  b
     reserved                 a  a  a           here two; 5 and 6 do not fit
 
-A reservation is never taken back, so both ends launch the same sizes however far apart they are. If the tensors do not
-fit, NCCL carries zeros in their place, and they travel with their header. That is slow, so the sender then waits much
-longer before it reserves again.
+A reservation is never cancelled, so both ends launch the same sizes however far one is ahead. If the tensors do not
+fit, NCCL carries zeros in their place, and the tensors travel with their header. That is slow, so the sender then waits
+much longer before it reserves again.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ MIN_REPEATS_AFTER_MISFIT = 256
 
 
 class Terms(NamedTuple):
-    """What a header says of its transfer.
+    """The reservation fields in a transfer's header.
 
     Attributes:
-        fits: whether NCCL carries its tensors.
+        fits: whether NCCL carries the transfer's tensors.
         reserved: how many further transfers have the same layouts.
     """
 
@@ -32,10 +32,10 @@ class Terms(NamedTuple):
 
 
 class Reservation:
-    """What the headers of one direction have fixed so far; both ends keep one.
+    """The layouts that the headers of one direction have fixed so far; sender and receiver each keep a copy.
 
     Attributes:
-        layouts: of what NCCL carries in the last header's transfer, and in all further ones before number `stop`.
+        layouts: the layouts that NCCL carries in the last header's transfer, and in all later ones before `stop`.
     """
 
     def __init__(self) -> None:
@@ -44,7 +44,7 @@ class Reservation:
         self.stop = 0
 
     def add(self, layouts: tuple[Layout, ...], terms: Terms) -> None:
-        """Take note of the next header."""
+        """Record the next header."""
         self.headers += 1
         if terms.fits:
             self.layouts = layouts
@@ -52,7 +52,7 @@ class Reservation:
 
 
 class ReservationPolicy:
-    """The sender's choice of terms. It reserves up to `ahead` transfers."""
+    """Chooses the `Terms` of each transfer for the sender, reserving up to `ahead` transfers."""
 
     def __init__(self, ahead: int = 0) -> None:
         self.reservation = Reservation()

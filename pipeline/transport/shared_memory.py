@@ -14,7 +14,7 @@ over the workers counts it more than once.
 
 Whatever prevents sharing raises `SharedMemoryUnavailable`; callers then use the network and call `log_fallback`.
 
-A peer maps a segment only if its owner, inode, size and random token are those that were announced.
+A peer maps a segment only if its owner, inode, size and random token match the announced values.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from pipeline.errors import UntrustedMessage
 logger = get_logger(__name__)
 
 DIRECTORY = Path("/dev/shm")
-_TOKEN_BYTES = 16  # random, stored behind the data
+_TOKEN_BYTES = 16  # size of the random token, which is stored after the data
 # Data loaders, MPI and NCCL use /dev/shm too, and cannot fall back. Half of it is left to them, within these bounds.
 _MIN_SPARE_BYTES = 64 << 20
 _MAX_SPARE_BYTES = 4 << 30
@@ -67,14 +67,14 @@ class Handle(NamedTuple):
 
     @staticmethod
     def parse(values: object) -> Handle:
-        """Build a handle from a decoded message; raises `UntrustedMessage` if it is not one."""
+        """Build a handle from a decoded message; raises `UntrustedMessage` if the message is not a handle."""
         if not isinstance(values, list | tuple) or [type(value) for value in values] != [str, int, int, int, int, str]:
             raise UntrustedMessage(f"expected the handle of a shared-memory segment, received {values!r:.60}")
         return Handle(*values)
 
     @property
     def is_local(self) -> bool:
-        """Whether the owner has this host's name. If not, using the network is no fallback and needs no log line."""
+        """Whether the owner has this host's name. If not, the network is the normal route and needs no log line."""
         return self.host == socket.gethostname()
 
     @property
@@ -112,9 +112,9 @@ class Segment:
         view = self.view(offset, numel * dtype.itemsize)
         if numel == 0:
             return torch.empty(0, dtype=dtype)
-        import numpy as np  # here, since the hook for DDP imports this module, and needs only torch
+        import numpy as np  # imported here, since the hook for DDP imports this module and needs only torch
 
-        # torch warns about a read-only buffer, so it gets one at the same address that keeps the view alive
+        # torch warns about a read-only buffer, so it gets a writable one at the same address that keeps the view alive
         buffer = (ctypes.c_char * len(view)).from_address(np.frombuffer(view, np.uint8).ctypes.data)
         vars(buffer)["view"] = view
         return torch.frombuffer(buffer, dtype=dtype)
@@ -127,7 +127,7 @@ class Segment:
             return False
 
     def close(self) -> None:
-        """Give up the segment; if this is the owner's, nobody can attach it any more. Idempotent."""
+        """Release the segment; once the owner has closed it, nobody can attach it any more. Idempotent."""
         self._mapping = None
         if self._release is not None:
             self._release()
@@ -162,7 +162,7 @@ def create(nbytes: int) -> Segment:
 def attach(handle: Handle, *, writable: bool = False) -> Segment:
     """Map the segment of another process or thread of this host.
 
-    In another container, or after the owner's death, the handle's process id may be that of an unrelated process. The
+    In another container, or after the owner's death, the handle's process id may belong to an unrelated process. The
     file is therefore identified before it is opened, and its token is compared before it is mapped.
 
     Raises:
@@ -196,7 +196,7 @@ def log_fallback(reason: SharedMemoryUnavailable | str) -> None:
 
 
 def _matches(status: os.stat_result, handle: Handle) -> bool:
-    """Whether a file is a nameless one of this user, with the handle's inode and size."""
+    """Whether `status` describes a nameless file of this user, with the handle's inode and size."""
     actual = (status.st_ino, status.st_size, status.st_uid, status.st_nlink)
     expected = (handle.inode, handle.nbytes + _TOKEN_BYTES, os.geteuid(), 0)
     return stat.S_ISREG(status.st_mode) and handle.nbytes >= 0 and actual == expected

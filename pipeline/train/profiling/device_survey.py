@@ -1,7 +1,7 @@
 """Find out which device each rank has, and what the blocks cost on it.
 
-Devices of one name count as equal and are not timed, so that noise cannot move their cuts. In a job with several
-kinds, the first rank of each kind times a matrix product in the job's precision.
+Devices with the same name count as equal and are not timed, so that noise cannot change the partition. In a job with
+several kinds, the first rank of each kind times a matrix product in the job's precision.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class RankDevice(NamedTuple):
 def rank_device(world: World, device: torch.device) -> RankDevice:
     """Describe a device of this rank's host."""
     gpu = device.index if device.type == "cuda" else None
-    if gpu is not None and world.identity.own_gpu:  # every rank sees its own as GPU 0
+    if gpu is not None and world.identity.own_gpu:  # every rank sees its own GPU as GPU 0
         gpu = world.local_rank
     return RankDevice(world.host, device_name(device), gpu, device_memory(device))
 
@@ -58,17 +58,17 @@ def with_gpu_indices(costs: DeviceCosts, devices: Sequence[RankDevice]) -> Devic
 
 
 class DeviceSurvey:
-    """The devices of a job's ranks, as far as this rank knows them: none at first, and all on the leader."""
+    """The devices of a job's ranks. The survey starts empty; after `gather`, the leader knows all devices."""
 
     def __init__(self, model: LayeredModel, amp: str) -> None:
         self._model = model
         self._amp = amp
         self.is_gathered = False
-        self._devices: dict[int, RankDevice] = {}  # by rank
-        self._speeds: dict[str, float] = {}  # FLOP/s by name, if there are several
+        self._devices: dict[int, RankDevice] = {}  # rank -> device
+        self._speeds: dict[str, float] = {}  # device name -> FLOP/s; empty if all devices are of one kind
 
     def gather(self, collectives: Collectives) -> None:
-        """Tell the leader of every rank's device. All ranks call it; a second call does nothing."""
+        """Send every rank's device to the leader. All ranks call this method; a second call does nothing."""
         world = collectives.world
         if self.is_gathered or world.size == 1:
             return
@@ -95,7 +95,7 @@ class DeviceSurvey:
         for worker in workers:
             if worker.device.host == workers[world.rank].device.host and worker.local_rank < world.local_size:
                 identity = replace(world.identity, rank=worker.rank, local_rank=worker.local_rank)
-                with suppress(UserError):  # that rank reports it when the job starts
+                with suppress(UserError):  # that rank reports the error when the job starts
                     devices[worker.rank] = choose_device(world.device_option, world.placement, identity).device
         described = {device: rank_device(world, device) for device in set(devices.values())}
         self._devices = {rank: described[device] for rank, device in devices.items()}
@@ -106,7 +106,7 @@ class DeviceSurvey:
         self._log_speeds()
 
     def costs_by_rank(self, profile: Profile, world: World) -> list[DeviceCosts]:
-        """Return each rank's costs: the profile's for its kind of device, else the first device's at its speed."""
+        """Return each rank's costs: the profile's entry for its kind of device, else the first entry, rescaled."""
         costs = costs_by_rank(world.placement, profile)
         costs_on = {
             device: costs_of_kind(profile, device.host, device.name) or self._scaled(profile.all_devices[0], device)
@@ -117,7 +117,7 @@ class DeviceSurvey:
         return costs
 
     def for_all_kinds(self, measured: DeviceCosts) -> list[DeviceCosts]:
-        """Return the devices of a new profile: this one, and estimates from it if the job has other kinds."""
+        """Return the entries of a new profile: `measured`, and estimates from it for the job's other device kinds."""
         devices = list(self._devices.values()) if self._speeds else []
         entries = {(measured.host, measured.conditions.device): measured}
         for device in devices:
@@ -135,7 +135,7 @@ class DeviceSurvey:
         )
 
     def _relative_speed(self, name: str, *, to: str) -> float:
-        if name not in self._speeds or to not in self._speeds:  # its rank was lost meanwhile
+        if name not in self._speeds or to not in self._speeds:  # the rank that was to time the device has been lost
             return 1.0
         ratio = self._speeds[name] / self._speeds[to]
         return 1.0 if 1 / SAME_BENCHMARK <= ratio <= SAME_BENCHMARK else ratio

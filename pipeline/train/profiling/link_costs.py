@@ -21,7 +21,7 @@ from pipeline.train.profiling.device_survey import RankDevice
 SIZES = tuple(4**power for power in range(13))  # bytes: 1, 4, 16, ... 16 MiB
 LONG_S = 1.0  # no larger message is tried after one that takes this long
 REPEATS = 5
-RoundTrip = Callable[[int], float]  # bytes there, one back -> seconds
+RoundTrip = Callable[[int], float]  # message size in bytes -> seconds until the one-byte reply has arrived
 
 
 def measure_links(devices: Sequence[RankDevice], world: World) -> list[LinkCost]:
@@ -41,7 +41,7 @@ def measure_links(devices: Sequence[RankDevice], world: World) -> list[LinkCost]
 
 def gpu_pairs(devices: Sequence[RankDevice]) -> list[tuple[int, int]]:
     """Return the ranks of the first two GPUs of each host that has several."""
-    rank_by_gpu = defaultdict[str, dict[int, int]](dict)  # by host
+    rank_by_gpu = defaultdict[str, dict[int, int]](dict)  # host -> GPU index -> rank
     for rank, device in enumerate(devices):
         if device.gpu is not None:
             rank_by_gpu[device.host].setdefault(device.gpu, rank)
@@ -76,7 +76,7 @@ def _measure_pair(
     gloo: dist.ProcessGroup,
     nccl: dist.ProcessGroup | None,
 ) -> list[LinkCost]:
-    """Take this rank's part in measuring the link between two ranks; the source returns it."""
+    """Take this rank's part in measuring the link between two ranks; only the source returns the link's cost."""
     if rank == target:
         _Connection(source, device, gloo, nccl).echo()
     if rank != source:

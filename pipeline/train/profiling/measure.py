@@ -4,7 +4,7 @@ w0: cpu cpu gpu   w1: cpu    round 0: the CPUs of w0 and of w1    a host measure
                              round 1: the GPU of w0               workers that share its cores do so concurrently
                              then:    the CPUs of w0              an all-reduce of gradients
                              then:    w0 ─► w1, w1 ─► w0          a message, answered by one byte
-                             then:    two GPUs of a host          the same, from one's memory to the other's
+                             then:    two GPUs of a host          the same, from one GPU's memory to the other's
 """
 
 from __future__ import annotations
@@ -67,10 +67,10 @@ from pipeline.train.profiling.memory_model import device_memory
 logger = get_logger(__name__, rank_zero_only=True)
 
 REPEATS = 5
-BUCKETS = 8  # of the gradients whose all-reduce is timed
-PASSES = 5  # for a profile
+BUCKETS = 8  # gradient buckets in the timed all-reduce
+PASSES = 5  # most passes through the model for a profile
 PROFILE_S = 20.0  # after this long, no further pass begins
-QUICK_PASSES = 3  # for a partition without a profile
+QUICK_PASSES = 3  # most passes for a partition without a profile
 QUICK_S = 3.0
 
 
@@ -88,7 +88,7 @@ def measure(settings: Settings, task: Task, collectives: Collectives) -> None:
         check_outputs_writable([Output("measure", path, "whole file")], rank=0, host=world.host)
     collectives.connect()
     warn_of_emulated_bfloat16(task, settings.amp, world, collectives)
-    slot_count = threads_per_worker(torch.get_num_threads())  # the workers of this many threads that fit on the cores
+    slot_count = threads_per_worker(torch.get_num_threads())  # how many workers with this many threads fit on the cores
     rank_devices = [RankDevice(*values) for values in _all_gather(list(rank_device(world, world.device)), collectives)]
     slots = dict(_all_gather([world.host, slot_count], collectives))
     places = [(device.host, device.name) for device in rank_devices]
@@ -123,7 +123,7 @@ def measure(settings: Settings, task: Task, collectives: Collectives) -> None:
 
 
 def _warn_of_unmeasured_gpus(world: World, places: Sequence[tuple[str, str]], collectives: Collectives) -> None:
-    """Warn of a kind of GPU that has no worker, since a plan would take it for one of the measured kinds."""
+    """Warn of a kind of GPU that has no worker, since a plan would mistake it for one of the measured kinds."""
     gpus = torch.cuda.device_count() if world.device.type == "cuda" else 0
     names = (torch.cuda.get_device_name(index) for index in range(gpus))
     missing = next((name for name in names if (world.host, name) not in places), None)
@@ -166,7 +166,7 @@ def combine_measurements(workers: Sequence[Sequence[DeviceCosts]], *, reduce_byt
     """Average the passes of all workers that measured one kind of device on a host, since their speeds may differ.
 
     Args:
-        reduce_bytes_per_s: the all-reduce bandwidth among them; None for a single worker.
+        reduce_bytes_per_s: the all-reduce bandwidth among the workers; None for a single worker.
     """
     passes_by_worker = [[measurement.costs for measurement in worker] for worker in workers]
     cores = None
@@ -236,7 +236,7 @@ def rounds(places: Sequence[tuple[str, str]]) -> list[list[int]]:
 def concurrent_ranks(places: Sequence[tuple[str, str]], ranks: Sequence[int], slots: Mapping[str, int]) -> list[int]:
     """Return `ranks` and the CPU workers that measure with them, since these share a host's caches and memory.
 
-    At most `slots[host]` do: time-sharing a core is not a cost of a block.
+    At most `slots[host]` workers measure at once: time-sharing a core is not a cost of a block.
 
     >>> concurrent_ranks([("w0", "cpu"), ("w0", "cpu"), ("w0", "cpu"), ("w0", "card"), ("w0", "card")], [0], {"w0": 2})
     [0, 1]
@@ -299,4 +299,4 @@ def _allreduce_bandwidth(rank_groups: Sequence[Sequence[int]], world: World, *, 
         reducer.finish()
         rates.append((reducer.bytes_sent - sent_before) / (perf_counter() - start))
     reducer.close()
-    return median(rates[1:])  # the first one warms up
+    return median(rates[1:])  # the first repetition is a warm-up

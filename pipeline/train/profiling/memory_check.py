@@ -1,14 +1,14 @@
 """Estimate a run's memory before it starts, and refuse one that cannot fit.
 
 --dry-run prints the whole estimate: from a measured --profile, else from the shapes of all tensors. Training checks the
-same, but tracing shapes takes seconds, so it is skipped if a generous guess of the activations fits. Shapes may
-overestimate, so they refuse a run only beyond their error. --no-memory-check turns a refusal into a warning.
+same estimate, but skips the slow tracing of shapes if a generous guess of the activations fits. An estimate from shapes
+may be too high, so it refuses a run only beyond its error margin. --no-memory-check turns a refusal into a warning.
 
 A CPU run that fits only without heap fragmentation (`cluster/malloc_tuning.py`) returns freed memory to the system, and
 is slower.
 
 The estimate omits servers, start-up measurements, outputs kept for metrics, a star's hub and NCCL's own buffers.
-Activations are sized on one device, so an older card without its fused attention kernel may need more.
+Activations are sized on one device, so an older GPU that lacks that device's fused attention kernel may need more.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from pipeline.train.profiling.profile_cache import ProfileCache
 logger = get_logger(__name__)
 
 COLUMNS = ("weights", "versions", "optimiser", "gradients", "activations", "communication")
-SHAPE_ESTIMATE_ERROR = 0.15  # shapes may overestimate by this fraction
+SHAPE_ESTIMATE_ERROR = 0.15  # an estimate from shapes may be too high by this fraction
 REMEDY = (
     "take more stages (--placement auto makes one of each device), another --partition, more --microbatches, "
     "--recompute or a smaller --batch-size"
@@ -112,7 +112,7 @@ def check_memory(plan: RunPlan, memory: MemoryModel, *, profile: ProfileCache) -
     sizes = attempt(lambda: _measured(profile))
     if settings.batch_sizes:
         local = settings.of_pipeline(world.pipeline)
-        # The profile is of the largest batch's micro-batches, and this pipeline's may have another size.
+        # The profile was measured on the largest batch's micro-batches; this pipeline's may have another size.
         is_profiled = local.batch_size * settings.num_microbatches == settings.batch_size * local.num_microbatches
         if not is_profiled:
             sizes = None
@@ -138,7 +138,7 @@ def check_memory(plan: RunPlan, memory: MemoryModel, *, profile: ProfileCache) -
 def _estimate(
     plan: RunPlan, settings: Settings, memory: MemoryModel, sizes: Sizes, optimizer: OptimizerMemory | None = None
 ) -> list[WorkerMemory]:
-    """Return the memory of every rank; if all pipelines are alike, of one pipeline's workers, which repeat."""
+    """Return the memory of every rank, or only of one pipeline's workers if all pipelines are equal."""
     if not plan.unequal:
         return memory.estimate(settings, plan.spec, plan.counts, sizes, optimizer)
     estimates = []
@@ -150,14 +150,15 @@ def _estimate(
 def _check_unmeasured(plan: RunPlan, settings: Settings, memory: MemoryModel) -> list[WorkerMemory]:
     """Check a run without a profile, and return an estimate that is only as precise as the decision needs.
 
-    Shapes give what plain CPU kernels save; GPU kernels and the compiler may save far less, as in attention.
+    Shapes give the activations that plain CPU kernels store; GPU kernels and the compiler may store far fewer, as in
+    attention.
 
     Args:
-        settings: with the batch of this rank's pipeline.
+        settings: the settings with the batch size of this rank's pipeline.
     """
     world = memory.world
     estimate = partial(_estimate, plan, settings, memory)
-    for optimizer in (GENEROUS, None):  # None has the optimiser measured, which takes longer
+    for optimizer in (GENEROUS, None):  # with None the optimiser is measured, which takes longer
         at_most = estimate(memory.guess(settings), optimizer)
         if not _shortage(at_most, world) and not _is_scarce(at_most, world):
             return at_most
@@ -206,7 +207,7 @@ def _measured(profile: ProfileCache) -> Sizes | None:
 
 
 def snapshot_bytes(plan: RunPlan, memory: MemoryModel, found: Sequence[WorkerMemory]) -> list[int]:
-    """Return each CPU worker's copy of its state for writing checkpoints in the background; [] if it takes none.
+    """Return the bytes of each CPU worker's state copy for background checkpoints; [] if no copies are made.
 
     A job does not need that memory: without room for the copy, it waits for the write.
     """
@@ -232,7 +233,7 @@ def snapshot_bytes(plan: RunPlan, memory: MemoryModel, found: Sequence[WorkerMem
 
 
 def memory_table(found: Sequence[WorkerMemory], snapshots: Sequence[int] = (), places: Sequence[Place] = ()) -> str:
-    """Format a table with a column per use, and a row per worker: of one pipeline, or at the `places` of several."""
+    """Format a table with a column per use and a row per worker: one pipeline's workers, or all those at `places`."""
     if places:
         header = ["stage/pipeline", *COLUMNS]
         names = [f"{place.stage}/{place.pipeline}" for place in places]
@@ -257,7 +258,7 @@ def memory_table(found: Sequence[WorkerMemory], snapshots: Sequence[int] = (), p
 def check_fits(found: Sequence[WorkerMemory], world: World, *, refuses: bool = True) -> None:
     """Raise `UserError` if this host's workers need more memory than it has, or this worker more than its GPU.
 
-    A GPU worker keeps some communication buffers in host memory, so it is only warned if those make the difference.
+    A GPU worker keeps some communication buffers in host memory, so it only gets a warning if it fits without them.
     """
     shortage = _shortage(found, world)
     if not shortage:

@@ -52,8 +52,8 @@ from pipeline.train.lr.schedules import make_optimizer_factory
 from pipeline.train.plan import AMP, Task
 from pipeline.train.profiling.sync_memory import sync_footprint
 
-GENEROUS = OptimizerMemory(4.0, StepScratch(1.0, 2.0))  # an optimiser that has not been measured
-AMPLE = 0.5  # the share of a device that a guess may take for nothing to be measured
+GENEROUS = OptimizerMemory(4.0, StepScratch(1.0, 2.0))  # assumed for an optimiser that has not been measured
+AMPLE = 0.5  # nothing is measured if the guess needs at most this share of a device
 
 
 class Sizes(NamedTuple):
@@ -64,7 +64,7 @@ class Sizes(NamedTuple):
 
 
 class DeviceMemory(NamedTuple):
-    """A worker's device, under a name that the workers who share it have in common, and its bytes."""
+    """A worker's device and its size in bytes. Workers that share a device have the same `name` for it."""
 
     name: str
     nbytes: float
@@ -79,15 +79,15 @@ def device_memory(device: torch.device) -> int:
 
 
 def num_moments(settings: SyncConfig) -> int:
-    """Return the number of state values per weight of the optimiser that the settings name."""
-    if momentum_before_compression(settings):  # the synchroniser keeps it in the optimiser's place
+    """Return how many state values per weight the optimiser of `settings` keeps."""
+    if momentum_before_compression(settings):  # the synchroniser keeps the momentum instead of the optimiser
         return int(settings.momentum > 0)
     optimizer = make_optimizer_factory(settings)([nn.Parameter(torch.zeros(1))])
     return max_momenta(optimizer)
 
 
 def named_optimizer_state(settings: SyncConfig) -> float:
-    """Return the state of --optimizer in copies of the trained weights, where no model is at hand to measure it on."""
+    """Return the size of --optimizer's state in copies of the trained weights, without a model to measure it on."""
     moments = num_moments(settings)
     if settings.optimizer == "adamw8bit":  # an 8-bit moment is half the size of a 16-bit weight
         return moments / 2
@@ -108,7 +108,7 @@ class MemoryModel:
         elsewhere: the job will run on other hosts, whose memory is unknown.
 
     Attributes:
-        devices: by rank. Until `ask_leader`, and on all ranks but the leader, all are taken to be like this one.
+        devices: each rank's device. Only the leader learns them, in `ask_leader`; until then all equal this rank's.
     """
 
     def __init__(self, task: Task, world: World, *, elsewhere: bool = False) -> None:
@@ -149,7 +149,7 @@ class MemoryModel:
             self.devices[rank] = DeviceMemory(name, nbytes)
 
     def ask_leader(self, collectives: Collectives | None, question: Callable[[], Any]) -> Any:
-        """Return the leader's answer, as JSON, once it knows all devices; without `collectives`, this rank's."""
+        """Return `question()`, as JSON, from the leader once it knows all devices; without `collectives`, locally."""
         if collectives is None:
             return question()
         self._gather(collectives)
@@ -178,14 +178,14 @@ class MemoryModel:
         samples = self.samples(settings)
         with GENERATOR_LOCK:
             if isinstance(model, CutModel):
-                # The guess is made for the first sample, so a longer one counts as several.
+                # The guess is made for the first sample, so a longer sample counts as several.
                 longest_elements = model.recipe.batches.longest
                 first_elements = max(1, count_elements(model.sample(1)))
                 samples = max(samples, samples * longest_elements // first_elements)
             return Sizes(guessed_sizes(model, batch=samples), tied_size(model))
 
     def sizes(self, settings: Settings) -> Sizes | None:
-        """Return the sizes from the shapes of the tensors in a forward and a backward; None if the model cannot tell.
+        """Return the sizes from the tensor shapes in a forward and a backward; None if the model cannot be measured.
 
         A model that trains as one block is measured layer by layer, and so has more blocks here.
         """
@@ -225,7 +225,7 @@ class MemoryModel:
             return Sizes(self._probe.sizes(samples, is_linear=is_linear), tied_size(blocks))
 
     def optimizer(self, settings: Settings) -> OptimizerMemory:
-        """Return the memory of the run's optimiser, as measured on stand-ins."""
+        """Return the memory of the run's optimiser, as measured on stand-in parameters."""
         if momentum_before_compression(settings):
             return OptimizerMemory(num_moments(settings))
         if self._optimizer is None:
@@ -326,8 +326,8 @@ class MemoryModel:
 
         Args:
             counts: the blocks per stage; by default the partition that needs the least.
-            pipeline: the one to consider, with its shares of the devices, if each has a partition of its own.
-            sizes: in place of the measured ones.
+            pipeline: the pipeline to consider, with its shares of the devices, if each has a partition of its own.
+            sizes: block sizes to use instead of the measured ones.
         """
         sizes = sizes or self.sizes(settings)
         spec = self._spec(settings, pipeline)
@@ -362,11 +362,11 @@ class MemoryModel:
         return False
 
     def stage_loads(self, settings: Settings, sizes: Sizes, pipeline: int | None = None) -> Floats:
-        """Return (stage, i, j) bounds of the share of its memory that a stage of the blocks i to j - 1 needs."""
+        """Return bounds, indexed [stage, i, j], on the share of its memory that a stage needs for blocks i to j - 1."""
         spec = self._spec(settings, pipeline)
         optimizer = self.optimizer(settings)
         strategy = replace(strategy_of(settings), footprint=self._footprint(settings))
-        if spec.stages_per_worker > 1:  # the bounds are those of one stage per worker
+        if spec.stages_per_worker > 1:  # the bounds assume one stage per worker
             strategy = replace(strategy, schedule="1f1b", stages_per_worker=1)
         problem = Problem(
             kinds=(DeviceKind(name="", costs={strategy.microbatches: tuple(sizes.blocks)}),),
@@ -395,7 +395,7 @@ class MemoryModel:
     def _shares(self) -> list[float]:
         """Return each rank's share of its device's memory, in proportion to its share of the model."""
         depths = self.world.placement.depths
-        model_parts = lcm(*depths)  # so that every rank holds a whole number of them
+        model_parts = lcm(*depths)  # so that every rank holds a whole number of parts
         parts = []
         for depth in depths:
             parts += [model_parts // depth] * depth
@@ -418,7 +418,7 @@ def _asks_for_gpus(world: World) -> bool:
 
 
 def _trained_parameters(model: LayeredModel) -> Named:
-    """Return the named parameters that need gradients; a tied one comes once."""
+    """Return the named parameters that need gradients; a tied parameter is listed once."""
     by_name = {}
     for block, module in zip(model.blocks, model.skeletons, strict=True):
         for name, parameter in module.named_parameters():

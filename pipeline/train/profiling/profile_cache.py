@@ -23,9 +23,9 @@ class ProfileCache:
     """The block costs of a task on one device, from --profile; `path` is None without that option.
 
     Attributes:
-        model: whose blocks the profile has: the task's model, or the same with each level of layers as one block.
+        model: the model that the profile describes: the task's, or the same with each level of layers as one block.
         quick: without --profile, the quick measurement once it has been made.
-        devices: those of the other ranks, which may differ from this one.
+        devices: the devices of the other ranks, which may differ from this rank's.
         tables: the costs of the blocks and stages as text, for each partition that this rank has balanced.
     """
 
@@ -41,7 +41,7 @@ class ProfileCache:
         self.tables: list[str] = []
 
     def costs(self) -> tuple[BlockCost, ...] | None:
-        """Return the cost of every block, or None if the file is missing or has whole levels; raises as `read`."""
+        """Return every block's cost; None if the file is missing or its blocks are whole levels. Raises like `read`."""
         profile = self.read()
         if profile is None or self.model is not self._task.model:
             return None
@@ -51,7 +51,7 @@ class ProfileCache:
         """Return the profile with this device first, or None while the file does not exist.
 
         Raises:
-            UserError: the file is not a profile, or is one of another model or configuration.
+            UserError: the file is not a profile, or is the profile of another model or configuration.
         """
         if self._profile is None and self.path is not None and self.path.exists():
             batch = microbatch_size(self._settings)

@@ -1,6 +1,6 @@
 """Estimate a synchroniser's memory: its footprint in the registry, plus what the topology and the options add.
 
-The figures are those of `bench/sync_memory.py --with OPTIONS` and `--replicas N`.
+The figures come from `bench/sync_memory.py --with OPTIONS` and `--replicas N`.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from pipeline.sync.config import GossipConfig, SyncConfig
 from pipeline.sync.decentralized.base import topology_of
 from pipeline.sync.registry import AVERAGING, GOSSIPING, IN_PLACE, SERVED, SYNCHRONISERS, resolve_local_steps
 
-RING_NEIGHBOURS = 2  # the footprints in the registry are those of a ring
-NCCL_SCRATCH = Footprint(0, 1, 0)  # gossip receives whole tensors on the GPU; an average, only slices
+RING_NEIGHBOURS = 2  # the footprints in the registry assume a ring
+NCCL_SCRATCH = Footprint(0, 1, 0)  # gossip receives whole tensors on the GPU; an average receives only slices
 MEAN_BESIDE_A_BATCH = Footprint(1, 0, 0)  # under 2BW, the next batch runs during a blocking round
-IN_PARTS = Footprint(1.5, 1.5, 1.2)  # of overlapped rounds: the corrections, and the parts that travel
-IN_PARTS_ON_GPU = Footprint(0, 0, 1.2, staged=1)  # those lie in host memory
+IN_PARTS = Footprint(1.5, 1.5, 1.2)  # overlapped rounds keep the corrections and the parts in transit
+IN_PARTS_ON_GPU = Footprint(0, 0, 1.2, staged=1)  # the corrections and the parts are in host memory
 AVERAGED_MOMENT = Footprint(3, 3, 3)  # sent, received, mixed
 OUTER = Footprint(2, 2, 2)  # anchor and momentum, in host memory
 ROUND_VECTORS = 4  # copies of a fragment while its round runs
-OUTCOME_VECTORS = 3  # and from then until it is applied
+OUTCOME_VECTORS = 3  # copies of a fragment from the end of its round until the result is applied
 QUASI_GLOBAL = Footprint(2, 3, 2)
 
 
@@ -37,8 +37,8 @@ def sync_footprint(
 
     Args:
         moments: the optimiser's state values per weight.
-        on_gpu: count only the memory of a GPU that holds the weights, and not that of its host.
-        stages: the workers of a pipeline.
+        on_gpu: count only the memory of the GPU that holds the weights, not the host's memory.
+        stages: the number of workers in a pipeline.
     """
     name = settings.synchroniser
     if pipelines == 1 and name not in SERVED:
@@ -74,10 +74,10 @@ def sync_footprint(
 
 
 def _streaming_on_host(settings: SyncConfig, pipelines: int, stages: int) -> Footprint:
-    """Return the outer state, and the vectors of the rounds under way; a fragment may lie within one stage."""
+    """Return the footprint of the outer state and the running rounds; a whole fragment may be on one stage."""
     fragments = settings.fragments or 1
     local_steps = resolve_local_steps("local_sgd", settings.local_steps)
-    fragment_share = min(1.0, stages / fragments)  # of a stage's weights
+    fragment_share = min(1.0, stages / fragments)  # fraction of a stage's weights in one fragment
     is_compressed = settings.outer == "sparseloco" or settings.compressor not in (None, "none")
     copies_per_message = 0.5 if is_compressed else 1.0
     working_copies = fragment_share * (ROUND_VECTORS + pipelines * copies_per_message)
@@ -100,9 +100,9 @@ def _mixes_over_nccl(settings: SyncConfig) -> bool:
 
 
 def _num_neighbours(settings: GossipConfig, pipelines: int) -> float:
-    """Return the mean number of neighbours; a star's hub needs more, but a host of the whole star does not."""
+    """Return the mean number of neighbours; a star's hub has more, but the mean fits a host with the whole star."""
     matrices = attempt(lambda: topology_of(settings).of(max(2, pipelines // settings.team)))
-    if isinstance(matrices, UserError):  # a plan may take fewer; a run is refused by its synchroniser
+    if isinstance(matrices, UserError):  # a plan may use fewer pipelines; in a run, the synchroniser raises the error
         return RING_NEIGHBOURS
     if SYNCHRONISERS[settings.synchroniser].whole_mean and is_uniform(matrices[0]):
         return RING_NEIGHBOURS

@@ -1,4 +1,4 @@
-"""One measurement of the blocks for all trials of `heturun compare`, so that noise cannot give them different cuts.
+"""One measurement of the blocks for all trials of `heturun compare`, so that noise cannot vary their partitions.
 
 The first trial that needs the costs stores them, in a file that is named after the model, micro-batch, device and
 precision. The trials that follow read that file.
@@ -20,7 +20,7 @@ from pipeline.settings import Settings
 from pipeline.train.profiling.profile_cache import ProfileCache
 from pipeline.zoo.config import ModelConfig
 
-# Options that change what the blocks compute, which their names and sizes need not show.
+# Options that change what the blocks compute, possibly without changing the blocks' names and sizes.
 MODEL_OPTIONS = (*(flag.field for flag in flags_of(ModelConfig)), "loss", "chunked_loss", "channels_last")
 
 
@@ -37,7 +37,8 @@ def shared_profile(
     path = directory / f"{hashlib.sha256(identity.encode()).hexdigest()[:16]}.json"
     if not path.exists():
         (measured,) = measure().all_devices
-        with suppress(OSError):  # saving reports it
+        with suppress(OSError):  # `save_profile` reports the failure
             directory.mkdir(parents=True, exist_ok=True)
-        save_profile(path, profile_of(cache.devices.for_all_kinds(measured)))  # with the speeds of unequal cards
+        # includes estimates for other kinds of GPU
+        save_profile(path, profile_of(cache.devices.for_all_kinds(measured)))
     return read_profile_file(path)

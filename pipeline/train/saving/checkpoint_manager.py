@@ -91,7 +91,7 @@ def broadcast_resume_state(
 
     Args:
         task: what the run trains; None for an evaluation.
-        fingerprint: of the training data, on the leader.
+        fingerprint: the fingerprint of the training data; only the leader needs it.
 
     Raises:
         UserError: on all ranks, as `select_checkpoint`, `find_resume_state` and `check_resumed_data` raise it.
@@ -107,14 +107,14 @@ def broadcast_resume_state(
         return None
     resume = ResumeState.from_values(resume_values)
     if settings.resume and local_snapshot(settings.resume):
-        return replace(resume, folder=settings.resume, damaged=())  # each host has its own
+        return replace(resume, folder=settings.resume, damaged=())  # each host has its own snapshot
     if settings.attempt is None or collectives.is_leader:
         return resume
     return _at_own_paths(resume, settings, is_own=resume_values["is_own"])
 
 
 def _at_own_paths(resume: ResumeState, settings: Settings, *, is_own: bool) -> ResumeState:
-    """Return the leader's choice below this host's --checkpoint or --resume, since hosts may have other paths."""
+    """Return the leader's `resume` with paths under this host's --checkpoint or --resume, which may differ by host."""
     from pipeline.checkpointing import dcp
 
     if not (is_own and settings.checkpoint):
@@ -145,7 +145,8 @@ def _find(
         batching = batching_of(settings, task)
         resume = find_resume_state(path, settings, samples=samples, pipelines=pipelines, batching=batching)
         values = dcp.read_values(resume.folder)
-        if values.get("samples", samples) != samples:  # up to 0.2.0, it covered only what drop_last had left
+        # in checkpoints up to 0.2.0, the fingerprint covers only the samples that drop_last leaves
+        if values.get("samples", samples) != samples:
             fingerprint = stored_fingerprint(task.training_data, values["samples"])
         if all(resume.settings.get(name) == getattr(settings, name) for name in ("image_size", "fast_decode", "vocab")):
             run = run_of(Path(resume.folder))
@@ -155,7 +156,7 @@ def _find(
 
 
 def _is_left_out(name: str, loaded: Mapping[str, torch.Tensor]) -> bool:
-    """Whether an origin among the `loaded` tensors stands for the tensor `name`."""
+    """Whether `loaded` holds the origin of the tensor `name`, a reference that replaces the tensor itself."""
     return name.startswith("model.") and BASE + name.removeprefix("model.") in loaded
 
 
@@ -181,13 +182,13 @@ class CheckpointManager:
     Args:
         guard: held while the weights change.
         data_position: batches done -> position in the data.
-        order: that of a user's sampler.
+        order: the sample order of a user's sampler, if there is one.
 
     Attributes:
         unvalidated: whether the validation at the step of the checkpoint last loaded or saved is outstanding.
         trains_on: whether steps remain. If not, replicas keep the mean of their weights, which is the result.
         best_steps: returns the steps of the best checkpoint, which rotation spares, and of its predecessors.
-        snapshots: set under --replan.
+        snapshots: takes the snapshots of --replan; None without that option.
         exports_into_out: whether the export goes into a new directory in --out, in place of --export.
     """
 
@@ -219,8 +220,8 @@ class CheckpointManager:
         self._data_position = data_position
         self._order = order
         self._divergence = divergence
-        self._invariants = resume_invariants(plan.settings)  # read now: the files that it needs may go away
-        self._config = transformers_config(task.model, plan.settings)  # likewise
+        self._invariants = resume_invariants(plan.settings)  # read now, since the files that it needs may be deleted
+        self._config = transformers_config(task.model, plan.settings)  # read now for the same reason
         self._store = CheckpointStore(plan.settings, collectives, plan.resume)
         self._resumed_from: Path | None = None  # set if the checkpoint has as many pipelines as this run
         self.unvalidated = False
@@ -230,7 +231,7 @@ class CheckpointManager:
         self.exports_into_out = False
         self._resumed_has_average = False  # whether the resumed checkpoint has the moving average of --model-ema
         self._export_failure = ""
-        self._rescue_note = ""  # where the weights are, if they are not where they should be
+        self._rescue_note = ""  # says where the weights were rescued to after a failed write
 
     def use_snapshots(self, snapshots: Snapshots | None) -> None:
         """Set `snapshots`; they continue the run that is resumed, as checkpoints do. Needs no other rank."""
@@ -251,7 +252,7 @@ class CheckpointManager:
         """Load the checkpoint that the run resumes, else the weights of --init, if there are any.
 
         Raises:
-            UserError: they cannot be read, or do not fit the model.
+            UserError: the weights cannot be read, or do not fit the model.
         """
         if self._plan.resume is not None:
             self._resume(self._plan.resume)
@@ -287,7 +288,7 @@ class CheckpointManager:
         unaveraged = {name: shapes.pop(name) for name in list(shapes) if name.startswith(UNAVERAGED)}
         self.unvalidated = values.get(UNVALIDATED, False)
         self._resumed_has_average = any(name.startswith(AVERAGE) for name in shapes)
-        residuals: tuple[str, ...] = ()  # the writer's would count once for each replica
+        residuals: tuple[str, ...] = ()  # kinds of state to skip: the writer's residuals would count once per replica
         if self._settings.attempt is not None:
             residuals = tuple(kind for kind in self._replicas.per_replica_kinds if kind.startswith("sync."))
         elif isinstance(self._replicas, ElasticReplicas) and values.get("pipelines") != self._world.num_pipelines:
@@ -351,10 +352,10 @@ class CheckpointManager:
                 self._replicas.restore_statistics({name.removeprefix(UNAVERAGED): rows[name] for name in rows})
 
     def load_replica_checkpoint(self) -> bool:
-        """Load this replica's own state from beside the resumed checkpoint; return whether there was any.
+        """Load this replica's own state, stored next to the resumed checkpoint; return whether there was any.
 
         Raises:
-            UserError: it exists, but cannot be read.
+            UserError: the replica's checkpoint exists, but cannot be read.
         """
         kinds = self._replicas.per_replica_kinds
         states = self._states
@@ -385,7 +386,7 @@ class CheckpointManager:
         return True
 
     def _replica_values(self, stored: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the values of a replica's states. What follows a validation is newer here, if they precede it."""
+        """Return a replica's `stored` values; if they predate a validation, keep the live values that it may change."""
         values = dict(stored.get("states", {}))
         if stored.get(UNVALIDATED):
             for member in self._states.members:
@@ -419,7 +420,7 @@ class CheckpointManager:
             self._save_shared(batches, background=background)
 
     def finish_save(self, batches: int) -> None:
-        """Wait until the last checkpoint is complete on all ranks, or its disk has had its time. Raises as `save`."""
+        """Wait until the last checkpoint is complete on all ranks, or its disk times out. Raises like `save`."""
         self._store.wait_for_writes(background=True)
         with self._deferring_failure(batches):
             self.poll()
@@ -432,7 +433,7 @@ class CheckpointManager:
 
     @property
     def save_s(self) -> float:
-        """How long the last shared checkpoint took that this rank has written; 0 if there is none."""
+        """The seconds that this rank took to write its last shared checkpoint; 0 if it has written none."""
         return self._store.save_s
 
     def snapshot(self, batches: int, *, background: bool, unvalidated: bool = False) -> None:
@@ -451,7 +452,7 @@ class CheckpointManager:
         self._run_on_writer(batches, take, last=not background)
 
     def save_collected(self, batches: int, directory: Path) -> Path | None:
-        """Write a checkpoint on the main rank's host, and return it there. `raise_if_failed` raises a failure."""
+        """Write a checkpoint on the main rank's host and return its path there. `raise_if_failed` raises a failure."""
         snapshots = self.snapshots
         log_state = self._log.gather_state()
         self.unvalidated = False
@@ -470,7 +471,7 @@ class CheckpointManager:
         return nullcontext()
 
     def poll(self) -> None:
-        """Report a background write that has finished; this rank alone calls it, and it does not block.
+        """Report a background write that has finished. Needs no other rank, and does not block.
 
         Raises:
             UserError: the write has failed, and --checkpoint-errors is stop.
@@ -478,7 +479,7 @@ class CheckpointManager:
         self._store.collect()
 
     def find(self, batches: int) -> Path | None:
-        """Return the checkpoint after `batches` batches, unless it is missing or its disk hangs; on any rank alone."""
+        """Return the checkpoint after `batches` batches; None if it is missing or its disk hangs. Not a collective."""
         directory = self._settings.checkpoint
         if directory is None or self._store.failure:
             return None
@@ -490,8 +491,8 @@ class CheckpointManager:
         """Have one whole pipeline save its own state, when an elastic job cannot continue; needs no other pipeline.
 
         Args:
-            may_be_cut_off: whether the job may be going on without this pipeline.
-            validated: the batches at the last validation.
+            may_be_cut_off: whether the job may be continuing without this pipeline.
+            validated: the batch count at the last validation.
 
         Returns:
             Whether no other pipeline has anything left to save.
@@ -504,7 +505,7 @@ class CheckpointManager:
             if batches is None:
                 return False
             self._store.wait_for_writes(background=False)
-            with suppress(UserError):  # only the first stage would raise it
+            with suppress(UserError):  # only the first stage would raise the error
                 self.poll()
             self.unvalidated = batches > validated and self._plan.steps.validates(batches)
             return batches == self._plan.steps.start or self._save_alone(replicas, batches, may_be_cut_off)
@@ -513,7 +514,7 @@ class CheckpointManager:
             return False
 
     def _emergency_batches(self, replicas: ElasticReplicas) -> int | None:
-        """Return the batches that this pipeline's state counts as; None unless its stages' states belong together."""
+        """Return the batch count to save this pipeline's state under; None if its stages' states are inconsistent."""
         from pipeline.checkpointing import dcp
 
         stages = dcp.WriterGroup(self._world.pipeline_group())
@@ -525,7 +526,7 @@ class CheckpointManager:
         return max(int(batches) for batches, _ in offers)
 
     def _save_alone(self, replicas: ElasticReplicas, batches: int, may_be_cut_off: bool) -> bool:
-        """Save if the turn falls to this pipeline; return False if that fails."""
+        """Save if this pipeline wins the turn to save; return False if the write fails."""
         pipeline = self._world.pipeline
         step = self._plan.updates_after(batches)
         size_bytes = sum(tensor.nbytes for tensor in self._states.tensors().values())
@@ -674,7 +675,7 @@ class CheckpointManager:
         target = "the final weights" if self.exports_into_out else f"--export {self._settings.export}"
 
         def check() -> None:
-            if not self.exports_into_out:  # there, no good weights are replaced
+            if not self.exports_into_out:  # an export into --out replaces no good weights
                 stages.each(lambda: dcp.check_finite(state, self._divergence.must_be_finite()))
 
         def write(live: Mapping[str, torch.Tensor], received: Mapping[str, torch.Tensor]) -> UserError | None:
@@ -685,7 +686,7 @@ class CheckpointManager:
             disk = Disk(world.timeout_s, name=f"the disk of {target}")
             return attempt(lambda: disk.call(lambda: self._write_export(live, received), size_bytes=size_bytes))
 
-        # Each way ends by raising the receiver's failure on all stages.
+        # Both branches end by raising the receiver's failure on all stages.
         try:
             with stages.reporting(target):
                 threads = world.stage_threads
@@ -718,7 +719,7 @@ class CheckpointManager:
         logger.info("exported %s%s%s", path, place, note)
 
     def rescue(self) -> None:
-        """Write the weights that an export has to a temporary directory, if it or the last checkpoint has failed."""
+        """Write the weights of an export to a temporary directory, if the export or the last checkpoint has failed."""
         world = self._world
         if is_switched_on(os.environ, TRIAL):  # a finished trial needs no checkpoint, and has warned of the failure
             self._store.failure = ""

@@ -1,4 +1,4 @@
-"""What `fit` and the scripts check of --checkpoint before they choose what to resume. --replan has its own checks."""
+"""Checks of --checkpoint that `fit` and the scripts run before they choose what to resume. --replan has its own."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def check_checkpoint_directory(settings: Settings, collectives: Collectives) -> 
 
 
 def _warn_of_snapshots(settings: Settings) -> None:
-    """Warn if a --replan job has newer snapshots than the checkpoint. heturun's launcher checks that itself."""
+    """Warn if a --replan job has snapshots newer than the checkpoint. heturun's launcher makes this check itself."""
     directory = settings.resume_directory or settings.checkpoint
     warning = None if directory is None else warning_from_link(Path(directory))
     if warning is not None:

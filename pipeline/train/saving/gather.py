@@ -40,10 +40,10 @@ def gather_weights(
     wants: Callable[[str], bool],
     allocate: Callable[[Sequence[int], torch.dtype], Tensor] = empty_on_host,
 ) -> Iterator[tuple[str, Tensor]]:
-    """Yield the other stages' tensors that this one wants. All stages of the pipeline iterate to the end.
+    """Yield the other stages' tensors that this stage wants. All stages of the pipeline must iterate to the end.
 
     Args:
-        owned: this stage's tensors, on any device. A name that several stages own is taken from the first.
+        owned: this stage's tensors, on any device. A name that several stages own is taken from the first owner.
         allocate: returns the host memory into which a tensor is received.
     """
     group = world.pipeline_group()
@@ -78,7 +78,7 @@ def gather_weights(
 
 
 def choose_senders(owner: int, receivers: Sequence[int], hosts: Sequence[str]) -> dict[int, int]:
-    """Return the stage that sends a tensor to each of its receivers, so that it reaches a host only once.
+    """Map each receiver of a tensor to the stage that sends it there, so that the tensor enters each host only once.
 
     >>> choose_senders(0, [1, 2, 3], ["w0", "w0", "w1", "w1"])
     {1: 0, 2: 0, 3: 2}
@@ -92,9 +92,9 @@ def choose_senders(owner: int, receivers: Sequence[int], hosts: Sequence[str]) -
 
 
 def run_on_main_pipeline(collectives: Collectives, act: Callable[[int], T], *, is_candidate: bool = True) -> T | None:
-    """Call `act` with the main rank's stage, on all stages of that rank's pipeline. All ranks call it.
+    """Call `act` with the main rank's stage, on all stages of that rank's pipeline. All ranks call this function.
 
-    If that pipeline is lost meanwhile, the next one takes over.
+    If that pipeline is lost meanwhile, the next pipeline takes over.
 
     Returns:
         What `act` returns, on the main rank; None on the others.

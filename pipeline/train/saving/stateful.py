@@ -14,9 +14,9 @@
     synchroniser   sync.<parameter>.<key>          steps ...       shared; error-feedback residuals per replica
 
 Tensors are named by parameter, so that a run with another partition finds its part. Shared state is equal on all
-replicas at a sync point. Of the rest, a checkpoint holds the writer pipeline's, and all replicas resume from that
-unless they have saved their own (`checkpoint_manager.py`). A synchroniser's step count follows from the position in
-the data.
+replicas at a sync point. A checkpoint holds the writer pipeline's per-replica state, and all replicas resume from that
+state unless they have saved their own (`checkpoint_manager.py`). A synchroniser's step count follows from the position
+in the data.
 
 A checkpoint also holds what only a resume needs: the position in the data, the sampler's order, the state of a stream
 and of the log, and statistics that have not been averaged.
@@ -54,7 +54,7 @@ from pipeline.train.lr.plateau import Plateau
 logger = get_logger(__name__)
 
 Shapes = Mapping[str, torch.Size]
-UNSET = "unset."  # in place of "model.", for a buffer that is None
+UNSET = "unset."  # replaces the prefix "model." for a buffer that is None
 FAMILIES = {"model": "weights", "ema": "their moving average", "optim": "the optimizer's", "sync": "the synchroniser's"}
 
 
@@ -62,9 +62,9 @@ class Stateful(Protocol):
     """A part of a rank's state.
 
     Attributes:
-        name: the key of its values in a checkpoint, and its name in messages.
-        shared: whether it is equal on all replicas at a sync point.
-        kinds: the tensor kinds (`kind_of`) that it expects, or its name if it has only values.
+        name: the key of the part's values in a checkpoint, and its name in messages.
+        shared: whether the part is equal on all replicas at a sync point.
+        kinds: the tensor kinds (`kind_of`) that the part expects, or its name if it has only values.
     """
 
     @property
@@ -81,12 +81,12 @@ class Stateful(Protocol):
         """Return the state that is not tensors, as JSON values."""
 
     def accepts(self, kind: str) -> bool:
-        """Return whether it loads tensors of this kind."""
+        """Return whether this part loads tensors of this kind."""
 
     def load_targets(self, shapes: Shapes) -> dict[str, Tensor]:
-        """Return tensors to load into: for the offered `shapes` that it accepts, and for all that it requires.
+        """Return tensors to load into: for the offered `shapes` that this part accepts, and for all that it requires.
 
-        A tensor on the meta device stands for a new one, of the offered shape and dtype.
+        A tensor on the meta device is a placeholder for a new tensor of the offered shape and dtype.
         """
 
     def load(self, tensors: Mapping[str, Tensor], values: Mapping[str, Any]) -> None:
@@ -136,7 +136,7 @@ class States:
         targets = {}
         for member in self.members:
             for name, target in member.load_targets(shapes).items():
-                if target.is_meta:  # it stands for a new tensor
+                if target.is_meta:  # a placeholder for a new tensor
                     target = torch.empty(shapes[name], dtype=dtypes[name], device="cpu")
                 targets[name] = target
         return targets
@@ -152,7 +152,7 @@ class States:
         """Copy another replica's state bit for bit; micro-batches in flight keep their weights.
 
         Raises:
-            ValueError: the state is of another stage or model.
+            ValueError: the state belongs to another stage or model.
         """
         shapes = {name: tensor.shape for name, tensor in tensors.items()}
         dtypes = {name: tensor.dtype for name, tensor in tensors.items()}
@@ -165,7 +165,7 @@ class States:
         self.load(targets, values)
 
     def load_report(self, names: Iterable[str], values: Iterable[str]) -> LoadReport:
-        """Report what would become of a stored state, given the names of its tensors and the keys of its values."""
+        """Report what loading a stored state would use, given the names of its tensors and the keys of its values."""
         stored_kinds = {kind_of(name) for name in names}
         wanted_kinds = {kind for member in self.members for kind in member.kinds}
         taken = {kind for kind in stored_kinds if self._accepts(kind)}
@@ -181,7 +181,8 @@ class States:
 
 def _describe(kinds: Iterable[str]) -> tuple[str, ...]:
     descriptions = []
-    for kind in sorted(kinds, key=lambda kind: (kind != "model", kind != "ema", kind)):  # "their" needs the weights
+    # "their moving average" must follow "weights"
+    for kind in sorted(kinds, key=lambda kind: (kind != "model", kind != "ema", kind)):
         family, _, key = kind.partition(".")
         if key:
             descriptions.append(f"{FAMILIES.get(family, family)} {key}")
@@ -268,11 +269,11 @@ class WeightsState:
             elif home.is_extra:  # without stored extra state, the module keeps its own
                 targets.pop(name, None)
 
-        for weight in base_weights.quantised_weights(self._stage):  # whose scales are replaced, not filled
+        for weight in base_weights.quantised_weights(self._stage):  # their scales are replaced, not filled in place
             scales = scale_names(f"model.{weight}", shapes).values()
             targets |= dict.fromkeys(scales, torch.empty(0, device="meta"))
 
-        # Of a weight that was left out, the record of its origin is loaded in place of its values and scales.
+        # For a weight that was left out, the record of its origin is loaded in place of its values and scales.
         for name in left_out & targets.keys():
             for entry in (name, *scale_names(name, targets).values()):
                 del targets[entry]
@@ -364,7 +365,7 @@ class ValuesOnly:
 
 
 class UpdatesState(ValuesOnly):
-    """The number of updates that the stage has made, and of those skipped after an overflow."""
+    """The number of updates that the stage has made, and the number that it has skipped after an overflow."""
 
     name = "updates"
     shared = False
@@ -400,7 +401,7 @@ class LossScaleState(ValuesOnly):
 
 
 class LaggedNormState(ValuesOnly):
-    """The workers' last squared gradient norms, with which lagged clipping continues; equal on all at a drain."""
+    """The workers' last squared gradient norms, from which lagged clipping continues; all workers agree at a drain."""
 
     name = "gradient norms"
     shared = False
@@ -456,7 +457,7 @@ class SynchroniserState:
         }
 
     def own(self, shapes: Shapes) -> Shapes:
-        """Return those of `shapes` that belong to the vector's parameters."""
+        """Return the entries of `shapes` that belong to the vector's parameters."""
         names = {f"sync.{part.name}" for part in self._vector.parts}
         return {name: shape for name, shape in shapes.items() if name.rpartition(".")[0] in names}
 
@@ -488,7 +489,7 @@ class SynchroniserState:
 
 
 class SectionSynchronisers:
-    """The `SynchroniserState` of each of a worker's sections; their values are alike at a sync point."""
+    """The `SynchroniserState` of each of a worker's sections; their values are equal at a sync point."""
 
     name = SynchroniserState.name
     shared = SynchroniserState.shared
@@ -522,7 +523,7 @@ class StageReplicaState:
 
     Args:
         guard: held while the weights or the optimiser's state change.
-        sections: those of the stage, if the job's pipelines are unequal.
+        sections: the stage's sections, if the job's pipelines are unequal.
     """
 
     def __init__(
@@ -551,7 +552,7 @@ class StageReplicaState:
         return StageVector(self._stage, self._section, buffers=True)
 
     def _averages(self) -> list[Tensor]:
-        """Return the tensors of the moving average, which follow the stage's vector, so that replicas combine them."""
+        """Return the moving average's tensors. They are appended to the stage's vector, so replicas combine them."""
         average = self._states.weight_average
         return [] if average is None else average.of_section(self._section)
 

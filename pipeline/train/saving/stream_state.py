@@ -1,6 +1,6 @@
 """Store the position in a training stream, and return to it before a resumed run's first step.
 
-Skipping may take longer than --timeout. So the ranks that read the stream skip in slices, and all meet after each one.
+Skipping may outlast --timeout, so the ranks that read the stream skip in slices, and all ranks synchronise after each.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ STREAM_START = "stream_start"  # the key of an `epoch_start` among the values of
 
 
 def stream_bookmark(train: Split | None, position: DataPosition) -> Any:
-    """Return, as JSON, what leads a stream back to `position`; None without a stream."""
+    """Return, as JSON, the state that restores a stream to `position`; None without a stream."""
     reader: StreamReader | None = getattr(train, "reader", None)
     if not isinstance(reader, StreamReader):
         return None
@@ -40,7 +40,7 @@ def stream_bookmark(train: Split | None, position: DataPosition) -> Any:
 def epoch_start(reader: StreamReader, position: DataPosition) -> list[Any]:
     """Return the `EpochStart` of a position as JSON."""
     epoch, extra_passes, checksums = reader.start_of(position.epoch)
-    if not position.samples:  # any order of a whole epoch misses nothing
+    if not position.samples:  # at the start of an epoch, no order can miss a sample
         checksums = ()
     return [epoch, extra_passes, list(checksums)]
 
@@ -64,7 +64,7 @@ class _StreamRest(NamedTuple):
 def position_stream(plan: RunPlan, task: Task, collectives: Collectives) -> None:
     """Bring the training stream, if there is one, to the job's position; called by all ranks.
 
-    A pipeline that joins a running job goes to the position of the newest checkpoint, and no other waits for it.
+    A pipeline that joins a running job skips to the newest checkpoint's position, and no other pipeline waits for it.
     """
     reader = getattr(task.train, "reader", None)
     world = collectives.world
@@ -72,7 +72,7 @@ def position_stream(plan: RunPlan, task: Task, collectives: Collectives) -> None
         return
     if plan.settings.saves_state and world.stage == 0:
         reader.keep_bookmarks()
-    reader.follow(None)  # where batches are dispatched, a pipeline may get none of an epoch
+    reader.follow(None)  # if batches are dispatched, a pipeline may get no batch of an epoch
     resumes_training = plan.resume is not None and plan.steps.start < plan.steps.total_batches
     if not (resumes_training or collectives.joined_late):
         return
@@ -83,7 +83,7 @@ def position_stream(plan: RunPlan, task: Task, collectives: Collectives) -> None
         if isinstance(stored, dict) and "start" in stored:
             reader.follow(EpochStart(*stored["start"]))
             bookmark = stored["bookmark"]
-        else:  # 0.8.0 and earlier stored only that
+        else:  # checkpoints of 0.8.0 and earlier hold only the bookmark
             bookmark = stored
     if bookmark is not None:
         is_restored = reader.restore(Bookmark(*decode(bookmark)))
@@ -117,6 +117,6 @@ def _stored_position(plan: RunPlan, *, newest: bool) -> tuple[DataPosition, Any]
     if directory is None:
         return plan.position, None
     values = attempt(lambda: dcp.read_values(directory))
-    if isinstance(values, UserError) or "position" not in values:  # it may have been rotated away
+    if isinstance(values, UserError) or "position" not in values:  # rotation may have deleted the checkpoint
         return plan.position, None
     return DataPosition.of(**values["position"]), values.get("stream")

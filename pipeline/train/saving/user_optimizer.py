@@ -1,12 +1,12 @@
 """A user's optimiser in a run, given as an object or by `--optimizer FILE.py:NAME`: its checks and its stored state.
 
     optim.<parameter>.<key>                        a state tensor, as for the built-in optimisers
-    optim.<parameter>.<key>-<dtype>                one whose dtype is not the usual one
-    optim.<parameter>.<key>-<dtype>-<attribute>    a part of a quantised one, such as torchao's codes and scales
+    optim.<parameter>.<key>-<dtype>                a state tensor with an unusual dtype
+    optim.<parameter>.<key>-<dtype>-<attribute>    a part of a quantised tensor, such as torchao's codes and scales
     optim.<parameter>.values-json                  the other state, such as a step count that is an int, as UTF-8
 
-Only tensors are stored by every stage, which is why the last is one. The groups' options are values: the present ones,
-and those with which the script built its optimiser when the run began, so that a resume can tell an edit.
+Only tensors are stored by every stage, so values-json is a tensor too. The groups' options are stored as values: both
+the present options and those that the script gave when the run began, so that a resume can detect an edit.
 """
 
 from __future__ import annotations
@@ -43,8 +43,8 @@ from pipeline.train.lr.schedules import make_optimizer_factory
 logger = get_logger(__name__)
 
 VALUES = "values-json"
-BUILT = "built"  # among the values of all parameters together; releases up to 0.9.0 have not stored it
-WRAPPERS = "tensor subclasses"  # among those values: key -> the description of a quantised tensor
+BUILT = "built"  # key in the optimiser's values: the options that the run began with; absent up to release 0.9.0
+WRAPPERS = "tensor subclasses"  # key in a parameter's values-json: state key -> description of a quantised tensor
 RESETTABLE = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW, torch.optim.RMSprop)  # their state starts at zero
 
 
@@ -86,7 +86,7 @@ def check_synchroniser(settings: Settings, user: UserOptimizer | None) -> None:
 def choose_optimizer(
     settings: Settings, user: UserOptimizer | None, model: LayeredModel, *, threads: bool
 ) -> OptimizerFactory | OptimizerBinder:
-    """Return the source of a stage's optimiser; workers that are `threads` get a copy each of a user's object."""
+    """Return the source of a stage's optimiser; workers that are `threads` each get a copy of a user's object."""
     check_synchroniser(settings, user)
     if user is not None:
         return user.copy() if threads else user
@@ -99,7 +99,7 @@ def check_splittable(bound: BoundOptimizer | None, *, workers: int, warns: bool)
     """Raise `UserError` if a pipeline has several `workers`, and the user's optimiser needs all parameters at once.
 
     Args:
-        warns: whether this rank says so if that cannot be checked.
+        warns: whether this rank logs a warning if the optimiser cannot be checked.
     """
     if bound is None or workers == 1:
         return
@@ -159,7 +159,7 @@ def overruled_options_warning(states: Mapping[str, Any], bound: BoundOptimizer |
 
 
 def without_optimizer(states: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a checkpoint's `states` without those of a user's optimiser and scheduler."""
+    """Return a checkpoint's `states` without the states of a user's optimiser and scheduler."""
     return {name: state for name, state in states.items() if name not in (UserOptimizerState.name, "scheduler")}
 
 
@@ -232,7 +232,7 @@ class UserOptimizerState:
         return [dict(sorted(options.items())) for options in groups]
 
     def _warn_of_state_by_name(self, common: Mapping[Any, Any]) -> None:
-        """Warn once if state that belongs to no parameter seems to be each stage's own; one stage's is stored."""
+        """Warn once if state that belongs to no parameter seems to differ by stage: only one stage's copy is stored."""
         if self._has_warned or not any(isinstance(value, Mapping) and value for value in common.values()):
             return
         trained = sum(
