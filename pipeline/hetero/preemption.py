@@ -27,7 +27,7 @@ class PreemptibleMachine:
     """The simulated availability of a worker's machine.
 
     Args:
-        environ: gives the pipeline's incarnation.
+        environ: the environment, which gives the pipeline's incarnation number.
         threads: whether all workers are threads of this process.
         wait: sleeps for the given seconds, or until any worker has called `trained`.
 

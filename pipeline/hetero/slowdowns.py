@@ -26,7 +26,7 @@ from pipeline.placement import Place
 
 SLOWED = tuple(op for op in Op if op.traits.slowed)
 _ONE = 1 << 63  # the exclusive upper bound of `draw`
-# These separate the random streams of one seed.
+# These constants separate the random streams of one seed.
 _PAUSES = 0x5D31
 _SPELLS = 0x5D32
 _LENGTHS = 0x5D33
@@ -64,7 +64,7 @@ class Selector:
     host: str | None = None
 
     def with_last(self, pipeline: int, stage: int) -> Selector:
-        """Replace `LAST` by these numbers."""
+        """Replace `LAST` by the given pipeline and stage numbers."""
         return replace(
             self,
             pipeline=pipeline if self.pipeline == LAST else self.pipeline,
@@ -95,7 +95,7 @@ class Pause:
     def before(self, where: Place, action: Action, *key: int) -> float:
         """Return the seconds to pause before this action; `key` selects the random stream."""
         traits = action.op.traits
-        if not (traits.begins_graph or traits.makes_input_gradients):  # a split backward pauses once, like a whole one
+        if not (traits.begins_graph or traits.makes_input_gradients):  # a split backward pauses only once
             return 0.0
         which = (action.stage_on(where.stage), action.microbatch, int(traits.makes_input_gradients))
         return self.seconds if draw(*key, where.pipeline, *which) < self.probability * _ONE else 0.0
@@ -140,7 +140,7 @@ class Slow:
 
 @dataclass(frozen=True)
 class Trace:
-    """Piecewise constant speeds (1 is full speed) from the given times of training; full speed before the first."""
+    """Piecewise constant speeds (1 is full speed) from the given times of training; full speed before `times[0]`."""
 
     selector: Selector
     times: tuple[float, ...]
@@ -171,7 +171,7 @@ class Turns:
 
 @dataclass(frozen=True)
 class SlowPeriods:
-    """Random slow periods: each interval of `every_s` has one with this probability, independently per pipeline.
+    """Random slow periods: each interval of `every_s` contains one with `probability`, independently per pipeline.
 
     |    #####      |               |        ###### |
     """
@@ -212,7 +212,7 @@ class Lengths:
     spread: float
 
     def factor(self, pipeline: int, microbatch: int, *key: int) -> float:
-        """Return this micro-batch's time relative to the shortest."""
+        """Return this micro-batch's time relative to the shortest micro-batch."""
         first = _drawn(*key, pipeline, microbatch, 0)
         second = _drawn(*key, pipeline, microbatch, 1)
         z = math.sqrt(-2.0 * math.log(1.0 - first)) * math.cos(2.0 * math.pi * second)  # Box and Muller
@@ -223,8 +223,8 @@ class Lengths:
 class Link:
     """A bandwidth limit in bytes per second, per direction; `spells` lowers it at times.
 
-    It applies to the links between stages, or with `between_replicas` to each selected worker's own link to the other
-    pipelines and the parameter servers.
+    The limit applies to the links between stages, or with `between_replicas` to each selected worker's own link to the
+    other pipelines and the parameter servers.
     """
 
     selector: Selector
@@ -259,7 +259,7 @@ class Preemption:
         return self.selector.includes(where) and (where.pipeline > 0 or self.selector.pipeline is not None)
 
     def lifetime(self, pipeline: int, number: int, *key: int) -> Lifetime:
-        """Return the lifetime of incarnation `number`; the first starts at once."""
+        """Return the lifetime of incarnation `number`; the first incarnation starts at once."""
         stream = (*key, pipeline, number)
         away_s = self.away_s.at(_drawn(*stream, 1)) if number else 0.0
         return Lifetime(away_s, -self.stays_s * math.log(1.0 - _drawn(*stream)))
@@ -269,7 +269,7 @@ Rule = Pause | GcPause | Slow | Trace | Turns | SlowPeriods | Lengths | Link | P
 
 
 def time_scaled(rule: Rule, by: float) -> Rule:
-    """Return the rule with its times divided by `by`. The durations of operations and pauses stay."""
+    """Return the rule with its times divided by `by`. The durations of operations and pauses are not scaled."""
     if isinstance(rule, Slow):
         return replace(rule, start_s=rule.start_s / by, stop_s=rule.stop_s / by)
     if isinstance(rule, Trace):
@@ -336,12 +336,12 @@ class Slowdowns:
     def stretch(self, where: Place, took_s: float, now_s: float, *, microbatch: int = 0) -> float:
         """Return the extra seconds to wait after an operation that took `took_s` and ended at `now_s`.
 
-        The speed at its start applies to the whole operation. Times count from the start of training.
+        The speed at the operation's start applies to all of it. Times count from the start of training.
         """
         return took_s * (self.factor(where, now_s - took_s) * self.length(where, microbatch) - 1.0)
 
     def length(self, where: Place, microbatch: int) -> float:
-        """Return a micro-batch's time relative to the shortest."""
+        """Return a micro-batch's time relative to the shortest micro-batch."""
         rules = [(i, rule) for i, rule in enumerate(self.lengths) if rule.selector.includes(where)]
         return math.prod(rule.factor(where.pipeline, microbatch, self.seed, _LENGTHS, i) for i, rule in rules)
 

@@ -66,7 +66,7 @@ class Straggler:
             self._clock.wait(pause_s)
 
     def after(self, action: Action, took_s: float) -> None:
-        """Wait after an operation for as long as a slow worker would have needed in addition."""
+        """After an operation, wait for the extra time that a slow worker would have needed."""
         now_s = self._earlier_s + self._clock.now() - (self._began or 0.0)
         extra_s = self._profile.stretch(self._place, took_s, now_s, microbatch=action.microbatch)
         if extra_s > 0:

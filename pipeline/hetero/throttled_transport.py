@@ -4,10 +4,10 @@
     link       [ A0 ....... ][ A1 ....... ]         bytes / bandwidth each, one after another in each direction
     stage 1                  A0            A1       recv waits for that moment
 
-Messages are sent at once with a timestamp of their due time, and the receiver waits for it. Delaying them in a sender
+Messages are sent at once, stamped with their due time, and the receiver waits until then. Delaying them in a sender
 thread instead would call the inner transport concurrently with the stage's `recv`, which the MPI and Gloo transports do
 not allow; a lock would block the very message that the peer waits for. Timestamps are wall-clock times: exact on one
-host, and between hosts as good as their clocks agree.
+host, and between hosts as accurate as their clocks' synchronisation.
 """
 
 from __future__ import annotations
@@ -144,10 +144,10 @@ def throttled(
     device: torch.device | None = None,
     waiter: DeviceWaiter = DEFAULT_WAITER,
 ) -> Transport:
-    """Wrap `inner` with the profile's limits on this stage's links, or return it if there are none.
+    """Wrap `inner` with the profile's limits on this stage's links; without such limits, return `inner` itself.
 
     Args:
-        row: the pipeline's stages in order; the same on all of them.
+        row: the pipeline's stages in order; every stage passes the same list.
         device: the stage's device, where `inner` expects tensors.
     """
     limits = profile.edges(row)

@@ -1,7 +1,7 @@
-"""The rates of transformers' `AdafactorSchedule`, which are only for the log.
+"""The learning rates of transformers' `AdafactorSchedule`, which are only for the log.
 
-It derives each from the state of a group's first parameter, if that has a gradient. Here one stage has that state, and
-the gradients are gone when the scheduler steps, so it would report 0.
+The scheduler derives each rate from the state of a group's first parameter, if that parameter has a gradient. Here only
+one stage has that state, and the gradients are gone when the scheduler steps, so the scheduler would report 0.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ class _Rates(NamedTuple):
 
 
 def correct_adafactor_rates(scheduler: Any, peers: Peers) -> None:
-    """Give such a scheduler the rates of the last update. All ranks call it, after the scheduler's step."""
+    """Give an `AdafactorSchedule` the last update's learning rates. All ranks call it, after the scheduler's step."""
     if not isinstance(scheduler, AdafactorSchedule):
         return
     optimizer: Any = scheduler.optimizer

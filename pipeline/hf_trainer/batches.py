@@ -2,7 +2,7 @@
 
 The global batches are those of one process; a rank has loaded them, or its pipeline's rows of them (`feed.py`). Trainer
 adds up one loss per batch j, which is either a mean over the batch's n_j items, or their sum divided by
-`num_items_in_batch`, N. Its micro-batch i, of n_i items, gets
+`num_items_in_batch`, N. Micro-batch i of that batch, with n_i items, gets
 
     weight = n_i / n_j        num_items_in_batch = N * weight
 
@@ -34,13 +34,13 @@ SAMPLES = "heturun_samples"  # the key of `_Samples` in a batch
 
 @dataclass(frozen=True)
 class _Samples:
-    """What a batch was collated from. It is no container, so that loaders leave it alone."""
+    """The samples that a batch was collated from. This class is not a container, so that loaders leave it alone."""
 
     samples: Sequence[Any]
 
 
 class StandIn:
-    """Has the attributes of a part of the program's loader, which subclasses and libraries read and set."""
+    """A proxy for a part of the program's loader; forwards the attributes that subclasses and libraries get and set."""
 
     _original: Any
 
@@ -48,7 +48,7 @@ class StandIn:
         vars(self)["_original"] = original
 
     def __getattr__(self, name: str) -> Any:
-        if name == "_original" or name.startswith("__"):  # as while it is unpickled in a loader's process
+        if name == "_original" or name.startswith("__"):  # e.g. during unpickling in a loader's process
             raise AttributeError(name)
         return getattr(self._original, name)
 
@@ -58,9 +58,9 @@ class StandIn:
 
 
 class KeepingCollator(StandIn):
-    """Adds its samples to a batch that has no row per sample, such as packed sequences or pairs of answers.
+    """A collator that adds the samples to a batch without a row per sample, such as packed sequences or answer pairs.
 
-    Samples that are None do not count, since a data set marks damaged ones so, for its collator to drop.
+    Samples that are None do not count: a data set returns None for a damaged sample, and its collator drops it.
 
     Args:
         seals: whether to keep deep copies, as the raw samples of a stream need.
@@ -99,18 +99,18 @@ def without_samples(inputs: Mapping[str, Any]) -> dict[str, Any]:
 
 
 class Batch:
-    """A batch of all pipelines, or one pipeline's rows of it.
+    """A global batch, or one pipeline's rows of it.
 
     Args:
-        prepare: is applied to whatever has been collated.
-        is_for_another_device: whether the stage copies its parts, which may then be views, and so stay pinned.
+        prepare: the function that is applied to every collated batch.
+        is_for_another_device: whether the stage copies parts to its device; parts may then be views, which stay pinned.
 
     Attributes:
-        size: the number of its samples.
-        is_divisible: whether some of them can be selected.
+        size: the number of samples in the batch.
+        is_divisible: whether a subset of the samples can be selected.
 
     Raises:
-        UserError: it is no dict.
+        UserError: `inputs` is not a dict.
     """
 
     def __init__(
@@ -141,11 +141,11 @@ class Batch:
 
     @property
     def has_rows(self) -> bool:
-        """Whether it has one row per sample, so that a part of it need not be collated anew."""
+        """Whether the batch has one row per sample, so that a part of it need not be collated again."""
         return self.is_divisible and self._kept is None
 
     def part(self, rows: Sequence[int]) -> dict[str, Any]:
-        """Return the batch of these samples; after the last comes the first again."""
+        """Return the batch of the samples `rows`; indices past the end wrap around."""
         if rows == range(self.size):
             return self.inputs
         if self._kept is None and self._has_views and isinstance(rows, range) and rows.stop <= self.size:
@@ -174,7 +174,7 @@ class Batch:
         return subset
 
     def with_padding(self, rows: range, labels: LabelCount) -> Batch | None:
-        """Return the batch with the last third of these rows turned into padding; None if they cannot be."""
+        """Return the batch with the last third of each of these rows turned into padding; None if impossible."""
         shape = self.inputs[labels.key].shape
         if self._kept is not None or shape[-1] < 3 or not self.inputs[labels.key].is_signed():
             return None
@@ -187,7 +187,7 @@ class Batch:
         return padded
 
     def example(self, count: Count | None) -> dict[str, Any]:
-        """Return two or three samples to cut the model on, with something to count if possible."""
+        """Return two or three samples to cut the model on; if possible, samples for which `count` is not zero."""
         if self.is_divisible and self.size > 1:
             for rows in shares(range(self.size), [1] * (self.size // 2)):
                 part = self.part(rows)
@@ -197,7 +197,7 @@ class Batch:
 
 
 def shares(rows: range, sizes: Sequence[int]) -> list[range]:
-    """Divide rows in proportion to `sizes`; the first get what is left over.
+    """Divide rows in proportion to `sizes`; the first shares get the remainder.
 
     >>> shares(range(8), [6, 2]), shares(range(3), [4, 0, 4])
     ([range(0, 6), range(6, 8)], [range(0, 2), range(2, 2), range(2, 3)])
@@ -209,13 +209,13 @@ def shares(rows: range, sizes: Sequence[int]) -> list[range]:
 def microbatch(
     inputs: Mapping[str, Any], weight: float = 1.0, items: Any = None, scale: float = 1.0, number: int = -1
 ) -> dict[str, Any]:
-    """Return what the pipeline's loss takes.
+    """Return a micro-batch in the form that the pipeline's loss takes.
 
     Args:
         inputs: a part of a batch.
         items: Trainer's `num_items_in_batch`.
         scale: a factor for the loss.
-        number: under which the last stage reports the part's metrics.
+        number: the ID under which the last stage reports the part's metrics.
     """
     tensors = {
         "weight": torch.tensor(float(weight)),
@@ -228,7 +228,7 @@ def microbatch(
 
 
 class Usage(NamedTuple):
-    """What Trainer's loop counts of some batches, and the `shape` of one batch's main input."""
+    """The FLOPs and tokens that Trainer's loop counts for some batches, and the `shape` of one batch's main input."""
 
     flos: float
     tokens: int
@@ -239,11 +239,11 @@ class Shares(NamedTuple):
     """What a pipeline has read of the global batches of an update.
 
     Attributes:
-        samples: of each batch. Where there are none, another pipeline's sample stands in.
+        samples: this pipeline's number of samples in each batch. If it is 0, another pipeline's sample stands in.
         order: a checksum of the indices of all pipelines' samples, or of a stream's raw samples.
-        first_order: the same of a stream's first batch alone; None for a data set with indices.
-        first_sample: in the first update, the digest of this pipeline's, uncollated.
-        digests: what the ranks compare of their data, in the first update of an epoch.
+        first_order: that checksum for a stream's first batch alone; None for a data set with indices.
+        first_sample: in the first update, the digest of this pipeline's first sample, before collation.
+        digests: the digests of their data that the ranks compare, in the first update of an epoch.
         read_whole: returns the step of the global batches; None if a subclass has changed the rows.
     """
 
@@ -260,7 +260,7 @@ class Shares(NamedTuple):
 
 
 class Total(NamedTuple):
-    """The size of a global batch, the number that its loss is a mean of, and its `least` and `most` in a sample."""
+    """A global batch's size, the count that its loss is a mean over, and the `least` and `most` count per sample."""
 
     samples: int
     counted: float
@@ -274,8 +274,8 @@ class Step(NamedTuple):
     Attributes:
         items: Trainer's `num_items_in_batch`.
         is_scaled: whether Trainer adds the batches' losses up, rather than averaging them.
-        needs_loss_at_once: as in `StepTotals`.
-        shares: None if the batches are the global ones; else they and `items` are of this pipeline's rows.
+        needs_loss_at_once: see `StepTotals`.
+        shares: None if `batches` are the global batches; otherwise they and `items` cover only this pipeline's rows.
     """
 
     batches: Sequence[Batch]
@@ -289,7 +289,7 @@ class Part(NamedTuple):
     """A `microbatch` of a step.
 
     Attributes:
-        batch: the index of its batch in the step; None if it only keeps an idle pipeline in step.
+        batch: the index of the part's batch in the step; None if the part only keeps an idle pipeline in step.
     """
 
     microbatch: dict[str, Any]
@@ -302,8 +302,8 @@ class Division:
     """How batches are divided.
 
     Attributes:
-        count: what the loss is a mean of; None for the samples.
-        parts: the micro-batches that a pipeline makes of its share.
+        count: counts the items that the loss is a mean over; None if these are the samples.
+        parts: the number of micro-batches that a pipeline makes of its share.
         min_samples: the smallest micro-batch that the model accepts.
         compares_samples: whether it matters if all samples of a batch have the same weight.
     """
@@ -328,10 +328,10 @@ class Division:
     def microbatches(
         self, step: Step, totals: Sequence[Total], own_rows: Sequence[range], numbers: Iterator[int]
     ) -> list[Part]:
-        """Return one pipeline's micro-batches of a step, whose `items` are those of all pipelines.
+        """Return one pipeline's micro-batches of a step; `step.items` counts the items of all pipelines.
 
         Args:
-            totals, own_rows: of each global batch, and the pipeline's rows of the step's batch.
+            totals, own_rows: for each batch of the step, the global batch's totals and this pipeline's rows.
             numbers: gives each micro-batch its number.
         """
         scale: float = sum(total.counted > 0 for total in totals)

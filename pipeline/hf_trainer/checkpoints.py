@@ -43,14 +43,14 @@ logger = get_logger(__name__)
 
 
 class Checkpoints:
-    """A trainer's saving and resuming. A method stands for the trainer's of that name, unless it says what it does.
+    """A trainer's saving and resuming. A method without a docstring implements the trainer's method of that name.
 
     Args:
-        stock: the trainer as the classes beneath heturun's have it.
+        stock: `super()` of `heturun.Trainer`, which gives the methods without heturun's overrides.
 
     Attributes:
         has_ended: whether an earlier attempt has made the last step.
-        saved_step: that of the last checkpoint in the present training.
+        saved_step: the step of the last checkpoint in the current training.
     """
 
     def __init__(self, trainer: Any, stock: Any, jobs: Jobs, handover: Handover) -> None:
@@ -63,8 +63,8 @@ class Checkpoints:
         self._attempt = current_attempt(os.environ)
         self._has_trained = False  # whether `train` was called
         self._has_checked_sharing = False
-        self._saves = 0  # the calls of `save`
-        self._snapshots: TrainerSnapshots | None = None  # under --replan
+        self._saves = 0  # number of calls of `save`
+        self._snapshots: TrainerSnapshots | None = None  # set only under --replan
 
     def begin_training(self, settings: Settings) -> None:
         """Forget the last training's checkpoints, and find the attempt's snapshots."""
@@ -127,14 +127,14 @@ class Checkpoints:
 
     def _write_checkpoint(self, model: nn.Module, trial: Any) -> None:
         trainer = self._trainer
-        if not trainer.args.save_only_model:  # a signal or a callback may ask for one that the arguments do not
+        if not trainer.args.save_only_model:  # a signal or callback may force a save despite the arguments
             checks.check_overrides(type(trainer), ["_save_optimizer_and_scheduler"])
         job = self._jobs.ensure_started()
         job.synchronise()
         self._jobs.follow_main()
         self._share_output_dir()
         directory = Path(trainer.args.output_dir, f"checkpoint-{trainer.state.global_step}")
-        if trainer.args.should_save:  # of an earlier run, which this one replaces as Trainer does
+        if trainer.args.should_save:  # replace an earlier run's checkpoint of this step, as Trainer does
             for name in (TRAINER_STATE_NAME, OPTIMIZER_NAME):
                 (directory / name).unlink(missing_ok=True)
             shutil.rmtree(directory / TRAINER_STATE_DIRECTORY, ignore_errors=True)
@@ -149,9 +149,9 @@ class Checkpoints:
             report_save(self._jobs.world, Save(str(directory), trainer.state.global_step))
 
     def _share_output_dir(self) -> None:
-        """Adopt the main rank's `output_dir` if each rank has made up its own, as from the time of day."""
+        """Adopt the main rank's `output_dir` if each rank has generated its own, for example from the time of day."""
         trainer = self._trainer
-        if self._attempt is not None:  # under --replan each host may have its own
+        if self._attempt is not None:  # under --replan each host may have its own directory
             return
         main_path = self._jobs.running.peers.of_main(os.fspath(trainer.args.output_dir))
         if os.path.isdir(main_path) and os.path.realpath(main_path) != os.path.realpath(trainer.args.output_dir):
@@ -161,7 +161,7 @@ class Checkpoints:
             trainer.args.output_dir = main_path
 
     def _share_best_checkpoint(self) -> None:
-        """Adopt the main rank's best checkpoint. Each rank has looked for its directory, perhaps before it existed."""
+        """Adopt the main rank's best checkpoint: another rank may have looked for the directory before it existed."""
         trainer = self._trainer
         own_path = trainer.state.best_model_checkpoint
         main_path = self._jobs.running.peers.of_main(own_path and str(own_path))
@@ -195,7 +195,7 @@ class Checkpoints:
         return checkpoint
 
     def _check_and_report(self, checkpoint: Any) -> None:
-        """Refuse a restart that goes back beyond a checkpoint which it cannot see, and report what it resumes."""
+        """Refuse a restart that would lose a newer checkpoint which it cannot see, and report the resumed one."""
         world = self._jobs.world
         step = resuming.step_of(checkpoint)
         last_save = last_save_before_start(world)
@@ -213,7 +213,7 @@ class Checkpoints:
         warn = trainer._issue_warnings_after_load
 
         def load_renamed_weights(load_result: Any, *more: Any, **named: Any) -> None:
-            """Load what `save_pretrained` has renamed or converted, such as ViT's layers; Trainer leaves that out."""
+            """Load the weights that `save_pretrained` has renamed or converted, as in ViT; Trainer skips them."""
             if not (load_result.missing_keys and load_result.unexpected_keys):
                 warn(load_result, *more, **named)
                 return
@@ -236,7 +236,7 @@ class Checkpoints:
                 trainer.lr_scheduler.load_state_dict(torch.load(Path(checkpoint, SCHEDULER_NAME), weights_only=True))
             if self._attempt is not None:
                 self._relocate_best_checkpoint()
-            if self.has_ended:  # no step will start the job, whose stages the script goes on to use
+            if self.has_ended:  # no step will start the job, but the script still uses its stages
                 self._jobs.ensure_started()
         elif self._jobs.running.is_split and checkpoint is not None and Path(checkpoint, OPTIMIZER_NAME).exists():
             raise UserError(f"{checkpoint} is of transformers' own Trainer; resume from it before any evaluation")
@@ -246,7 +246,7 @@ class Checkpoints:
                 self._stock._load_optimizer_and_scheduler(checkpoint)
 
     def _relocate_best_checkpoint(self) -> None:
-        """Replace the path of the best checkpoint, which may be another host's, and let it name nothing else."""
+        """Point the best checkpoint's path, perhaps another host's, to this host; clear it if it is no checkpoint."""
         trainer = self._trainer
         name = f"checkpoint-{trainer.state.best_global_step}"
         if re.fullmatch(r"checkpoint-\d+", name) and Path(trainer.args.output_dir, name).is_dir():
@@ -288,7 +288,7 @@ class Checkpoints:
             self._jobs.running.peers.warn_unless_shared(os.fspath(args.output_dir), option="output_dir")
 
     def snapshot(self, *, background: bool) -> None:
-        """Take a snapshot, except after the last step: a Trainer that resumes there may make another."""
+        """Take a snapshot, except after the last step: a Trainer that resumes there may make an extra step."""
         trainer = self._trainer
         if self._snapshots is not None and not trainer.control.should_training_stop:
             self._snapshots.take(
@@ -296,7 +296,7 @@ class Checkpoints:
             )
 
     def _save_small_files(self, output_dir: str) -> Path:
-        """Write on this rank a checkpoint without weights, optimiser and scheduler, and return it."""
+        """Write on this rank a checkpoint without weights, optimiser and scheduler, and return its path."""
         trainer = self._trainer
         with (
             patches.SMALL_CHECKPOINT.applied(

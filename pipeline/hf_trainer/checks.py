@@ -31,8 +31,8 @@ T = TypeVar("T", bound=type)
 
 ANY_PARAMETERS = "..."
 ATTRIBUTE = "(an attribute)"
-# The members of Trainer that are overridden, or private and used -> a method's first parameters. Optional ones may
-# follow. After "...", any may follow and are passed on, and those that are named there must be among them.
+# Each overridden or used private member of Trainer -> its first parameters. Optional parameters may follow. After
+# "...", any parameters may follow and are passed on; the names after "..." must be among them.
 RELIED_ON = {
     "train": "resume_from_checkpoint ...",
     "get_batch_samples": "epoch_iterator num_batches device ...",
@@ -71,7 +71,7 @@ RELIED_ON = {
     "_train_batch_size": ATTRIBUTE,
 }
 REPLACED = ("hyperparameter_search", "end")  # only programs call these overrides, which need nothing of the originals
-IN_EVERY_TRAINING = (  # an override of these must call `super()`, or it would bypass the pipeline
+IN_EVERY_TRAINING = (  # an override of these methods must call `super()`, or it bypasses the pipeline
     *("train", "_inner_training_loop", "_run_epoch", "training_step", "_maybe_log_save_evaluate"),
     *("_get_grad_norm", "_wrap_model"),
 )
@@ -158,7 +158,7 @@ def accepting_new_parameters(adapter: T) -> T:
         if stock is None or getattr(adapter, name) is stock or ANY_PARAMETERS in expected:
             continue
         signature = inspect.signature(stock)
-        num_known = 1 + len(expected.split())  # with `self`
+        num_known = 1 + len(expected.split())  # 1 for `self`
         if len(signature.parameters) > num_known:
             setattr(adapter, name, _without_new_arguments(getattr(adapter, name), signature, num_known))
     return adapter
@@ -230,7 +230,7 @@ def check_arguments(args: Any) -> None:
     """Raise `UserError` if `TrainingArguments` ask for something that a pipeline cannot do."""
     refused = [(name, why) for name, why in _NEEDS_OFF.items() if getattr(args, name, None)]
     refused += [(name, why) for name, why in _NEEDS_ON.items() if getattr(args, name, None) is False]
-    if is_trainer_program():  # in one process, which the program is to equal, it has no effect
+    if is_trainer_program():  # no effect in one process, whose results the program must match
         refused = [(name, why) for name, why in refused if name != "average_tokens_across_devices"]
     problems = [(f"{name}={getattr(args, name)}", why) for name, why in refused]
     if args.accelerator_config.dispatch_batches:
@@ -291,7 +291,7 @@ def _pipeline_batch_sizes(args: Any, pipelines: int) -> int | tuple[int, ...]:
 
 
 def _cudnn_benchmark() -> str | None:
-    """Return an unchanged program's own choice. With varying shapes, cuDNN would search again for each new one."""
+    """Return an unchanged program's own cudnn.benchmark. With varying shapes, cuDNN would search again for each."""
     if not is_trainer_program():
         return None
     return "on" if torch.backends.cudnn.benchmark else "off"

@@ -4,12 +4,12 @@
     the ranks would make different numbers of steps           refuse
     the same samples and indices, other random numbers        each pipeline reads its own rows
     the same samples in another order                         all use one rank's batches
-    other samples, as after an unseeded split                 the same, with a warning
-    a sampler that may leave samples out                      the same, with a warning
-    no sample is known to be on all ranks                     each pipeline uses its own, with a warning
+    other samples, as after an unseeded split                 all use one rank's batches, with a warning
+    a sampler that may leave samples out                      all use one rank's batches, with a warning
+    no sample is known to be on all ranks                     each pipeline uses its own batches, with a warning
     all pipelines begin with the same sample, at any index    all use one rank's batches
 
-Samples that no other rank has do not prove a division by rank: an unseeded subset of a large corpus looks alike.
+Samples that no other rank has do not prove a division by rank: an unseeded subset of a large corpus looks the same.
 """
 
 from __future__ import annotations
@@ -41,13 +41,13 @@ logger = get_logger(__name__)
 
 READ_SAMPLES = 10_000
 READ_S = 10.0
-STRIDED_INDICES = 16  # that are looked at to recognise every n-th row
+STRIDED_INDICES = 16  # number of indices that are inspected to recognise a shard of every n-th row
 SEED_REMEDY = "call transformers.set_seed before the data are made, split or shuffled, and do not divide them by RANK"
 STREAM_REMEDY = (
     "seed what shuffles the stream, with its own seed= or WebDataset's detshuffle, or else with transformers.set_seed, "
     "and do not divide it by RANK"
 )
-# These complete "since".
+# Reasons that follow the word "since" in a message.
 DATA_DIFFER = "the ranks' batches differ"
 COPIES = "different indices have given them the same sample, as when the data set draws from a generator of its own"
 
@@ -56,8 +56,8 @@ class FirstSamples(NamedTuple):
     """What the pipelines agree on to find a data set that ignores its index, and would give them all the same samples.
 
     Attributes:
-        digests: of a pipeline's first sample, uncollated, under the key 0; None there if they differ.
-        readers: the pipelines that have given one.
+        digests: under the key 0, the digest of each pipeline's uncollated first sample; None there if they differ.
+        readers: the number of pipelines that have contributed a digest.
         may_vary: false if the data set is seen to repeat one row.
     """
 
@@ -78,7 +78,7 @@ class FirstSamples(NamedTuple):
 
 
 class Verdict(NamedTuple):
-    """What follows from the ranks' data; `is_shared` says that all pipelines are to use one rank's batches."""
+    """The decision on the ranks' data; `is_shared` says that all pipelines are to use one rank's batches."""
 
     is_shared: bool = False
     warning: str | None = None
@@ -92,7 +92,7 @@ class TrainingData:
         self._trainer = trainer
 
     def describe_loop(self) -> dict[str, Any]:
-        """Return what is known of this rank's training data without reading any, as JSON."""
+        """Return what is known of this rank's training data without reading a sample, as JSON."""
         trainer = self._trainer
         loader = trainer.callback_handler.train_dataloader
         dataset = getattr(loader, "dataset", None)
@@ -100,7 +100,8 @@ class TrainingData:
         if has_length(loader):
             steps_per_epoch = math.ceil(len(loader) / trainer.args.gradient_accumulation_steps)
         share = None
-        with suppress(AttributeError, LookupError, TypeError, ValueError):  # it reads other libraries' attributes
+        # these functions read other libraries' attributes
+        with suppress(AttributeError, LookupError, TypeError, ValueError):
             share = _share_of_sampler(loader) or _share_of_dataset(trainer.train_dataset)
         return {
             "size": len(dataset) if has_length(dataset) else None,
@@ -112,9 +113,9 @@ class TrainingData:
         }
 
     def describe_samples(self) -> dict[str, Any]:
-        """Return the digests of this rank's first training samples, and whether those are all, as JSON.
+        """Return the digests of this rank's first training samples, and whether they cover the data set, as JSON.
 
-        `by_index` is a checksum of those, and of a few from all over the data set, in their order.
+        `by_index` is an order-dependent checksum of these samples and of a few from all over the data set.
         """
         options = options_of_loader(self._trainer.args, self._trainer.callback_handler.train_dataloader)
         options = replace(options, timeout_s=options.timeout_s + READ_S)
@@ -148,7 +149,7 @@ def judge(
     """Return the verdict on each rank's `describe_loop` and `describe_samples`.
 
     Args:
-        source: the rank whose batches all pipelines can use; None if they cannot send each other any.
+        source: the rank whose batches all pipelines can use; None if the pipelines cannot exchange batches.
         have_one_order: whether the ranks' samplers are known to yield the same indices.
     """
     digests = [set(rank["digests"]) for rank in ranks]
@@ -164,7 +165,7 @@ def judge(
     if have_same_samples and have_one_order and len({rank["by_index"] for rank in ranks}) == 1:
         return Verdict()
     is_shared = source is not None and (have_common_samples or pipelines == 1)
-    read_all = all(rank["reads_all"] for rank in ranks)  # else a sampler of the user's may divide them by rank
+    read_all = all(rank["reads_all"] for rank in ranks)  # else a user's sampler may divide the samples by rank
     if have_same_samples and read_all and (is_shared or pipelines == 1):
         return Verdict(is_shared)
     if have_same_samples:
@@ -248,7 +249,7 @@ def _share_of_dataset(dataset: Any) -> dict[str, Any] | None:
         return _share_of_rows("Subset", dataset.indices[:STRIDED_INDICES])
     if type(dataset).__module__ == "datasets.arrow_dataset" and len(dataset):
         return _share_of_table(dataset)
-    if isinstance(attributes.get("rank"), int):  # it may only seed a shuffle
+    if isinstance(attributes.get("rank"), int):  # this attribute may only seed a shuffle
         return _share(f"{type(dataset).__name__}.rank", dataset.rank, is_certain=False)
     return None
 
@@ -269,6 +270,6 @@ def _share_of_table(dataset: Any) -> dict[str, Any] | None:
 
 def _share_of_rows(by: str, rows: Sequence[int]) -> dict[str, Any] | None:
     strides = {int(later - earlier) for earlier, later in pairwise(rows)}
-    if len(strides) != 1 or len(rows) < 5:  # fewer may have one stride by chance
+    if len(strides) != 1 or len(rows) < 5:  # fewer rows may have a constant stride by chance
         return None
     return _share(by, rows[0], is_certain=False)

@@ -1,4 +1,4 @@
-"""Make room for a Trainer's next checkpoint, as `checkpointing/disk_space.py` does for those of `fit`.
+"""Free disk space for a Trainer's next checkpoint, as `checkpointing/disk_space.py` does for `fit`'s checkpoints.
 
 transformers applies `save_total_limit` only after a save. Without that limit, every checkpoint is kept on purpose.
 """
@@ -34,7 +34,7 @@ def make_room(target: Path, *, limit: int | None, best: str | None) -> None:
     if limit is None or limit <= 0:
         return
 
-    while complete:  # the newest intact one stays
+    while complete:  # keep the newest intact checkpoint
         newest = complete.pop()
         if all(is_intact(state) for state in checkpoints(newest / TRAINER_STATE_DIRECTORY)):
             break
@@ -48,12 +48,12 @@ def make_room(target: Path, *, limit: int | None, best: str | None) -> None:
     count = count_to_delete(sizes, needed_bytes - free_space(target.parent))
     for path in expendable[:count]:
         logger.info(f"deleting {path} to make room for {target.name}")
-        (path / TRAINER_STATE_NAME).unlink()  # first, so that nobody resumes half a checkpoint
+        (path / TRAINER_STATE_NAME).unlink()  # delete this first, so that nobody resumes half a checkpoint
         shutil.rmtree(path, ignore_errors=True)
 
 
 def check_limit_fits(checkpoint: Path, *, limit: int | None) -> None:
-    """Warn if the disk cannot hold `save_total_limit` checkpoints like this one."""
+    """Warn if the disk cannot hold `save_total_limit` checkpoints of this checkpoint's size."""
     if limit is None or limit <= 0:
         return
     directory = checkpoint.parent
@@ -63,6 +63,6 @@ def check_limit_fits(checkpoint: Path, *, limit: int | None) -> None:
 
 
 def _earlier(checkpoint: Path) -> list[Path]:
-    """Return the checkpoints of earlier steps beside this one, oldest first."""
+    """Return the checkpoints of earlier steps in the same directory, oldest first."""
     paths = sorted(checkpoint.parent.glob("checkpoint-*"), key=step_of)
     return [path for path in paths if 0 < step_of(path) < step_of(checkpoint)]

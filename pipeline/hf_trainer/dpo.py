@@ -33,7 +33,7 @@ STAND_IN_FACTOR = 0.99  # a reference that equalled the model would give every p
 
 
 def reference_of(trainer: Any) -> Reference | None:
-    """Return the reference of a DPO trainer, unless its loss has to compute that itself."""
+    """Return the `Reference` of a DPO trainer; None for other trainers, or if the loss must compute the reference."""
     library_class = trl_class(trainer)
     if library_class is None or library_class.__name__ != "DPOTrainer":
         return None
@@ -52,7 +52,7 @@ class Reference:
     """Computes the `COLUMNS` of batches with TRL's own code.
 
     Attributes:
-        is_precomputed: whether the data sets get them before the first update; see `dpo_precompute.py`.
+        is_precomputed: whether the data sets get the columns before the first update; see `dpo_precompute.py`.
     """
 
     def __init__(self, trainer: Any) -> None:
@@ -63,7 +63,7 @@ class Reference:
         """Add the columns to each `microbatch` of an update; all stages of a pipeline call it.
 
         Raises:
-            UserError: they should have been precomputed, and are missing; or as `in_stages`.
+            UserError: the columns should have been precomputed, and are missing; or `in_stages` fails.
         """
         if not self.is_precomputed:
             # Only the first stage's micro-batches run. Another stage may have more or fewer, if its data differ.
@@ -91,7 +91,7 @@ class Reference:
 
     @contextmanager
     def _switched_on(self) -> Iterator[None]:
-        """Make the model its own reference in the body. TRL would switch all layers for every micro-batch."""
+        """Make the model its own reference in the `with` block. TRL would switch all layers for every micro-batch."""
         from trl.trainer import dpo_trainer
 
         trainer = self._trainer
@@ -114,7 +114,7 @@ class Reference:
 
     @contextmanager
     def supplying(self, model: nn.Module, inputs: dict[str, Any]) -> Iterator[None]:
-        """Let the loss of `inputs` in the body read their columns. Only start-up's trials come without them."""
+        """In the `with` block, let the loss read the columns of `inputs`. Only start-up's trials lack the columns."""
         if self.is_precomputed and COLUMNS[0] not in inputs:
             for name, values in self.columns(model, inputs).items():
                 inputs[name] = STAND_IN_FACTOR * values
@@ -129,7 +129,7 @@ class Reference:
         library_loss = patches.DPO_REFERENCE.original(trainer, "_compute_loss")
 
         def compute_loss(model: nn.Module, inputs: Mapping[str, Any], *more: Any, **named: Any) -> Any:
-            # If a subclass has changed the inputs, the columns are not theirs, and TRL calls the model again.
+            # If a subclass has changed the inputs, the columns no longer match them, and TRL calls the model again.
             is_same = inputs.keys() == original_inputs.keys() and _versions(inputs) == original_versions
             if not is_same or any(inputs[name] is not original_inputs[name] for name in inputs):
                 return library_loss(model, inputs, *more, **named)
@@ -148,11 +148,11 @@ class Reference:
 
     @staticmethod
     def for_measuring(inputs: Mapping[str, Any]) -> dict[str, Any]:
-        """Return a batch with columns of which only the shapes are right."""
+        """Return a batch with placeholder columns: zeros of the right shape."""
         pairs = len(inputs["input_ids"]) // 2
         return {**inputs, **{name: torch.zeros(pairs) for name in COLUMNS}}
 
 
 def _versions(inputs: Mapping[str, Any]) -> dict[str, int]:
-    """Return the counters that a write to each tensor increases."""
+    """Return each tensor's version counter, which every in-place write increases."""
     return {name: value._version for name, value in inputs.items() if isinstance(value, Tensor)}

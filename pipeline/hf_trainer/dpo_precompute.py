@@ -34,12 +34,12 @@ from pipeline.hf_trainer.whole.handover import Handover
 from pipeline.loading.startup_process import StartupProcess
 from pipeline.loading.user_data import has_batched_transform
 
-MICROBATCHES_PER_STAGE = 4  # in one pass, at whose end the pipeline drains
+MICROBATCHES_PER_STAGE = 4  # per forward pass; the pipeline drains at the end of each pass
 _TOKEN_COLUMNS = ("prompt_ids", "chosen_ids", "rejected_ids")
 
 
 class Precomputing:
-    """Postpones the precomputing of a trainer that asks for it, and does nothing for any other."""
+    """Postpones a trainer's `precompute_ref_log_probs`; does nothing for a trainer without that option."""
 
     def __init__(self, trainer: Any, jobs: Jobs, handover: Handover) -> None:
         self._trainer = trainer
@@ -48,7 +48,7 @@ class Precomputing:
         self._must_precompute = False
 
     def postpone(self) -> None:
-        """Keep TRL's constructor from precomputing, once that of transformers has run."""
+        """Keep TRL's constructor from precomputing; call it after the constructor of transformers' Trainer has run."""
         trainer = self._trainer
         is_dpo = getattr(trl_class(trainer), "__name__", None) == "DPOTrainer"  # KTO has the argument too
         self._must_precompute = is_dpo and bool(trainer.args.precompute_ref_log_probs)
@@ -56,7 +56,7 @@ class Precomputing:
             patches.DPO_PRECOMPUTE.set(trainer, _precompute_ref_logps=self._with_reference)
 
     def run_if_due(self) -> None:
-        """Give the constructor's data sets their columns, unless they have got them; all ranks call it."""
+        """Give the constructor's data sets their columns, unless that is already done; all ranks call it."""
         if not self._must_precompute:
             return
         self._must_precompute = False
@@ -73,7 +73,7 @@ class Precomputing:
                 trainer.eval_dataset = self._with_reference(trainer.eval_dataset, "eval")
 
     def _with_reference(self, dataset: Any, name: str, batch_size: int | None = None) -> Any:
-        """Return a data set with the columns; in the constructor, as it is. Micro-batches replace `batch_size`."""
+        """Return the data set with the columns, or unchanged during the constructor. `batch_size` is ignored."""
         if not hasattr(dataset, "__len__"):
             raise UserError(
                 f"precompute_ref_log_probs=True cannot add columns to the {name} data, which are a stream; give a "
@@ -92,14 +92,15 @@ class Precomputing:
                 )
             with job.passes.with_fixed_weights():
                 parts = self._reference_of_rows(job, dataset, name)
-        if has_batched_transform(dataset):  # `add_column` would run it on a filtered data set, and store its results
+        # `add_column` would run the transform on a filtered data set, and store the results
+        if has_batched_transform(dataset):
             dataset = dataset.with_format(None).flatten_indices().with_format(**_format_of(dataset))
         for column in COLUMNS:
             dataset = dataset.add_column(column, torch.cat([part[column] for part in parts]).float().numpy())
         return dataset
 
     def _reference_of_rows(self, job: TrainerJob, dataset: Any, name: str) -> list[Mapping[str, Any]]:
-        """Return the columns of all micro-batches. The pipelines take passes in turn, unless one may be lost."""
+        """Return the columns of all micro-batches. The pipelines take passes in turn, unless the job is elastic."""
         batch = job.batch
         size = min(math.ceil(samples / count) for samples, count in zip(batch.sizes, batch.microbatches, strict=True))
         rows_per_pass = size * MICROBATCHES_PER_STAGE * max(job.world.placement.depths)
@@ -142,7 +143,7 @@ def _collated(dataset: Any, collator: Callable[[list[Any]], Any], rows: range, s
 
 
 def _format_of(dataset: Any) -> dict[str, Any]:
-    """Return the keywords of `with_format` that give a data set this one's."""
+    """Return the keywords of `with_format` that reproduce this data set's format."""
     keywords = dict(dataset.format)
     of_transform = keywords.pop("format_kwargs")
     return {**keywords, **of_transform}

@@ -31,7 +31,7 @@ class Evaluations:
     """A trainer's `evaluate` and `predict`.
 
     Args:
-        stock: the trainer as the classes beneath heturun's have it.
+        stock: `super()` of `heturun.Trainer`, which gives the methods without heturun's overrides.
         inherited_step: the `prediction_step` of `heturun.Trainer`.
 
     Attributes:
@@ -55,18 +55,18 @@ class Evaluations:
         self._handover = handover
         self._precomputing = precomputing
         self._inherited_step = inherited_step
-        self._evaluation_loops = 0  # that have run
-        self._evaluation_steps: EvaluationSteps | None = None  # of the loop that is running
-        self._shared: SharedEvaluation | None = None  # likewise
+        self._evaluation_loops = 0  # number of evaluation loops that have run
+        self._evaluation_steps: EvaluationSteps | None = None  # steps of the running loop
+        self._shared: SharedEvaluation | None = None  # the running loop's batches, if the pipelines share them
         self._persistent_loaders = WeakKeyDictionary[Any, Any]()
 
     @property
     def has_voted(self) -> bool:
-        """Whether the ranks have voted on the evaluation's batch at hand already, and none had a signal."""
+        """Whether the ranks have already voted on the current evaluation batch, and no rank had a signal."""
         return self._shared is not None and self._shared.has_voted
 
     def share_metrics_of(self, name: str) -> None:
-        """Make a method return the main rank's metrics. An override could not: a subclass may add some after it."""
+        """Make a method return the main rank's metrics. An override could not: a subclass may add metrics later."""
         trainer = self._trainer
 
         @wraps(getattr(trainer, name))
@@ -84,7 +84,7 @@ class Evaluations:
         """Return the result of `evaluate` or `predict` with the main rank's metrics.
 
         Args:
-            on_all_ranks: whether all are known to call it. One alone may call an override that runs no evaluation loop.
+            on_all_ranks: whether all ranks are known to call `method`. A lone rank may call an override without a loop.
         """
         trainer = self._trainer
         self._precomputing.run_if_due()
@@ -111,7 +111,7 @@ class Evaluations:
         return result
 
     def evaluation_loop(self, dataloader: Any, *more: Any) -> Any:
-        """Run the loop through the stages, or on a whole model that they can no longer run."""
+        """Run the loop through the stages, or on the whole model if the stages can no longer run that model."""
         hide_rank_in_loader(dataloader)
         if not self._handover.needs_no_stages():
             with self._handover.taking_model():
@@ -143,13 +143,14 @@ class Evaluations:
             is_reused=description != "Prediction",  # `predict` makes a new loader for every call
         )
         with job.methods.evaluating(), ExitStack() as stack:
-            stack.callback(setattr, trainer.callback_handler, "eval_dataloader", dataloader)  # one rank may read this
+            # one rank alone may read it
+            stack.callback(setattr, trainer.callback_handler, "eval_dataloader", dataloader)
             if job.is_split or job.batch.max_microbatches > 1:
                 stack.enter_context(self._stepping_through_the_stages())
             if isinstance(batches, SharedEvaluation):
                 stack.enter_context(replaced(self, _shared=batches))
                 stack.callback(batches.close)
-            if trainer.compute_metrics is not None:  # every rank runs it, but one may take longer
+            if trainer.compute_metrics is not None:  # every rank runs it, but some may take longer
                 stack.callback(setattr, trainer, "compute_metrics", trainer.compute_metrics)
                 trainer.compute_metrics = running_users_code(self._jobs.world.timeout_s)(trainer.compute_metrics)
             output: Any = self._stock.evaluation_loop(batches, description, loss_only, ignore_keys, metric_key_prefix)
@@ -161,7 +162,7 @@ class Evaluations:
 
     @contextmanager
     def _stepping_through_the_stages(self) -> Iterator[None]:
-        """Give the steps of the loop in the body to `EvaluationSteps`."""
+        """In the `with` block, route the loop's prediction steps through `EvaluationSteps`."""
         trainer = self._trainer
         job = self._jobs.running
         steps = EvaluationSteps(trainer, job)

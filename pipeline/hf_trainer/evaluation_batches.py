@@ -20,8 +20,8 @@ def remainder_of_stream(remainder: int, size: int | None, args: Any) -> int:
     """Return the rows to which Accelerate is to trim the results of a stream's last batch; -1 or 0 keeps them all.
 
     That number is also the weight of the batch's loss. The stock class dispatches a stream's batches by default, and
-    then takes the real `size`. Otherwise it takes the `remainder` of the stream's length, as this function does unless
-    that would cut off samples.
+    then uses the real `size`. Without dispatching it uses the `remainder` of the stream's length. This function does
+    the same, unless the remainder would cut off samples.
     """
     is_dispatched = args.accelerator_config.dispatch_batches is not False  # TRL turns it off
     if is_dispatched or not size or 0 < remainder < size:
@@ -30,13 +30,13 @@ def remainder_of_stream(remainder: int, size: int | None, args: Any) -> int:
 
 
 class EvaluationBatches(DataLoaderStateMixin):  # type: ignore[misc]
-    """Stands for a loader, and yields the batches of the group's source. Only batches that differ are sent.
+    """A proxy for a loader that yields the batches of the group's source rank. Only batches that differ are sent.
 
     Args:
         args: the trainer's `TrainingArguments`.
 
     Attributes:
-        checksum: of all batches that this rank has loaded itself.
+        checksum: a checksum of all batches that this rank has loaded itself.
     """
 
     def __init__(self, loader: Any, group: BatchGroup, args: Any) -> None:
@@ -61,12 +61,12 @@ class EvaluationBatches(DataLoaderStateMixin):  # type: ignore[misc]
             report = reports[self._group.source]
             if report is None:
                 break
-            if own_batch is not None:  # else the previous batch has the classes for `share`
+            if own_batch is not None:  # else `share` looks up the objects' classes in the previous batch
                 batch = own_batch
             if any(other != report for other in reports.values()):
                 batch = self._group.share(batch)
 
-            # Accelerate trims the results of the last batch by what the innermost loader says of it.
+            # Accelerate trims the last batch's results by the innermost loader's `remainder`.
             self.begin()
             self.end_of_dataloader = report["is_last"]
             self.remainder = report["remainder"]

@@ -1,4 +1,4 @@
-"""How a batch of a Trainer's evaluation gets through the stages. The first of three ways that fits it is taken:
+"""How a batch of a Trainer's evaluation runs through the stages. The first of three ways that fits the batch is taken:
 
                      in micro-batches through the pipeline                   every stage gets
     1. the step      a library's `prediction_step`, with `compute_loss`      the loss, and what is left of the logits if
@@ -10,8 +10,8 @@
 TRL's own losses take the second way, since their head returns only a few numbers per token. So does a script's own
 `prediction_step`, and code with side effects (`side_effects.py`).
 
-The cheapest way comes first. The script's code was never traced, so a stage that cannot follow it passes an empty
-message on, and its side effects are undone.
+The cheapest way comes first. The script's code was never traced, so a stage that cannot run that code passes an empty
+message on, and the code's side effects are undone.
 """
 
 from __future__ import annotations
@@ -63,10 +63,11 @@ class EvaluationSteps:
         self._amp = AMP[job.settings.amp]
         self._trl_class = trl_class(trainer)
         has_own_loss_of_rows = job.loss.is_custom and job.loss_kind.has_rows
-        self._has_trl_batches = self._trl_class is not None and not has_own_loss_of_rows  # its loss sees them whole
-        self._functions: dict[Hashable, Microbatched] = {}  # by their purpose and the form of their batches
+        # TRL's loss sees whole batches
+        self._has_trl_batches = self._trl_class is not None and not has_own_loss_of_rows
+        self._functions: dict[Hashable, Microbatched] = {}  # keyed by purpose and the form of the batches
         self._refused = set(job.passes.storing_objects)
-        self._has_tried_step = False  # for the batch at hand
+        self._has_tried_step = False  # whether the first way was tried for the current batch
 
         batch = job.batch
         count = batch.microbatches[job.pipeline]
@@ -113,7 +114,7 @@ class EvaluationSteps:
                     logits = preprocess(logits, labels)
                 prediction = (loss, logits, labels)
 
-        # Trainer collects the results of all batches where they are, which should not be on every stage's device.
+        # Trainer accumulates all batches' results on their device, which should not fill every stage's GPU.
         return _moved(prediction, self._device if trainer.args.batch_eval_metrics else "cpu")
 
     def inherited_step(
@@ -209,7 +210,7 @@ class EvaluationSteps:
 
     @contextmanager
     def _as_main_process(self) -> Iterator[None]:
-        """Let the first pipeline run what a script does on the main rank only, which may never get that far."""
+        """Let the first pipeline run a script's main-rank-only code, which the main rank itself may never reach."""
         with ExitStack() as stack:
             if self._job.peers.is_logging_rank:
                 for state in (self._trainer.args.distributed_state, self._trainer.accelerator.state):
@@ -220,7 +221,7 @@ class EvaluationSteps:
 
     @contextmanager
     def _serving_forwards(self, *, loss_only: bool = False) -> Iterator[None]:
-        """Run the body's calls of a split model through the pipeline; `loss_only` if it reads no other output."""
+        """Run the `with` block's calls of a split model through the pipeline; `loss_only` if it reads only the loss."""
         with replaced(self._job.methods, pipelined_forward=partial(self._forward, loss_only)):
             yield
 
@@ -265,10 +266,10 @@ class EvaluationSteps:
         needs_outputs: bool = True,
         is_tested: bool = False,
     ) -> Output | None:
-        """Return what a function of a `microbatch` gives for the batch; None if it cannot run through the stages.
+        """Return the result of `function` for the batch, run in micro-batches; None if the stages cannot run it.
 
         Args:
-            code: the script's functions and objects that it uses, by name.
+            code: the script's functions and objects that `function` uses, by name.
             items, count, is_tested: see `Microbatched`.
             needs_outputs: see `ForwardPasses.run`.
         """
@@ -324,7 +325,7 @@ class EvaluationSteps:
         return kind.has_rows and not kind.mean.needs_whole_batches
 
     def _check_fits(self, batch: Mapping[str, Any]) -> None:
-        """Raise `NotInStages` if it is clear without a try that the pipeline cannot run this batch."""
+        """Raise `NotInStages` if it is clear without trying that the pipeline cannot run this batch."""
         job = self._job
         plan = job.cut_plan
         is_training = any(module.training for module in all_modules(job.model))
@@ -352,7 +353,7 @@ def _moved(value: T, device: torch.device | str) -> T:
 
 
 def _if_countable(count: Count | None, batch: Mapping[str, Any]) -> Count | None:
-    """Return `count`, or None if batches like this one lack what it counts, as those of a prediction may."""
+    """Return `count`, or None if this kind of batch lacks what it counts, as a prediction's batches may."""
     try:
         if count is not None:
             count(batch)

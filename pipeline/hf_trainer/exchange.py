@@ -14,8 +14,8 @@ from torch import Tensor
 from pipeline.models.checksums import checksum_of_inputs, fast_checksum
 from pipeline.models.replay.structure import Described, Known
 
-MAX_METRIC_CHARACTERS = 1 << 16  # of one metric as JSON; the coordinator's messages are limited
-COPIED_ELEMENTS = 1 << 16  # of the largest tensor that is copied to the host for a checksum
+MAX_METRIC_CHARACTERS = 1 << 16  # longest metric as JSON; the coordinator's messages are limited in size
+COPIED_ELEMENTS = 1 << 16  # size of the largest tensor that is copied to the host for a checksum
 
 
 def sendable(metrics: Mapping[Any, Any]) -> dict[str, Any]:
@@ -36,7 +36,7 @@ def sendable(metrics: Mapping[Any, Any]) -> dict[str, Any]:
 
 def digest(value: Any) -> int:
     """Return a checksum of a batch or a sample: of its structure, its Python values and its tensors."""
-    if isinstance(value, Mapping):  # the order of its keys may be that of a set
+    if isinstance(value, Mapping):  # the order of the keys may come from a set, and so vary
         value = {key: value[key] for key in sorted(value, key=str)}
     described = Described(value, Known())
     dense = [tensor for tensor in described.tensors if tensor.layout is torch.strided and not tensor.is_nested]

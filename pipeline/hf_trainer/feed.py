@@ -3,7 +3,7 @@
 With several pipelines, each reads its own rows (`own_rows.py`), and the ranks add up what they have counted
 (`step_totals.py`). Otherwise, and for the reasons in `why_whole`, every rank reads the global batch.
 
-Batches stay on the host, where counting waits for no device, unless a subclass's code would see them there.
+Batches stay on the host, where counting needs no device synchronisation, unless a subclass's code would see them there.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class _Share:
     """A pipeline's rows of a batch, as the loader has read them.
 
     Attributes:
-        leaves: the batch's values, and `versions` the counters that a write to its tensors increases.
+        leaves: the batch's values; `versions` has its tensors' version counters, which in-place writes increase.
     """
 
     request: Request
@@ -66,13 +66,13 @@ class _Share:
 
 
 class Feed:
-    """Construct it before heturun wraps the trainer's methods.
+    """Turns the loader's batches into each update's `Step`. Construct it before heturun wraps the trainer's methods.
 
     Args:
-        run: how many trainings the trainer has begun anew before; each draws other random numbers.
+        run: the number of trainings that the trainer has started afresh before; each draws different random numbers.
 
     Attributes:
-        batches: those of the current update that have reached `training_step`.
+        batches: the batches of the current update that have reached `training_step`.
     """
 
     def __init__(self, trainer: Any, jobs: Jobs, run: int = 0) -> None:
@@ -82,7 +82,7 @@ class Feed:
         self._run = run
         self._epoch = 0
         self._compared_epoch: int | None = None
-        self._collate: Any = None  # of the global loader; a callback may replace it
+        self._collate: Any = None  # the global loader's collator; a callback may replace it
         self._has_own_sampling = is_overridden(trainer, "get_batch_samples")
         self._has_own_step = is_overridden(trainer, "training_step")
         is_seen = any(is_overridden(trainer, name) for name in _SEEING_BATCHES)
@@ -94,12 +94,12 @@ class Feed:
         self._has_made_step = False
         self._is_packed = False
 
-        # Of the current update:
+        # State of the current update:
         self._shares: list[_Share] = []
-        self._are_as_loaded = True  # whether its batches have reached `training_step` unchanged
+        self._are_as_loaded = True  # whether the batches have reached `training_step` unchanged
         self._first_inputs: Any = None
         self._first_whole: Any = None  # the global batch, in the first update
-        self._whole_usage: Usage | None = None  # if it has been read again
+        self._whole_usage: Usage | None = None  # usage of the global batches, if they have been read again
 
     # --- loading
 
@@ -117,7 +117,7 @@ class Feed:
         if self._rows is None:
             return self._loader
 
-        # With the step, the processes of a resumed epoch do not draw what those of its beginning have.
+        # The seed includes the step, so that a resumed epoch's loader processes do not repeat earlier random numbers.
         epoch_key = (self._trainer.args.seed, self._run, epoch)
         worker_seed = seed_of(*epoch_key, self._trainer.state.global_step, self._jobs.world.pipeline)
         self._rows.begin_epoch(epoch_key, worker_seed)
@@ -175,7 +175,7 @@ class Feed:
         return loaded, items
 
     def _note_loading(self, waited_s: float) -> None:
-        """Report the reading of own rows. That of whole batches takes as long under any share."""
+        """Report the time to read this pipeline's rows. Reading whole batches takes equally long for any share."""
         if not self._jobs.is_started:
             return
         requests = [share.request for share in self._shares]
@@ -215,7 +215,7 @@ class Feed:
         self.batches.append(self._batch_of(inputs, seed))
 
     def _batch_of(self, inputs: Any, seed: int | None) -> Batch:
-        """With a `seed`, whatever the batch collates and prepares draws numbers of its own."""
+        """Wrap `inputs` in a `Batch`. With a `seed`, each later collation or preparation gets its own random stream."""
         trainer = self._trainer
         device = self._jobs.world.device
         calls = itertools.count()
@@ -285,7 +285,7 @@ class Feed:
         return step._replace(batches=[self._batch_of(inputs, None) for inputs in loaded], items=_as_number(items))
 
     def after_update(self, totals: StepTotals) -> None:
-        """Add the other pipelines' rows to Trainer's counts, and say so if every pipeline reads them."""
+        """Add the other pipelines' rows to Trainer's counts, and log it if every pipeline reads the whole batch."""
         trainer = self._trainer
         self._has_made_step = True
         self._first_whole = None
@@ -309,7 +309,7 @@ class Feed:
 
     @property
     def has_shares(self) -> bool:
-        """Whether the last update was read in shares, so that Trainer's counts are those of all pipelines."""
+        """Whether the last update was read in shares, so that Trainer's counts cover all pipelines."""
         return bool(self._shares) and self._whole_usage is None
 
 
