@@ -103,7 +103,7 @@ def _is_blank_card(path: Path) -> bool:
     with suppress(OSError, ValueError, ImportError):
         from huggingface_hub import ModelCard, ModelCardData
 
-        body = path.read_text(encoding="utf-8").split("---\n", 2)[-1]  # after the YAML header
+        body = path.read_text(encoding="utf-8").split("---\n", 2)[-1]  # the text after the YAML header
         text, _, versions = body.partition("### Framework versions")
         template = ModelCard.from_template(ModelCardData()).text
         is_blank = text.split() == template.split()

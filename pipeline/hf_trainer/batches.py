@@ -1,8 +1,8 @@
 """Divide the batches of a Trainer's step among the pipelines and into micro-batches, without changing the loss.
 
-The global batches are those of one process; a rank has loaded them, or its pipeline's rows of them (`feed.py`). Trainer
-adds up one loss per batch j, which is either a mean over the batch's n_j items, or their sum divided by
-`num_items_in_batch`, N. Micro-batch i of that batch, with n_i items, gets
+The global batches are the same as in one process; a rank has loaded them whole, or only its pipeline's rows
+(`feed.py`). Trainer adds up one loss per batch j, which is either a mean over the batch's n_j items, or their sum
+divided by `num_items_in_batch`, N. Micro-batch i of that batch, with n_i items, gets
 
     weight = n_i / n_j        num_items_in_batch = N * weight
 

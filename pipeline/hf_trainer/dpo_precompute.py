@@ -34,7 +34,7 @@ from pipeline.hf_trainer.whole.handover import Handover
 from pipeline.loading.startup_process import StartupProcess
 from pipeline.loading.user_data import has_batched_transform
 
-MICROBATCHES_PER_STAGE = 4  # per forward pass; the pipeline drains at the end of each pass
+MICROBATCHES_PER_STAGE = 4  # micro-batches per stage in one pass; the pipeline drains after each pass
 _TOKEN_COLUMNS = ("prompt_ids", "chosen_ids", "rejected_ids")
 
 

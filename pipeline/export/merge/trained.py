@@ -44,6 +44,6 @@ def merge_trained(
     readers: dict[str, Callable[[], Entries]] = {name: partial(read_gathered, name) for name in weights}
     readers |= {name: partial(left_out.entries, name) for name in left_out.origins}
     named_bases = [config.base_model_name_or_path for config in adapter_configs(model).values()]
-    if is_diffusers_model(base_model_of(model)):  # its adapters name no base
+    if is_diffusers_model(base_model_of(model)):  # a diffusers model's adapters name no base
         named_bases.append(str(base_model_of(model).config.get("_name_or_path", "")))
     return export_merged(model, readers, target, sources=[init, *named_bases], add_files=add_processing_class)
