@@ -143,7 +143,7 @@ class Evaluations:
             is_reused=description != "Prediction",  # `predict` makes a new loader for every call
         )
         with job.methods.evaluating(), ExitStack() as stack:
-            # one rank alone may read it
+            # Restore the real loader afterwards, since a rank may iterate it without the other ranks.
             stack.callback(setattr, trainer.callback_handler, "eval_dataloader", dataloader)
             if job.is_split or job.batch.max_microbatches > 1:
                 stack.enter_context(self._stepping_through_the_stages())
