@@ -25,7 +25,7 @@ ADAPTING = RegistryEntry(entry_point="pipeline.api.unchanged:adapting_trainers",
 def main(words: Sequence[str]) -> None:
     follower, words = load(FOLLOWER).from_words(TRAINER_ENTRY, words)
     with follower.reporting():
-        if STARTED_FOR not in os.environ and not follower.depth:  # otherwise heturun or the parent has done so
+        if STARTED_FOR not in os.environ and not follower.depth:  # otherwise heturun or the parent has moved the flags
             words = _move_layout_flags(words)
         program = find_program(words)
         program.switch_interpreter(TRAINER_ENTRY)
@@ -40,7 +40,7 @@ def main(words: Sequence[str]) -> None:
 
 
 def _move_layout_flags(words: Sequence[str]) -> list[str]:
-    """Move heturun's flags, which the program's parser would reject, to HETURUN_ARGS; return the other words."""
+    """Move heturun's flags, which the program's parser would reject, to HETURUN_ARGS; return the other arguments."""
     entry = ["python3", "-m", TRAINER_ENTRY]
     command, flags = without_layout_flags([*entry, *words])
     if flags:

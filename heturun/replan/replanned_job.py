@@ -23,21 +23,21 @@ from pipeline.core.loading_time import Loading, slowest_loading
 from pipeline.placement import Device
 from pipeline.replan.workload import DEVICE, WORKLOAD
 
-REVIEW_S = 0.25  # between two looks at the hosts
+REVIEW_S = 0.25  # interval between two reviews of the hosts
 
 
 class ReplannedJob(Job):
     """Supervisor of one attempt.
 
     Args:
-        observe: is told of every event.
+        observe: is called with every event.
         review: is called with the time, several times a second, and may decide to drain or to stop.
         last_save: describes the job's last snapshot and checkpoint.
         devices_of: returns the devices of some workers.
         is_restart: whether an earlier attempt has measured the model, so that the job can plan without a device.
 
     Attributes:
-        decision: the one that `review` has made.
+        decision: the decision that `review` has made, if any.
         reported_at: when a worker has last reported its device.
     """
 
@@ -58,7 +58,7 @@ class ReplannedJob(Job):
         self._review = review
         self._review_at = 0.0
         self._dropped: set[str] = set()
-        self._computed: dict[int, tuple[int, float]] = {}  # by rank: updates, and their compute seconds
+        self._computed: dict[int, tuple[int, float]] = {}  # rank -> (updates, their compute seconds)
         self._describe_save = last_save
         self._counted_losses = 0
         self._has_workload = is_restart
@@ -74,7 +74,7 @@ class ReplannedJob(Job):
         return Situation(frozenset(hosts), frozenset(leaving), used, needed, lost, self.grace.saves)
 
     def drop_others(self, hosts: Collection[str]) -> None:
-        """Give up the workers of all other hosts, for which an elastic job would wait for minutes."""
+        """Abandon the workers of all hosts but `hosts`; an elastic job would otherwise wait minutes for them."""
         for host in {node.host for node in self.plan.nodes} - {*hosts, *self._dropped}:
             self._dropped.add(host)
             self.events.put(Lost(tuple(process.rank for process in self.plan.on(host)), HOST_UNREACHABLE))
@@ -85,7 +85,7 @@ class ReplannedJob(Job):
         return {rank: reply.rows[-1] for rank, reply in replies.items() if reply.rows and now - reply.time < SILENT_S}
 
     def compute_times(self, statuses: Mapping[int, WorkerReport]) -> dict[int, float]:
-        """Return each rank's compute seconds per update since the last result; empty until all have made one more."""
+        """Return each rank's compute seconds per update since the last result; empty until all have updated again."""
         now = {
             rank: row["computed"]
             for rank, row in statuses.items()
@@ -113,7 +113,7 @@ class ReplannedJob(Job):
         return times
 
     def readings(self, statuses: Mapping[int, WorkerReport]) -> dict[int, Reading]:
-        """Return how much each pipeline has trained; empty unless all are live and have said so."""
+        """Return how much each pipeline has trained; empty unless all are live and have reported their progress."""
         readings = {
             row["pipeline"]: Reading(*row["trained"])
             for row in statuses.values()
@@ -122,7 +122,7 @@ class ReplannedJob(Job):
         return readings if len(readings) == len(self.job_state.pipelines) else {}
 
     def failure(self, end: End) -> tuple[RootCause, Fault] | None:
-        """Return the failure that has ended this attempt, if one has, and its kind."""
+        """Return the failure that has ended this attempt, and its kind; None if the attempt has not failed."""
         if not isinstance(end, RootCause | TooFewPipelines):
             return None
         verdict = end.first if isinstance(end, TooFewPipelines) else end
@@ -135,14 +135,14 @@ class ReplannedJob(Job):
             return verdict._replace(message=self.job_state.difference(verdict.rank), error=None), fault
         if self.fallback_status == USER_ERROR_STATUS:
             return verdict, fault._replace(cause=Cause.USAGE_ERROR)
-        if fault.cause is Cause.UNREACHABLE:  # `cause` looks whether its host is still a member
+        if fault.cause is Cause.UNREACHABLE:  # `cause` checks whether the worker's host is still a member
             return verdict, Fault(Cause.WORKER_LOST)
         if fault.cause is Cause.DEVICE_FAILED and not self._has_workload:
             return verdict, fault._replace(cause=Cause.SCRIPT_FAILED)  # no other layout can be planned yet
         return verdict, fault
 
     def cause(self, end: End, hosts: Collection[str]) -> tuple[Cause, str]:
-        """Return why this attempt has ended, also in words, given the hosts that are left."""
+        """Return why this attempt has ended, as a `Cause` and as text, given the hosts that are left."""
         failure = self.failure(end)
         if self.decision is not None and failure is None:
             if self.decision.step is Step.DRAIN:
@@ -158,7 +158,7 @@ class ReplannedJob(Job):
             cause = fault.cause
             if cause is Cause.HOST_DIFFERS:
                 return cause, f"host {self.plan.who(verdict.rank).host} differs from the job: {verdict.message}"
-            if cause is Cause.WORKER_LOST and verdict.message is None:  # its last output explains nothing
+            if cause is Cause.WORKER_LOST and verdict.message is None:  # the worker's last output explains nothing
                 verdict = verdict._replace(message="")
             return cause, self.report.describe(verdict)
         assert isinstance(end, Signalled)
@@ -186,7 +186,7 @@ class ReplannedJob(Job):
             failed_ranks = [process.rank for process in self.plan.on(host)]
         elif fault.cause is Cause.DEVICE_FAILED:  # other workers may have failed for other reasons
             failed_ranks = [rank for rank in failed_ranks if rank == verdict.rank]
-        elif verdict.error is not None and verdict.error.is_a("SampleReadError"):  # it has waited for its data
+        elif verdict.error is not None and verdict.error.is_a("SampleReadError"):  # the worker has waited for its data
             failed_ranks = []
         return Ending(
             fault.cause,
@@ -200,13 +200,13 @@ class ReplannedJob(Job):
         )
 
     def _ending_of_hang(self, hang: Hang, fault: Fault) -> Ending:
-        """Blame the ranks that hang, and not the one that has timed out."""
+        """Blame the ranks that hang, and not the rank that has timed out."""
         hosts = {self.plan.who(rank).host for rank in hang.ranks}
         workers = len(self.plan.processes)  # the coordinator has no device
         ranks = [suspect.rank for suspect in hang.suspects if suspect.is_device_at_fault and suspect.rank < workers]
         if len(ranks) > 1 and len(ranks) == len(self.plan.pipelines()):
             stages = {self.plan.processes[rank].stage for rank in ranks}
-            if len(stages) == 1:  # one stage hangs in all pipelines, so its code does
+            if len(stages) == 1:  # one stage hangs in all pipelines, so its code is at fault
                 ranks = []
         return Ending(
             fault.cause,
@@ -218,7 +218,7 @@ class ReplannedJob(Job):
         )
 
     def new_losses(self) -> list[Ending]:
-        """Return the failures of their own for which an elastic job has lost pipelines since the last call."""
+        """Return the primary failures and hangs that have cost an elastic job pipelines since the last call."""
         losses = self.job_state.losses[self._counted_losses :]
         self._counted_losses += len(losses)
         endings = []

@@ -29,7 +29,7 @@ from pipeline.replan.planner import Forecast, Offer, divide_in_place, least_byte
 from pipeline.replan.workload import DEVICE, WORKLOAD, DeviceReport, Layout, Workload
 
 NAME = "replanned"
-LESS_MEMORY = 0.7  # after a failure, a host is planned with this share of what it needed then
+LESS_MEMORY = 0.7  # after a failure, a host is planned with this share of the memory that it needed
 
 
 @dataclass(frozen=True)
@@ -41,8 +41,8 @@ class Launch:
     schedule: str | None = None  # replaces --pipeline
     samples_per_s: float | None = field(default=None, compare=False)
     only_measures: bool = False  # see `Attempt`
-    efficiency: float = field(default=1.0, compare=False)  # the estimate of its sample efficiency
-    is_measured: bool = field(default=True, compare=False)  # else that is a guess, which is not shown
+    efficiency: float = field(default=1.0, compare=False)  # estimated sample efficiency
+    is_measured: bool = field(default=True, compare=False)  # if False, `efficiency` is a guess, and is not shown
 
     @property
     def progress(self) -> float:
@@ -105,13 +105,13 @@ class Replanner:
     """Collects what planning needs over all attempts. Use it on one thread; what `proposer` returns runs on any.
 
     Args:
-        slow_links: measures the links between some hosts, which may take seconds.
+        slow_links: measures the links between the given hosts, which may take seconds.
         relay_host: the host through which all others reach each other, under --relay.
-        min_replicas: the pipelines that the job must have.
+        min_replicas: the number of pipelines that the job must have at least.
 
     Attributes:
-        workload: the text that the workers have published.
-        launch: that of the running or the last attempt.
+        workload: the `Workload` that the workers have published, as JSON text.
+        launch: the layout of the running or the last attempt.
     """
 
     def __init__(
@@ -125,32 +125,32 @@ class Replanner:
         self.workload: str | None = None
         self._slow_links = slow_links
         self._relay_host = relay_host
-        self._links: Sequence[LinkCost] = ()  # as the last proposal has found them
+        self._links: Sequence[LinkCost] = ()  # the slow links that the last proposal has found
         self._forecast_links: Sequence[LinkCost] = ()
-        self._offers: dict[Device, Offer] = {}  # of all devices that have had a worker
-        self._host_memory: dict[str, float] = {}  # which CPU workers divide
+        self._offers: dict[Device, Offer] = {}  # an offer for every device that has had a worker
+        self._host_memory: dict[str, float] = {}  # memory that each host's CPU workers divide
         self._admitted_memory: dict[str, tuple[float, ...]] = {}  # the latest `Member.memory` of each joined host
-        self._free_memory: dict[Device, float] = {}  # of each GPU, when its last worker started
+        self._free_memory: dict[Device, float] = {}  # free bytes of each GPU when its last worker started
         self._min_replicas = min_replicas
-        self._memory_limits: dict[str, float] = {}  # for each worker of a host that has failed, by the host's id
+        self._memory_limits: dict[str, float] = {}  # id of a failed host -> memory limit of each of its workers
         self.begin(launch)
 
     def begin(self, launch: Launch) -> None:
-        """Follow a new attempt."""
+        """Start tracking a new attempt."""
         self.launch = launch
         self._forecast: Forecast | None = None
-        self._running = launch.devices  # by rank
+        self._running = launch.devices  # the device of each rank
 
     def devices_of(self, ranks: Collection[int]) -> tuple[Device, ...]:
         """Return the devices of these workers of the running attempt."""
         devices = []
         for rank in ranks:
-            gpu = replace(self._running[rank], kind="gpu")  # it may have failed before it has reported its kind
+            gpu = replace(self._running[rank], kind="gpu")  # a worker may fail before it reports its kind of device
             devices.append(gpu if gpu in self._offers else self._running[rank])
         return tuple(dict.fromkeys(devices))
 
     def observe(self, event: JobEvent) -> None:
-        """Take note of what a worker publishes; raise `ValueError` if it is malformed."""
+        """Record what a worker publishes; raise `ValueError` if the value is malformed."""
         if isinstance(event, Published) and event.key == WORKLOAD:
             self.launch = replace(self.launch, layout=Workload.from_json(event.value).layout)
             self.workload = event.value
@@ -188,7 +188,7 @@ class Replanner:
         return self._forecast
 
     def calibrate(self, ratios: Mapping[int, float], loading: Mapping[int, Loading]) -> None:
-        """Correct the devices' speeds, given each rank's measured over its predicted compute time, and its loading."""
+        """Correct the devices' speeds, given each rank's ratio of measured to predicted compute time, and loading."""
         forecast = self.forecast()
         if forecast is None:
             return
@@ -211,37 +211,37 @@ class Replanner:
         return draft
 
     def accept(self, draft: Replanner) -> None:
-        """Take over the speeds of devices and links that a `draft` has planned with."""
+        """Adopt the speeds of devices and links that a `draft` has planned with."""
         self._offers = draft._offers
         self._links = draft._links
         self._forecast = None
 
     def left_out_as_slow(self, hosts: Collection[str]) -> frozenset[Device]:
-        """Return the devices of these hosts that have no worker, and were slower than the others when they had one."""
+        """Return the idle devices of these hosts that were slower than the others when they last had a worker."""
         slowdowns = {device: offer.slowdown for device, offer in self._offers.items() if offer.slowdown}
         running = [slowdowns.pop(device) for device in set(self._running) if device in slowdowns]
         least = CLEAR * median_low(running or [1.0])
         return frozenset(device for device, slowdown in slowdowns.items() if device.host in hosts and slowdown >= least)
 
     def forget_slowdowns(self, devices: Collection[Device]) -> None:
-        """Take these idle devices to be as close to their benchmarks as the others."""
+        """Assume that these idle devices are as close to their benchmarks as the other devices."""
         for device in devices:
             self._offers[device] = self._offers[device]._replace(slowdown=None)
 
     def give_less(self, member: Member) -> None:
-        """Plan a host with less memory than it needed in the last attempt, in which it has failed."""
+        """Plan a failed host with less memory than it needed in the last attempt."""
         layout = self.launch.layout
         if self.workload is None or layout is None:
             return
         workload = Workload.from_json(self.workload)
-        if member.starter:  # its layout may be the first one, which has then only seemed to fit
+        if member.starter:  # the layout may be the job's first, which then only seemed to fit
             self.workload = replace(workload, fits=False).to_json()
         ranks = [rank for rank, device in enumerate(self._running) if device.host == member.name]
         if ranks:
             self._memory_limits[member.id] = max(1.0, LESS_MEMORY * needed_bytes(workload, layout, ranks))
 
     def memory_shortage(self, members: Sequence[Member]) -> str:
-        """Say how much memory these hosts lack, which cannot hold the model; "" if that is unknown."""
+        """Describe how much memory these hosts lack to hold the model; "" if the amount is unknown."""
         if self.workload is None:
             return ""
         workload = Workload.from_json(self.workload)
@@ -281,8 +281,8 @@ class Replanner:
     ) -> Callable[[], Launch | None]:
         """Return the slow call that finds the best layout for these hosts, or None if the model does not fit.
 
-        Unless it plans `afresh`, it prefers to leave the running workers in their places.
-        It uses no device in `without`.
+        Unless `afresh` is set, the call prefers to leave the running workers in their places.
+        The layout uses no device in `without`.
         """
         workload = None if self.workload is None else Workload.from_json(self.workload)
         offers = self._offers_of_all(members, workload, members)
@@ -306,7 +306,7 @@ class Replanner:
     def _offers_of_all(
         self, members: Sequence[Member], workload: Workload | None, limited: Collection[Member]
     ) -> list[Offer]:
-        """Return the hosts' offers, the chief's first; those of the `limited` hosts as `give_less` has left them."""
+        """Return the hosts' offers, the chief's first. The `limited` hosts get the memory limits of `give_less`."""
         ranks = {device: rank for rank, device in enumerate(self._running)}
         offers = []
         for member in sorted(members, key=lambda member: not member.node.chief):
@@ -337,16 +337,16 @@ class Replanner:
         return replace(workload, profile=replace(profile, links=(*profile.links, *new)), relay_host=self._relay_host)
 
     def to_values(self) -> dict[str, Any]:
-        """Return what another launcher needs to go on, as JSON values, but for the devices' speeds."""
+        """Return what another launcher needs to continue the job, except the devices' speeds, as JSON values."""
         on_gpus = any(device.kind == "gpu" for device in self._running)
         return {"workload": self.workload, "on_gpus": on_gpus}
 
     def adopt(self, values: Mapping[str, Any]) -> None:
-        """Continue from `to_values`, whose hosts may have had other names; raise `ValueError` if it is malformed."""
+        """Continue from `to_values`, even if the hosts had other names; raise `ValueError` for malformed values."""
         self.workload = None if values["workload"] is None else str(values["workload"])
         if self.workload is not None:
             Workload.from_json(self.workload)
-        self._running = [Device(NAME, "gpu" if values["on_gpus"] else "cpu", 0)]  # of no host, so only its kind counts
+        self._running = [Device(NAME, "gpu" if values["on_gpus"] else "cpu", 0)]  # placeholder: only its kind counts
 
     def speeds_to_values(self) -> list[Any]:
         """Return what has been measured of every device, as JSON values."""
@@ -390,8 +390,8 @@ class Replanner:
         return offers
 
     def _within_free_memory(self, offers: Sequence[Offer], host: str, admitted: tuple[float, ...]) -> list[Offer]:
-        """Limit a joined host's offers to what its owner's programs leave, by the latest measurement of each device."""
-        if self._admitted_memory.setdefault(host, admitted) != admitted:  # it has joined again since its last workers
+        """Limit a joined host's offers to the memory that its owner's programs leave free, as last measured."""
+        if self._admitted_memory.setdefault(host, admitted) != admitted:  # the host has joined again meanwhile
             self._admitted_memory[host] = admitted
             self._free_memory = {device: free for device, free in self._free_memory.items() if device.host != host}
         limited = []
@@ -432,7 +432,7 @@ def _best(workload: Workload, offers: Sequence[Offer], current: Layout | None) -
 
 
 def _launch_of(best: Forecast, first_host: str) -> Launch:
-    """Number first a pipeline that begins on `first_host`, since rank 0 writes the reports."""
+    """Return a forecast's `Launch`. A pipeline that begins on `first_host` comes first: rank 0 writes the reports."""
     pipelines = best.placement.pipelines
     layout = best.layout
     order = sorted(range(len(pipelines)), key=lambda pipeline: pipelines[pipeline][0].host != first_host)
@@ -448,7 +448,7 @@ def _launch_of(best: Forecast, first_host: str) -> Launch:
 
 
 def _guess(last: Launch, offers: Sequence[Offer]) -> Launch | None:
-    """Return a layout for a model that no worker has measured yet: the last one, or pipelines no deeper than its."""
+    """Return a layout for a model that no worker has measured yet: `last`, or pipelines no deeper than in `last`."""
     if set(last.placement.hosts) <= {offer.device.host for offer in offers}:
         return last
     depth = min(len(offers), max(last.placement.depths))

@@ -1,4 +1,4 @@
-"""The launcher's watch over a running attempt: it measures the workers, and plans while they train."""
+"""The launcher's review of a running attempt: it measures the workers, and plans while they train."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ from pipeline.core.loading_time import Loading
 from pipeline.replan.planner import Forecast
 from pipeline.sync.registry import ASYNCHRONOUS
 
-MEASURE_S = 1.0  # between two polls of the workers' speeds
-SHORT_SLOWDOWNS = 2  # after which partial reduce is advised
+MEASURE_S = 1.0  # interval between two polls of the workers' speeds
+SHORT_SLOWDOWNS = 2  # partial reduce is advised after this many short slowdowns
 
 
 class _Proposal(NamedTuple):
@@ -79,13 +79,13 @@ def _calibrate(replanner: Replanner, job: ReplannedJob, estimates: Estimates) ->
 
 
 class Review:
-    """Decides whether one attempt is to give way to another layout.
+    """Decides whether to end one attempt in favour of another layout.
 
     Args:
         objection: returns why the job may not run a layout, or "".
 
     Attributes:
-        state, trials: the policy's, which the relauncher takes back after the attempt.
+        state, trials: the policy's state and its speed trials, which the relauncher takes back after the attempt.
         guessed: whether the layout is still only a guess.
         trained: the layout, once it has made an update.
         proposal: the layout for which the attempt is drained.
@@ -118,13 +118,13 @@ class Review:
         self._is_planned = replanner.launch.placement.name == NAME  # else the layout is the user's
         self._devices = replanner.launch.devices
         self._has_advised = False
-        self._announced: set[tuple[bool, bool]] = set()  # kinds of waits, since speeds were last steady
-        self._loads_slowly = 0  # measurements in a row in which all pipelines have done so
+        self._announced: set[tuple[bool, bool]] = set()  # kinds of wait announced since the speeds were last steady
+        self._loads_slowly = 0  # consecutive measurements in which all pipelines have loaded slowly
         self._measure_at = 0.0
         self._batches_left: list[tuple[float, int]] = []  # the first and the newest (time, batches)
 
     def decide(self, job: ReplannedJob, now: float) -> Decision | None:
-        """Look at the hosts and the workers, and return whether to drain or to stop the attempt."""
+        """Check the hosts and the workers, and return whether to drain or to stop the attempt."""
         members = self._hosts.alive()
         job.drop_others([member.name for member in members])
         self._count_losses(job, now)
@@ -167,7 +167,7 @@ class Review:
         return None
 
     def _announce_wait(self, job: ReplannedJob, now: float) -> None:
-        """Say that a change of speed has been seen, and how long it must last; not for each of many short ones."""
+        """Report a change of speed and how long it must last. Many short changes are not reported one by one."""
         monitor = self.state.monitor
         if not monitor.changes and self.state.backoff.short_count < SHORT_SLOWDOWNS:
             self._announced.clear()
@@ -220,7 +220,7 @@ class Review:
         return MILD <= forecast.lag(rank) < MILD / change.factor
 
     def _count_losses(self, job: ReplannedJob, now: float) -> None:
-        """Keep a device or a joined host out of the next layouts if an elastic job loses pipelines through it."""
+        """Keep a device or a joined host out of the next layouts if it costs an elastic job pipelines."""
         for ending in job.new_losses():
             member = self._hosts.named(ending.host)
             if member is None:
@@ -231,7 +231,7 @@ class Review:
                 self._replanner.give_less(member)
 
     def _judge_speed(self, lost: frozenset[int], now: float) -> Decision | None:
-        """Decide to go back if an optional relaunch has made the job slower."""
+        """Decide to return to the previous layout if an optional relaunch has made the job slower."""
         baseline = self.trials.baseline
         running = self._replanner.launch
         if baseline is None or lost:
@@ -243,7 +243,7 @@ class Review:
         is_same_hosts = set(running.placement.hosts) <= set(baseline.launch.placement.hosts)
         is_comparable = self.state.slow_devices.on_trial or (is_same_shape and is_same_hosts)
         if is_comparable and self._meter.spans(self._meter.window_s) and self.state.monitor.has_clear_difference:
-            self.trials = self.trials.ended()  # a device is to blame, and the planner will learn of that
+            self.trials = self.trials.ended()  # a device is to blame, and the planner will learn of its slowdown
             return None
         self.trials, faster = self.trials.judge(running, self._meter)
         if faster is None:
@@ -291,7 +291,7 @@ class Review:
     def _watch_loading(
         self, job: ReplannedJob, forecast: Forecast, compute_s: Mapping[int, float], loading: Mapping[int, Loading]
     ) -> None:
-        """Advise once if loading holds back every pipeline, since other shares can at best even that out."""
+        """Advise once if loading slows down every pipeline, since other shares can at best spread the delay."""
         if not loading:
             return
         factors = []
@@ -347,18 +347,18 @@ class Review:
 
         self.state = self.state.draining(now, optional=True, transfer_s=better.transfer_s)
         self.proposal = better.launch
-        if lost or better.predicted_gain == inf:  # a layout with a lost pipeline is none to go back to
+        if lost or better.predicted_gain == inf:  # a layout with a lost pipeline is no baseline to return to
             self.trials = self.trials.ended()
         else:
             self.trials = self.trials.begun(planning.replanner.launch, self._meter, gain=better.predicted_gain)
         return Decision(Step.DRAIN, decision.reason)
 
     def _worthwhile_layout(self, job: ReplannedJob, planning: _Planning, lost: frozenset[int]) -> _Improvement | None:
-        """Return the proposal if it would repay its pause, or else say why the layout stays."""
+        """Return the proposal if it would repay its pause, or else report why the layout stays."""
         decision, replanner, future = planning
         reason = decision.reason
         error = future.exception()
-        if error is not None:  # the job can go on without another layout
+        if error is not None:  # the job can continue without another layout
             job.console.note(f"{reason}; the layout stays, since planning has failed: {error!r}")
             return None
         launch, lacking_frozen = future.result()
@@ -387,7 +387,7 @@ class Review:
             elif transfer_s >= 1:
                 why += f", with {transfer_s:.0f} s to transfer the state"
             self.why_unchanged = f"the layout stays, since {why}"
-            if decision.change is not None and decision.change.size < CLEAR:  # a busy host has many of these
+            if decision.change is not None and decision.change.size < CLEAR:  # a busy host has many mild changes
                 job.console.advise(f"a mild change of {decision.change.worker}", f"{reason}; {self.why_unchanged}")
             else:
                 job.console.note(f"{reason}; {self.why_unchanged}")

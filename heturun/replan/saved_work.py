@@ -42,16 +42,17 @@ from pipeline.core.io.atomic_write import atomic_replace, write_bytes
 from pipeline.core.options.flags import option
 from pipeline.errors import UserError
 
-ENDING_S = DEADLINES.member_silent_s + 5.0  # for the services of a lost launcher to notice that, and to exit
+ENDING_S = DEADLINES.member_silent_s + 5.0  # time for a lost launcher's services to notice the loss, and to exit
 POLL_S = 0.2
-DISK_S = 3.0  # the launcher waits no longer for a disk that hangs
-ANNOUNCED_JOB = re.compile(r" note +(?:adopted the )?job (\w+-\w+) (?:is new|continues|has no|of an)")  # in a journal
+DISK_S = 3.0  # the launcher's longest wait for a disk that hangs
+# Matches the line of a journal that announces a job.
+ANNOUNCED_JOB = re.compile(r" note +(?:adopted the )?job (\w+-\w+) (?:is new|continues|has no|of an)")
 
 AskHosts = Callable[[Mapping[str, Any]], list[Claim]]  # the arguments of `local_claims` -> the other hosts' claims
 
 
 class StartRefused(UserError):
-    """A refused command. It leaves no line in the journal, where that would count as the end of the stopped job."""
+    """A refused command. It leaves no line in the journal, since a line would count as the end of the stopped job."""
 
 
 def options_of(plan: ProcessPlan) -> ScriptOptions | None:
@@ -65,7 +66,7 @@ def options_of(plan: ProcessPlan) -> ScriptOptions | None:
 
 
 def planning_inputs(plan: ProcessPlan, options: ScriptOptions) -> dict[str, Any]:
-    """Return all of a command that may shape its layout, as JSON values."""
+    """Return everything in a command that may affect its layout, as JSON values."""
     assert plan.placement is not None
     ignored = {"--resume", *map(option, OPTIONS_OF_HOST)}
     flags = {}
@@ -87,7 +88,7 @@ def _command_of(plan: ProcessPlan, options: ScriptOptions | None) -> Command:
 
 
 def check_plain_start(plan: ProcessPlan, *, afresh: bool) -> None:
-    """Raise `StartRefused` if a start without --replan would go on below its directory's snapshots."""
+    """Raise `StartRefused` if a start without --replan would continue from before its directory's snapshots."""
     options = options_of(plan)
     if options is None or {"--dry-run", "--measure"} & options.flags.keys():
         return
@@ -95,7 +96,7 @@ def check_plain_start(plan: ProcessPlan, *, afresh: bool) -> None:
     if command.directory:
         directory, claims = _read(command, plan.directory)
         has_launcher = _is_locked(Path(command.directory, JOURNAL_NAME))
-        has_trained = directory.has_journal and directory.link is None  # there, without --replan
+        has_trained = directory.has_journal and directory.link is None  # a job without --replan has trained there
         command = replace(command, is_repeated=has_trained and command.resumes and not command.origin)
         start = decide_start(command, replace(directory, has_launcher=has_launcher), claims)
         if start.refusal:
@@ -111,7 +112,7 @@ def warning_for_reader(directory: Path) -> str | None:
 
 
 def _warn_of_origin(command: Command, note: Callable[[str], object]) -> None:
-    """Warn if the command is about to begin from another directory, whose snapshots are newer than its checkpoint."""
+    """Warn if the command is about to begin from another directory whose snapshots are newer than its checkpoint."""
     if not command.origin or (command.directory and newest_checkpoint(Path(command.directory)) is not None):
         return
     warning = warning_for_reader(Path(command.origin))
@@ -123,12 +124,12 @@ class SavedWork:
     """Decides what a start with --replan continues, and keeps the link of its job. `note` prints a line.
 
     Args:
-        key_file, key_option: the file that --key-file or --invite names, and which of the two does.
+        key_file, key_option: the file that --key-file or --invite names, and which of the two options names it.
         ask_hosts: reads the records of the cluster's other hosts.
 
     Attributes:
         inputs: the command's `planning_inputs`; None if it has no directory.
-        key: the key in the key file, if that exists.
+        key: the key in the key file, if the file exists.
         start: the decision, once `find` has made it.
         is_written: whether the directory names the running job.
     """
@@ -171,7 +172,7 @@ class SavedWork:
     # --- the earlier job
 
     def find(self, *, difference: str = "") -> Start:
-        """Decide by this host's records, and ask the cluster's hosts unless those lead to a job.
+        """Decide what to continue by this host's records; ask the cluster's hosts unless these records lead to a job.
 
         Args:
             difference: how the script has turned out to differ from the job of the last decision.
@@ -206,7 +207,7 @@ class SavedWork:
         return self.start
 
     def accept(self) -> None:
-        """Say what the decision means; raise `StartRefused` if it is a refusal."""
+        """Print the decision's note and warnings; raise `StartRefused` if the decision is a refusal."""
         start = self.start
         if start.refusal:
             raise StartRefused(start.refusal)
@@ -244,7 +245,7 @@ class SavedWork:
         )
 
     def link(self, job: StoredJob, key_digest: str, *, waits: bool = False) -> None:
-        """Name a job in its directory whenever it has saved anew. Only the first write is waited for, unless `waits`.
+        """Write a job's link in its directory after each new save. Wait only for the first write, unless `waits`.
 
         A continued job leaves the link alone until it has a new snapshot, since its workers may yet refuse the command.
         """
@@ -290,7 +291,7 @@ class SavedWork:
                 self._note(f"warning: {error}; only this host and this path will find the job's snapshots")
 
     def unlink(self) -> None:
-        """Remove the link once the job has finished. No snapshot counts beside its final checkpoint."""
+        """Remove the link once the job has finished. Its final checkpoint supersedes all snapshots."""
         writer = self._writer
 
         def remove() -> None:
@@ -306,7 +307,7 @@ class SavedWork:
 
 
 def _read(command: Command, working_directory: str, *, key_file: Path | None = None) -> tuple[Directory, list[Claim]]:
-    """Return what the command's directory holds, and the records on this host and beside the key file."""
+    """Return what the command's directory holds, and the records on this host and next to the key file."""
     directory = Directory()
     if command.directory:
         path = Path(command.directory)
@@ -345,9 +346,9 @@ def _read_newest(directory: Path, working_directory: str) -> Checkpoint | None:
 
 
 def _names_in(directory: Path) -> frozenset[str]:
-    """Return the names of the job of a directory's link, and of the last job that its journal announces."""
+    """Return the names of the job that a directory's link refers to, and of the last job in its journal."""
     names = []
-    with suppress(OSError):  # it has no journal
+    with suppress(OSError):  # the directory has no journal
         names = ANNOUNCED_JOB.findall((directory / JOURNAL_NAME).read_text(encoding="utf-8", errors="replace"))[-1:]
     link = read_link(directory)
     if link is not None:
@@ -356,7 +357,7 @@ def _names_in(directory: Path) -> frozenset[str]:
 
 
 def _with_originals(command: Command, directory: Directory, claims: Iterable[Claim]) -> Directory:
-    """Look into the recorded directories of the jobs that this directory names, which tells a copy from a move."""
+    """Check the recorded directories of the jobs that this directory names, to tell a copy from a move."""
     recorded = {(claim.job.directory, claim.name) for claim in claims if claim.name in directory.names}
     if directory.link is not None:
         recorded.add((directory.link.directory, job_name(directory.link.key_digest, directory.link.run)))

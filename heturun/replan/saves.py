@@ -15,7 +15,7 @@ class Saves:
     def __init__(self, members: Members, keeper: SnapshotKeeper) -> None:
         self._members = members
         self._keeper = keeper
-        self.last_checkpoint: str | None = None  # that the job has written
+        self.last_checkpoint: str | None = None  # path of the last checkpoint that the job has written
         self._highest_step = 0
 
     def record_snapshot(self) -> None:
@@ -34,7 +34,7 @@ class Saves:
         return range(resumed_step + 1, self._members.saved_step + 1)
 
     def highest_snapshot_step(self) -> int:
-        """Return how far the job's snapshots have ever got."""
+        """Return the highest step that any snapshot of the job has reached."""
         newest = self._keeper.newest
         if newest is not None:
             self._highest_step = max(self._highest_step, newest.step)

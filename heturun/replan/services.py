@@ -34,7 +34,7 @@ from pipeline.core.io.tmp_cleaners import spared_by_cleaners
 from pipeline.core.system_calls import current_umask
 from pipeline.errors import UserError
 
-LOST_STATUS = 255  # as of ssh
+LOST_STATUS = 255  # ssh's exit status for a lost connection
 
 
 def host_config(plan: ProcessPlan, node: Node) -> HostConfig:
@@ -66,7 +66,7 @@ class HostSurvey:
     """Reads the job records of the cluster's other hosts over ssh, before the job's key is known.
 
     Attributes:
-        silent: why each host that ssh has not reached is missing. The start does not wait for these a second time.
+        silent: for each host that ssh has not reached, the reason. The start does not wait for these hosts again.
     """
 
     def __init__(self, plan: ProcessPlan, *, identity: Path | None, timeout_s: float) -> None:
@@ -77,7 +77,7 @@ class HostSurvey:
         self.silent: dict[str, str] = {}
 
     def ask(self, request: Mapping[str, Any]) -> list[Claim]:
-        """Return what `local_claims` finds on those hosts with these arguments."""
+        """Return what `local_claims` finds on the other hosts, called with the arguments in `request`."""
         nodes = [node for node in self._plan.cluster.nodes if node.host not in self.silent]
         with ThreadPoolExecutor(max(1, len(nodes))) as pool:
             try:
@@ -93,7 +93,7 @@ class HostSurvey:
             except UserError as error:
                 self.silent[node.host] = str(error)
                 return []
-            if routes.ssh_config is None:  # it is this machine
+            if routes.ssh_config is None:  # the node is this machine
                 return []
             remote = shlex.join(["exec", *isolated_command("heturun.replan.host.survey")])
             argv = ssh.command(routes.ssh_config, node, remote)
@@ -109,7 +109,7 @@ class HostSurvey:
                     return []
         if process.returncode == LOST_STATUS:
             self.silent[node.host] = _why_ended(node, errors)
-        with suppress(KeyError, TypeError, ValueError):  # its service then fails too, and says why
+        with suppress(KeyError, TypeError, ValueError):  # the host's service then fails too, and reports why
             return [Claim.from_values(values) for values in json.loads(output.strip().rpartition(b"\n")[2])]
         return []
 
@@ -119,8 +119,8 @@ class ServiceStarter:
 
     Args:
         own: the launcher's host.
-        name: the launcher's, by which it knows its services.
-        resident: they wait for a new launcher if this one is lost.
+        name: the launcher's name, by which it recognises its services.
+        resident: whether the services wait for a new launcher if this launcher is lost.
     """
 
     def __init__(
@@ -150,7 +150,7 @@ class ServiceStarter:
         self._closed = False
 
     def run(self, node: Node, *, local_only: bool, root: str | None = None, run: str | None = None) -> str:
-        """Run a host's service until it ends, and return why it has. See `ServiceOptions` for the keywords."""
+        """Run a host's service until it ends, and return why it has ended. See `ServiceOptions` for the keywords."""
         with self._changed:
             self._calls += 1
         try:
@@ -200,7 +200,7 @@ class ServiceStarter:
         return _why_ended(node, output)
 
     def close(self, within_s: float) -> None:
-        """Start no more services, and wait for the others or their ssh clients; signal those that do not exit.
+        """Start no more services, and wait for the running ones or their ssh clients; signal any that do not exit.
 
         SIGTERM comes first, so that a service that is still dialling removes its directory.
         """
@@ -250,7 +250,7 @@ class HostedAgent(Launched):
     def signal(self, number: int) -> None:
         self.signalled = True
         if self._channel is not None:
-            with suppress(OSError):  # `_run` notices
+            with suppress(OSError):  # `_run` notices the broken channel
                 self._channel.send({"type": "terminate"})
 
     @override

@@ -1,11 +1,11 @@
-"""When --replan answers a change of speed, and when it tries a slow device again. It is pure.
+"""When --replan responds to a change of speed, and when it tries a slow device again. This module is pure.
 
 A worker's speed is its time per sample, with loading and without its waits for others, relative to the prediction.
 Nobody knows how long a slowdown will last, so:
 
     `SpeedMonitor`   a change counts once it has lasted for the patience, and stands out from the noise
     `break_even_s`   the job relaunches once waiting has cost about as much as the pauses
-    `Backoff`        if speeds change again soon after that, later slowdowns must last twice as long
+    `Backoff`        if speeds change again soon after a relaunch, later slowdowns must last twice as long
     `SlowDevices`    a device that is left out as slow is tried again, at growing intervals
 """
 
@@ -23,21 +23,21 @@ from pipeline.core.loading_time import Loading
 from pipeline.placement import Device
 
 # Factors between a worker's time and its prediction, relative to the other workers'.
-MILD = 1.1  # the smallest that counts as a change
-CLEAR = 1.25  # the smallest that is no error of the prediction
-LARGE = 1.8  # the smallest that a short measurement shows, since a busy moment on one host can distort that
+MILD = 1.1  # smallest factor that counts as a change
+CLEAR = 1.25  # smallest factor that is not a prediction error
+LARGE = 1.8  # smallest factor to trust in a short measurement, which a busy moment on one host can distort
 
 MOSTLY = 0.8  # the share of the recent measurements that must show a change
 LEAST_MEASUREMENTS = 3
-MOST_MEASUREMENTS = 300  # over which the size of a change is estimated
-OUTLIER_SIGMAS = 3.0  # a measurement that is closer to a change does not contradict it
+MOST_MEASUREMENTS = 300  # a change's size is estimated over at most this many measurements
+OUTLIER_SIGMAS = 3.0  # a measurement within this many standard deviations of a change does not contradict it
 CHANGE_SIGMAS = 6.0  # standard errors that confirm a change; every worker is tested every second, for days
-ESTIMATE_SIGMAS = 4.5  # those within which the planner takes workers to be equal
+ESTIMATE_SIGMAS = 4.5  # the planner treats workers as equal within this many standard errors
 MEDIAN_STEP_SIGMAS = 0.954  # the median distance between two draws of a normal distribution
 
-PAUSES_PER_CHANGE = 1.9  # one to answer it, and nearly always another once it has ended
-SHORT_PAUSES = 5  # a change was short if the layout for it has suited for less than this many pauses
-MEMORY = 30  # short slowdowns are forgotten after a calm of this many times the wait that they have caused
+PAUSES_PER_CHANGE = 1.9  # one pause to respond to a change, and nearly always another once the change has ended
+SHORT_PAUSES = 5  # a change was short if the layout planned for it has suited for less than this many pauses
+MEMORY = 30  # short slowdowns are forgotten after a calm period of this many times the wait that they have caused
 RETRY_GROWTH = 4
 LEAST_RETRY_SHARE = 0.005  # the intervals grow until the trials take this share of the time
 
@@ -46,7 +46,7 @@ def break_even_s(pause_s: float, gain: float) -> float:
     """Return how long a change must have lasted before a relaunch that makes the job `gain` times as fast.
 
     By then the new layout would have made up for the pauses. However large the gain, a change must also have outlasted
-    them, or it will probably end before the new layout trains.
+    the pauses, or it will probably end before the new layout trains.
 
     >>> [round(break_even_s(10.0, gain)) for gain in (1.1, 2.0, 8.0)]
     [190, 19, 19]
@@ -55,10 +55,10 @@ def break_even_s(pause_s: float, gain: float) -> float:
 
 
 class Timing(NamedTuple):
-    """A worker's measured over its predicted time, with loading and without.
+    """The ratio of a worker's measured to its predicted time, with loading and without.
 
     Attributes:
-        loading: as measured; only a pipeline's first stage has it.
+        loading: the measured loading time; only a pipeline's first stage has one.
     """
 
     ratio: float
@@ -67,7 +67,7 @@ class Timing(NamedTuple):
 
 
 class Estimates(NamedTuple):
-    """What to plan with, by worker: its measured over its predicted compute time, and its loading time."""
+    """What to plan with, by worker: its ratio of measured to predicted compute time, and its loading time."""
 
     compute_ratios: dict[str, float]
     loading: dict[str, Loading]
@@ -78,7 +78,7 @@ class Measurement(NamedTuple):
 
     Attributes:
         deviations: the logarithm of each worker's ratio over the other workers'.
-        step: how far the median worker's deviation is from its last one.
+        step: the median, over the workers, of how far a deviation has moved since the previous measurement.
     """
 
     time: float
@@ -91,8 +91,8 @@ class SpeedChange(NamedTuple):
     """A worker that has taken `factor` times as long as predicted since some time.
 
     Attributes:
-        measurements: how many of the newest give the factor.
-        postponed_until: planning has found that it justifies no relaunch before this time.
+        measurements: how many of the newest measurements the factor is estimated from.
+        postponed_until: planning has found that the change justifies no relaunch before this time.
     """
 
     worker: str
@@ -117,7 +117,7 @@ class SpeedMonitor:
     Attributes:
         patience_s: how long a change must last before it counts.
         is_calibrated: whether the prediction rests on earlier measurements.
-        changes: by worker; also those that may still be noise.
+        changes: each worker's change, including changes that may still be noise.
     """
 
     patience_s: float = 0.0
@@ -147,7 +147,7 @@ class SpeedMonitor:
 
     @cached_property
     def window(self) -> tuple[Measurement, ...]:
-        """The fewest of the newest measurements that span the patience, or else all."""
+        """The fewest of the newest measurements that span the patience, or else all measurements."""
         if not self.measurements:
             return ()
         start = self.measurements[-1].time - self.patience_s
@@ -167,7 +167,7 @@ class SpeedMonitor:
 
     @cached_property
     def _noise(self) -> float:
-        """The standard deviation of a measurement. It comes from their steps, which a lasting change does not widen."""
+        """A measurement's standard deviation, estimated from the `step`s, which a lasting change does not widen."""
         return median(measurement.step for measurement in self.window[1:]) / MEDIAN_STEP_SIGMAS
 
     def _deviation(self, worker: str, count: int) -> float:
@@ -195,13 +195,13 @@ class SpeedMonitor:
         return None
 
     def _continued(self, change: SpeedChange) -> SpeedChange | None:
-        """Return a change with the newest measurement, or None if it has ended."""
+        """Return a change updated with the newest measurement, or None if the change has ended."""
         showing = self._showing(change.worker, change.factor)
         if sum(showing) < MOSTLY * len(showing):
             return None
         count = min(change.measurements + 1, MOST_MEASUREMENTS)
         has_jumped = abs(self._deviation(change.worker, len(showing)) - log(change.factor)) >= log(CLEAR)
-        if has_jumped:  # neither its older measurements nor its plan still hold
+        if has_jumped:  # neither the change's older measurements nor its postponement still hold
             count = len(showing)
             change = change._replace(postponed_until=-inf)
         continued = change._replace(factor=exp(self._deviation(change.worker, count)), measurements=count)
@@ -211,7 +211,7 @@ class SpeedMonitor:
 
     @cached_property
     def confirmed(self) -> list[SpeedChange]:
-        """The changes that are no noise: slowdowns first, and the largest first."""
+        """The changes that are not noise: slowdowns first, and the largest first."""
         changes = [
             change
             for change in self.changes.values()
@@ -236,22 +236,22 @@ class SpeedMonitor:
         return self._showing(change.worker, change.factor)[-1]
 
     def postponing(self, changes: Collection[SpeedChange], until: float) -> SpeedMonitor:
-        """Return the state in which these changes justify no relaunch before that time."""
+        """Return the state in which these changes justify no relaunch before `until`."""
         postponed = {change.worker: change._replace(postponed_until=until) for change in changes}
         return replace(self, changes={**self.changes, **postponed})
 
     def _factors(self) -> dict[str, float]:
-        """Return each worker's median factor in the window, however short that is."""
+        """Return each worker's median factor in the window, however short the window is."""
         workers = self.window[-1].timings if self.window else {}
         return {worker: exp(self._deviation(worker, len(self.window))) for worker in workers}
 
     @property
     def has_clear_difference(self) -> bool:
-        """Whether a worker is clearly off its prediction in the window, however short that is."""
+        """Whether a worker is clearly off its prediction in the window, however short the window is."""
         return any(not 1 / CLEAR < factor < CLEAR for factor in self._factors().values())
 
     def clearly_slow(self) -> set[str]:
-        """Return the workers that are clearly slower than predicted in the window, however short that is."""
+        """Return the workers that are clearly slower than predicted in the window, however short the window is."""
         factors = self._factors()
         return {
             worker for worker, factor in factors.items() if factor >= CLEAR and self._has_itself_changed(worker, factor)
@@ -305,7 +305,7 @@ class SpeedMonitor:
 
 
 def _levelled(values: Mapping[str, float], tolerance: float) -> dict[str, float]:
-    """Return the values, with their median in place of those that are within the factor `tolerance` of it."""
+    """Return the values, with the median in place of each value that is within the factor `tolerance` of it."""
     levelled = dict(values)
     usual = median_low(values.values() or [0.0])
     for worker, value in values.items():
@@ -332,10 +332,10 @@ class Backoff:
     """What a job has learnt from short slowdowns, over all its attempts.
 
     Attributes:
-        wait_s: how long a slowdown must last, after one for which a relaunch has proved too hasty.
-        answered: the change for which the job was last relaunched, until it is known whether that was short.
-        short_until: it was, if another change begins before this time.
-        short_count, last_short_at: how many changes have ended too soon for a relaunch, and when the last has.
+        wait_s: how long a slowdown must last, after a relaunch for an earlier slowdown has proved too hasty.
+        answered: the change for which the job was last relaunched, until it is known whether the change was short.
+        short_until: the `answered` change was short if another change begins before this time.
+        short_count, last_short_at: how many changes have ended too soon for a relaunch, and when the last one ended.
     """
 
     wait_s: float = 0.0
@@ -367,7 +367,7 @@ class Backoff:
         return backoff._judging_answer(after, now, has_left_out=has_left_out)
 
     def _judging_answer(self, monitor: SpeedMonitor, now: float, *, has_left_out: bool) -> Backoff:
-        """Return the state that knows whether the answered change was short, if that has become clear."""
+        """Return the state that records whether the `answered` change was short, once that has become clear."""
         answered = self.answered
         if answered is None:
             return self
@@ -377,7 +377,7 @@ class Backoff:
         has_grown = any(
             change.worker == answered.worker and change.is_slower == answered.is_slower for change in changes
         )
-        if has_left_out:  # another device may have its rank now
+        if has_left_out:  # another device may have that worker's rank now
             has_grown = False
         if not changes or has_grown:
             return self
@@ -386,19 +386,19 @@ class Backoff:
         return replace(self, answered=None, wait_s=wait_s, short_count=self.short_count + 1, last_short_at=now)
 
     def calm_at(self, patience_s: float) -> float:
-        """Return when the calm since the last short slowdown will have been longer than such a slowdown."""
+        """Return when the calm period since the last short slowdown will have outlasted such a slowdown."""
         return self.last_short_at + self.wait_s / 2 + patience_s if self.wait_s else -inf
 
 
 @dataclass(frozen=True, kw_only=True)
 class SlowDevices:
-    """When to try again the devices that were left out as slow. Only a worker measures one, so that takes a relaunch.
+    """When to retry the devices that were left out as slow. Only a worker measures a device, so a retry relaunches.
 
     Attributes:
-        idle_since: when they were left out or last considered; inf if there are none.
-        trials: how many in a row have found them still slow, or not worth a pause.
-        on_trial: those that have just been taken back.
-        measuring_s: how long it has taken to find them slow.
+        idle_since: when the slow devices were left out or last considered; inf if there are none.
+        trials: how many trials in a row have found the devices still slow, or not worth a pause.
+        on_trial: the devices that have just been taken back.
+        measuring_s: how long it has taken to find the devices slow.
     """
 
     idle_since: float = inf
@@ -409,10 +409,10 @@ class SlowDevices:
     def observed(
         self, idle_share: float, monitor: SpeedMonitor, now: float, *, training_since: float, workers: Collection[str]
     ) -> SlowDevices:
-        """Return the state of a training job, of whose devices `idle_share` are left out as slow.
+        """Return the state of a training job that leaves out the share `idle_share` of its devices as slow.
 
         Args:
-            workers: those of the devices that are on trial.
+            workers: the workers on the devices that are on trial.
         """
         if idle_share:
             return replace(self, idle_since=min(self.idle_since, now), on_trial=frozenset())
@@ -424,10 +424,10 @@ class SlowDevices:
         return SlowDevices(measuring_s=self.measuring_s)
 
     def retry_at(self, idle_share: float, pause_s: float, *, short_s: float) -> float:
-        """Return the time of the next trial. The first is when healthy devices would have done as much as it costs.
+        """Return the next trial's time. The first is due once the devices, if healthy, would have repaid its cost.
 
         Args:
-            short_s: if slowdowns have proved short, a time that they do not last; else 0.
+            short_s: if slowdowns have proved short, a duration that they do not reach; else 0.
         """
         cost_s = 2 * pause_s + self.measuring_s
         share = max(LEAST_RETRY_SHARE, idle_share * pow(1 / RETRY_GROWTH, self.trials))
@@ -437,5 +437,5 @@ class SlowDevices:
         return self.idle_since + interval_s
 
     def tried(self, devices: frozenset[Device]) -> SlowDevices:
-        """Return the state once a layout with them has been planned."""
+        """Return the state once a layout with these devices has been planned."""
         return replace(self, idle_since=inf, trials=self.trials + 1, on_trial=devices)

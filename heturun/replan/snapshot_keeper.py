@@ -1,7 +1,7 @@
 """The launcher's part in snapshots: it has second copies made, deletes old snapshots, and picks the one to resume.
 
-It knows only what the hosts' inventories say, so a launcher that adopts the hosts carries on where the last one was.
-The decisions are those of `pipeline.cluster.snapshots.plan`.
+It knows only the hosts' inventories, so a launcher that adopts the hosts continues where the last launcher stopped.
+`pipeline.cluster.snapshots.plan` makes the decisions.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ from pipeline.cluster.snapshots.store import FINISHED, WAS_SAFE
 from pipeline.core.deadlines import DEADLINES
 
 T = TypeVar("T")
-ROUND_S = 0.3  # the least time between two looks at the inventories
-PER_HOST_S = 0.03  # the same per host, for jobs with many
+ROUND_S = 0.3  # shortest interval between two polls of the inventories
+PER_HOST_S = 0.03  # shortest interval per host, for jobs with many hosts
 ANSWER_S = DEADLINES.member_answer_s
-WORK_S = 3600.0  # for a host to fetch or verify a part
+WORK_S = 3600.0  # time limit for a host to fetch or verify a part
 
 
 class Hosts(Protocol):
@@ -44,8 +44,8 @@ class SnapshotKeeper:
         has_saved: whether the job has taken a snapshot under an earlier launcher.
 
     Attributes:
-        newest: the complete snapshot that an attempt would have resumed at the last look.
-        newest_since: when it was first seen.
+        newest: the complete snapshot that an attempt would have resumed at the last poll.
+        newest_since: when `newest` was first seen.
     """
 
     def __init__(
@@ -60,7 +60,7 @@ class SnapshotKeeper:
         self._completed: set[Copy] = set()  # the copies whose hosts have fetched their frozen weights too
         self.newest: SnapshotId | None = None
         self.newest_since = 0.0
-        self._last_seen: dict[str, Inventory] = {}  # also of hosts that are gone
+        self._last_seen: dict[str, Inventory] = {}  # last inventory of every host, even if it is gone
         self._was_safe = False
         self._warned: set[str] = set()  # the hosts whose last copy has failed
         self._unmigrated: set[str] = set()  # the hosts that could not convert their old snapshots
@@ -90,13 +90,13 @@ class SnapshotKeeper:
         self._complete_newest(inventories)
 
     def _to_resume(self, inventories: Inventories) -> SnapshotId | None:
-        """Return the newest complete snapshot, or one of an earlier launcher that got further; its host came late."""
+        """Return the newest complete snapshot, or an earlier launcher's that got further and whose host came late."""
         complete = plan.complete(inventories)
         inherited = [snapshot for snapshot in complete if snapshot.attempt < self._adopted_at]
         return max([*complete[:1], *inherited], key=lambda snapshot: snapshot.step, default=None)
 
     def _not_yet_passed(self, inventories: Inventories) -> set[SnapshotId]:
-        """Return the snapshot to resume, and the furthest of an earlier launcher, whose other parts may yet come."""
+        """Return the snapshot to resume, and an earlier launcher's furthest snapshot, whose parts may yet arrive."""
         resumable = self._to_resume(inventories)
         if resumable is None:
             return set()
@@ -141,7 +141,7 @@ class SnapshotKeeper:
     def lacking_frozen(self, first_host: str = "") -> dict[str, float]:
         """Return the share of the job's frozen weights that each host is known neither to store nor to build.
 
-        Before the first snapshot, the job's are those that `first_host`, the host of rank 0, has built.
+        Before the first snapshot, the job's frozen weights are those built by `first_host`, the host of rank 0.
         """
         replies = self._ask_all(self._alive(), FROZEN_INVENTORY)
         job_files = {file for reply in replies.values() for file in reply["stored"]}
@@ -158,8 +158,8 @@ class SnapshotKeeper:
         """Tell the hosts which snapshot `attempt` resumes: the newest that is complete and passes its checksums.
 
         Returns:
-            False, without doing so, if none is left, hosts that are gone may have the missing parts, and the job has
-            no checkpoint to resume in its place.
+            False, without telling the hosts, if no snapshot is left, hosts that are gone may have the missing parts,
+            and the job has no checkpoint to resume instead.
         """
         if self._adopted_at and not self._has_prepared:  # a host may have brought a higher number since the adoption
             self._adopted_at = attempt
@@ -185,11 +185,11 @@ class SnapshotKeeper:
         return True
 
     def _may_return(self) -> bool:
-        if self._has_saved:  # this launcher cannot know what the hosts that are away hold
+        if self._has_saved:  # this launcher cannot know what the absent hosts hold
             return True
         if self._was_safe:
             return plan.newest_complete(dict(self._last_seen)) is not None
-        return self._is_marked(WAS_SAFE)  # under an earlier launcher
+        return self._is_marked(WAS_SAFE)  # marked under an earlier launcher
 
     def is_finished(self) -> bool:
         """Return whether a worker has recorded that the final weights are written, so that no snapshot is needed."""
@@ -208,7 +208,7 @@ class SnapshotKeeper:
                     f"{host} cannot convert its snapshots of heturun 0.2.0: {failure}; they are kept, so fix that and "
                     "start heturun there again"
                 )
-            with suppress(AttributeError, KeyError, TypeError, ValueError):  # no inventory, so it counts as silent
+            with suppress(AttributeError, KeyError, TypeError, ValueError):  # no inventory: the host is silent
                 inventories[host] = {SnapshotId.parse(name): set(parts) for name, parts in reply["held"].items()}
         self._last_seen |= inventories
         newest = self._to_resume(inventories)
@@ -219,7 +219,7 @@ class SnapshotKeeper:
         return inventories
 
     def _copy(self, inventories: Inventories, times: int) -> None:
-        """Make the copies that the newest snapshot in need of any lacks; where one fails, try the other hosts."""
+        """Make the missing copies of the newest snapshot that lacks any; if a copy fails, try the other hosts."""
         leaving = [member.name for member in self._hosts.alive() if member.leaving]
         failed = set[Copy]()
         planned = plan.copies(inventories, leaving, times=times)
@@ -240,7 +240,7 @@ class SnapshotKeeper:
 
     def _make(self, inventories: Inventories, copy: Copy) -> bool:
         holders = plan.holders(inventories, copy.snapshot, copy.part)
-        others = sorted(inventories.keys() - {*holders, copy.target})  # they may have its frozen weights
+        others = sorted(inventories.keys() - {*holders, copy.target})  # these hosts may have its frozen weights
         sources = self._ids([*holders, *others])
         try:
             self._ask(copy.target, {"type": FETCH, "snapshot": str(copy.snapshot), "part": copy.part, "peers": sources})
@@ -257,14 +257,14 @@ class SnapshotKeeper:
         return [member.name for member in self._hosts.alive()]
 
     def _ids(self, hosts: Iterable[str]) -> list[str]:
-        """Return the ids by which requests name those of these hosts that are still there."""
+        """Return the ids by which requests name these hosts, skipping hosts that are gone."""
         ids = {member.name: member.id for member in self._hosts.alive()}
         return [ids[host] for host in hosts if host in ids]
 
     def _ask_all(
         self, hosts: Iterable[str], kind: str, snapshot: SnapshotId | None = None, **fields: Any
     ) -> Mapping[str, ControlMessage]:
-        """Return the replies of the hosts that give one."""
+        """Send a request to these hosts, and return the replies of the hosts that answer."""
 
         def ask(host: str) -> ControlMessage | None:
             with suppress(OSError):

@@ -2,12 +2,12 @@
 
 Two rules hold:
 
-1. A start never goes on below the newest saved state of its --checkpoint directory, unless the user has typed a
+1. A start never continues from before the newest saved state of its --checkpoint directory, unless the user has typed a
    roll-back or --start-afresh. It continues that state, or is refused.
 2. A start never takes another directory's state, unless --resume asks for it.
 
-The directory's link file or the key file identifies a job. A path does so only on the host of that job's launcher.
-docs/guides/spot-instances.md has the resulting table. A new job gives up an earlier one only by its first save.
+The directory's link file or the key file identifies a job. A path identifies a job only on its launcher's host.
+docs/guides/spot-instances.md has the resulting table. A new job abandons an earlier job only at its own first save.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ class Command:
 
     Attributes:
         directory: the real path of --checkpoint; "" without one, and for a Trainer, a trial or --evaluate.
-        origin: the real path that --resume names; "" if that is the directory itself.
+        origin: the real path that --resume names; "" if that path is `directory` itself.
         key_option: --key-file or --invite with its file, as in a message; "" without them.
         key_digest: the digest of the key in that file; "" if the file is yet to be created.
         is_repeated: whether the journal shows that the same script and options have trained, and were interrupted.
-        difference: how the script has turned out to differ from that of the job which it was about to continue.
+        difference: how the script has turned out to differ from the script of the job that it was about to continue.
     """
 
     host: str
@@ -69,10 +69,10 @@ class Directory:
     """What the --checkpoint directory holds.
 
     Attributes:
-        names: the names of the jobs that it names, by its link or, for a key file's job of 0.9.0, by its journal.
+        names: the jobs that the directory names, by its link or, for a key file's job of 0.9.0, by its journal.
         originals: (path, name) for each other recorded directory of those jobs that still names its job.
-        has_launcher: whether another launcher holds its journal.
-        reached_step: how far its journal says that training got. It serves messages only.
+        has_launcher: whether another launcher holds the directory's journal.
+        reached_step: the last training step in the journal; used only in messages.
     """
 
     link: JobLink | None = None
@@ -92,7 +92,7 @@ class Start:
         job: the record of the job to continue.
         key: the key to use, unless the command's key file has one.
         refusal: why the command must exit with status 2.
-        snapshots: the job, step and hosts of the snapshots that it is refused for.
+        snapshots: the job, step and hosts of the snapshots for which the command is refused.
         note: why snapshots are not used.
         is_by_key: the key file has identified a job, whose hosts may still run and must then be called.
         may_change: the command may differ from that job's, as far as a checkpoint allows.
@@ -137,7 +137,7 @@ def decide_start(command: Command, directory: Directory, claims: Iterable[Claim]
 
 
 def _merge(claims: Iterable[Claim], link: JobLink | None) -> list[Claim]:
-    """Return one claim for each job, with its newest record. A job that only the link knows has no `has_record`."""
+    """Return one claim for each job, with its newest record. `has_record` is False for a job known only by the link."""
     copies: dict[tuple[str, str], list[Claim]] = {}
     for claim in claims:
         copies.setdefault((claim.digest, claim.job.run), []).append(claim)
@@ -177,7 +177,7 @@ def _merge_copies(copies: list[Claim]) -> Claim:
 
 
 def _is_named(directory: Directory, claim: Claim) -> bool:
-    """Return whether the directory names a job and is no copy: the job's recorded one is this, or has moved here."""
+    """Return whether the directory names a job and is not a copy: it is the job's recorded directory, perhaps moved."""
     return claim.name in directory.names and (claim.job.directory, claim.name) not in directory.originals
 
 
@@ -195,7 +195,8 @@ def _job_of_directory(command: Command, directory: Directory, jobs: list[Claim])
         if link is not None and job.run == link.run:
             is_candidate = _is_named(directory, claim)
         elif link is not None and job.origin is None and job.step <= _linked_step(link, jobs):
-            is_candidate = False  # up to 0.9.0, a key file's job ran beside the linked one; the further one counts
+            # Up to 0.9.0, a key file's job ran alongside the linked job; the job that got further counts.
+            is_candidate = False
         elif job.is_linked:  # a link that was written and is missing shows that the directory was deleted
             is_candidate = not job.has_link and command.resumes and _is_at_home(command, job)
         else:
@@ -215,7 +216,7 @@ def _belongs(command: Command, directory: Directory, claim: Claim) -> bool:
 
 
 def _job_of_key(command: Command, directory: Directory, jobs: list[Claim]) -> Claim | None:
-    """Return the key file's unfinished job. Of several, it is the last one of this directory."""
+    """Return the key file's unfinished job. Of several such jobs, return this directory's last."""
 
     def rank(claim: Claim) -> tuple[bool, bool, float]:
         is_this_directory = bool(command.directory and claim.job.directory) and _belongs(command, directory, claim)
@@ -227,7 +228,7 @@ def _job_of_key(command: Command, directory: Directory, jobs: list[Claim]) -> Cl
     )
 
 
-# --- whether its snapshots count
+# --- whether that job's snapshots count
 
 
 def _last_checkpoint(job: StoredJob) -> str | None:
@@ -242,8 +243,8 @@ def _is_current(directory: Directory, job: StoredJob) -> bool:
     name = "" if newest is None else newest.name
     link = directory.link
     if link is not None and link.run == job.run and link.step and link.checkpoint == name:
-        is_latest_word = link.step >= job.step or link.host != job.host  # else it is from a restored backup
-        if is_latest_word:  # the records may be older, or may tell of another host's directory
+        is_latest_word = link.step >= job.step or link.host != job.host  # else the link is from a restored backup
+        if is_latest_word:  # the records may be older, or may describe another host's directory
             return True
     last = _last_checkpoint(job)
     if last is None:
@@ -261,12 +262,12 @@ def _is_newer(directory: Directory, job: StoredJob) -> bool:
 
 
 def _is_running(command: Command, directory: Directory, claim: Claim) -> bool:
-    """Return whether a job still runs. The services of a key file's job prove nothing: they outlive it."""
+    """Return whether a job still runs. The services of a key file's job prove nothing: they outlive the job."""
     return directory.has_launcher or (claim.is_in_use and claim.job.is_linked and command.replans)
 
 
 def _moved_origin(command: Command, job: StoredJob) -> str | None:
-    """Return where the job's --resume would lie if it had moved together with the job's directory."""
+    """Return where the job's --resume path would be if it had moved together with the job's directory."""
     if not job.origin or not job.directory or not command.directory:
         return job.origin
     return posixpath.normpath(posixpath.join(command.directory, posixpath.relpath(job.origin, job.directory)))
@@ -282,7 +283,7 @@ def _has_same_origin(command: Command, directory: Directory, job: StoredJob) -> 
 
 
 def _why_rolled_back(command: Command, directory: Directory, job: StoredJob) -> str:
-    """Return the reason if the command is a new roll-back, and no repetition of the job's own; else ""."""
+    """Return the reason if the command is a new roll-back, and does not repeat the job's own roll-back; else ""."""
     if command.rolls_back and command.difference:
         return f"{GOES_BACK}, and {command.difference}"
     if command.rolls_back and not _has_same_origin(command, directory, job):
@@ -316,7 +317,7 @@ def _by_key(command: Command, directory: Directory, claim: Claim) -> Start:
 def _may_be_unreported_save(directory: Directory, claim: Claim) -> bool:
     """Return whether the newest checkpoint continues a job whose workers see it, and so prefer it to their snapshots.
 
-    The job then goes on with its joined hosts, as after a launcher that was lost between a save and its report.
+    The job then continues with its joined hosts, as after a launcher that was lost between a save and its report.
     """
     newest = directory.newest
     attempt = json.loads((claim.job.description or {}).get("attempt", "{}"))
@@ -326,7 +327,7 @@ def _may_be_unreported_save(directory: Directory, claim: Claim) -> bool:
 
 
 def _by_directory(command: Command, directory: Directory, claim: Claim) -> Start:
-    """Continue the directory's job, or refuse a command that cannot, unless its snapshots do not count."""
+    """Continue the directory's job, or refuse a command that cannot, unless the job's snapshots do not count."""
     job = claim.job
     if _is_running(command, directory, claim):
         note = f"job {claim.name} still runs with this --checkpoint directory, and is not taken over"
@@ -399,7 +400,7 @@ def _by_path_alone(command: Command, directory: Directory, jobs: list[Claim]) ->
 
 
 def _continued(command: Command, job: StoredJob) -> StoredJob:
-    """Return a job's record for this command's directory, which a roll-back's origin has moved along with."""
+    """Return a job's record for this command's directory. A roll-back's origin moves along with the directory."""
     if job.origin is None and command.rolls_back:
         return replace(job, origin=command.origin)
     if job.origin and posixpath.dirname(job.origin) == job.directory:
@@ -410,7 +411,7 @@ def _continued(command: Command, job: StoredJob) -> StoredJob:
 
 
 def _key_to_reuse(command: Command, claim: Claim | None) -> bytes | None:
-    """Return the key of a job that is given up. A new job under the same key deletes its snapshots when it finishes."""
+    """Return the key of an abandoned job. A new job with that key deletes the old job's snapshots when it finishes."""
     if claim is None or command.key_option or not claim.job.is_linked:
         return None
     return claim.key

@@ -21,7 +21,7 @@ from heturun.replan.saves import Saves
 from heturun.replan.snapshot_keeper import SnapshotKeeper
 
 T = TypeVar("T")
-QUIET_S = 5.0  # a longer wait gets a line
+QUIET_S = 5.0  # a longer wait is reported to the user
 SUPERSEDED = "another launcher has taken over this job's hosts; if that one has ended, run this command again"
 
 
@@ -34,10 +34,10 @@ class JobEnds(Exception):
 
 
 class Waiter:
-    """Waits while no attempt runs, and ends the job in good order if a signal comes meanwhile.
+    """Waits while no attempt runs, and ends the job cleanly if a signal arrives meanwhile.
 
     Args:
-        grace_s: how long the last snapshot may then take to be copied.
+        grace_s: how long copying the last snapshot may take after such a signal.
 
     Attributes:
         events: where the signals arrive.
@@ -66,7 +66,7 @@ class Waiter:
     def stop_on(self, signalled: Signalled) -> Signalled:
         """Prepare the hosts for a new launcher, unless the signal is Ctrl-C; return the signal that ends the job.
 
-        This host may be about to go with its disk, so the last snapshot gets its second copy first.
+        This host may be about to disappear with its disk, so the last snapshot gets its second copy first.
         """
         if signalled.number not in SAVING_SIGNALS:
             return signalled
@@ -88,7 +88,7 @@ class Waiter:
         return signalled
 
     def wait_for(self, future: Future[T], what: str) -> T:
-        """Return a future's result, and say `what` it does if that takes long; raises as `idle`."""
+        """Return a future's result, and print `what` it does if the wait is long; raises as `idle`."""
         started_at = time.monotonic()
         line_after_s = QUIET_S
         while not future.done():

@@ -39,7 +39,7 @@ def find_jobs(places: Iterable[str] | None = None) -> list[JobEndpoint]:
 
 
 def _read(directory: Path) -> JobEndpoint | None:
-    """Read a job directory's endpoint; return None if it belongs to another user or has none."""
+    """Read a job directory's endpoint; return None if the directory belongs to another user or has no endpoint."""
     try:
         if directory.lstat().st_uid != os.geteuid():
             return None
@@ -58,7 +58,7 @@ class StatusClient:
         self._channel = channel.connect(job.address, job.key, timeout_s=CONNECT_S)
 
     def poll(self) -> JobView | None:
-        """Return the job's current view, or None if it has ended."""
+        """Return the job's current view, or None if the job has ended."""
         try:
             self._channel.send({"type": "status_request"})
         except OSError:
@@ -79,7 +79,7 @@ def attach(pid: int | None, jobs: Sequence[JobEndpoint]) -> StatusClient:
     """Connect to the job whose launcher has this pid or, without a pid, to the only job.
 
     Raises:
-        UserError: there is no such job, it does not answer, or there are several.
+        UserError: there is no such job, the job does not answer, or there are several jobs.
     """
     clients = []
     has_older_job = False

@@ -87,7 +87,7 @@ class PageServer(ThreadingHTTPServer):
     def url(self) -> str:
         host = str(self.server_address[0])
         port = int(self.server_address[1])
-        reached = socket.gethostname() if ip_address(host).is_unspecified else host  # 0.0.0.0 is no address to open
+        reached = socket.gethostname() if ip_address(host).is_unspecified else host  # a browser cannot open 0.0.0.0
         return f"http://{join_address(reached, port)}/?token={self.token}"
 
 

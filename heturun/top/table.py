@@ -6,7 +6,7 @@
     0 training      0  w0:cuda:0       46.7   171 ms  ...
 
 There is one row per worker if all fit, else one per pipeline (its slowest stage), else rows only for the pipelines that
-are not training and the slowest ones.
+are not training and for the slowest pipelines.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class TableRow(NamedTuple):
     pipeline: PipelineView
     stages: str
     worker: WorkerView
-    first: bool  # the first row of its pipeline
+    first: bool  # whether this is its pipeline's first row
 
 
 class TableColumn(NamedTuple):

@@ -1,9 +1,9 @@
-"""One rank under `heturun --ddp`: learn where the ranks meet, then become the program. Does not import torch.
+"""One rank under `heturun --ddp`: learn the rendezvous address, then exec the program. Does not import torch.
 
     rank 0        picks a free port on its address ──► publishes both through the launcher
     all ranks                                      ◄── MASTER_ADDR, MASTER_PORT
 
-The program does not get the launcher's address, so heturun's own API takes it for a worker of torchrun.
+The program does not get the launcher's address, so heturun's own API treats the program as a worker of torchrun.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ from pipeline.core.limits import MAX_TIMEOUT_S
 from pipeline.core.python_command import DDP_ENTRY, is_python, module_of
 from pipeline.errors import UserError
 
-MEETING = "ddp store"  # key: MASTER_ADDR and MASTER_PORT
-# Below the ephemeral ports, of which any connection could take one before the program has imported torch and listens.
+MEETING = "ddp store"  # key under which rank 0 publishes MASTER_ADDR and MASTER_PORT
+# Below the ephemeral ports, which any connection could take before the program has imported torch and listens.
 PORTS = range(20000, 30000)
 TRIED_PORTS = 100
-NOT_STARTED_STATUS = 127  # as in a shell
+NOT_STARTED_STATUS = 127  # a shell's status for a command that is not found
 
 
 def main() -> int:
-    """Replace this process by the command in its arguments; return an exit status only if that fails."""
+    """Replace this process by the command in its arguments; return an exit status only if the command cannot start."""
     command = sys.argv[1:]
     if signal.getsignal(signal.SIGINT) is not signal.SIG_IGN:  # Ctrl-C before the program runs needs no traceback
         signal.signal(signal.SIGINT, signal.SIG_DFL)
@@ -47,7 +47,7 @@ def main() -> int:
         print(f"heturun: {error}", file=sys.stderr)
         return USER_STATUS if isinstance(error, UserError) else ERROR_STATUS
     del os.environ["HETURUN_CONTROL"]
-    for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them, and a shell script would inherit that
+    for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores both, and a shell script would inherit that
         signal.signal(number, signal.SIG_DFL)
     try:
         os.execvp(command[0], command)
@@ -57,7 +57,7 @@ def main() -> int:
 
 
 def _meet(environment: MutableMapping[str, str]) -> None:
-    """Set the address of the store, unless the user has, and the interfaces of Gloo and NCCL."""
+    """Set the address of the store, unless the user has set it, and the interfaces of Gloo and NCCL."""
     bind_to_tunnel(environment)
     here = networks()
     address = choose_address(environment, here, one_host=environment["GROUP_WORLD_SIZE"] == "1", towards=None)
@@ -75,7 +75,7 @@ def _meet(environment: MutableMapping[str, str]) -> None:
 
 
 def _free_port(address: str) -> int:
-    """Return a port that is free on all addresses of this kind, since torch listens on all."""
+    """Return a port that is free on all addresses of this address's family, since torch listens on all of them."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     for port in random.sample(PORTS, TRIED_PORTS):
         with suppress(OSError), socket.create_server(("", port), family=family):

@@ -21,7 +21,7 @@ from pipeline.core.frame_stack import with_room_for_callees
 from pipeline.core.python_command import EXECUTABLE, OPTION_OF_ENTRY, TRAINER_ENTRY, interpreter_of, is_this_python
 from pipeline.errors import UserError
 
-PROBE_S = 120  # for an interpreter on a slow network file system
+PROBE_S = 120  # long enough for an interpreter to start from a slow network file system
 
 
 @dataclass(frozen=True)
@@ -39,7 +39,7 @@ class Program:
     interpreter: Sequence[str] = ()
 
     def switch_interpreter(self, entry: str) -> None:
-        """Replace this process by the module `entry` in the program's own interpreter, if that is another one."""
+        """Replace this process by the module `entry` in the program's own interpreter, if that interpreter differs."""
         if not self.interpreter:
             return
         python = shutil.which(self.interpreter[0])
@@ -52,7 +52,7 @@ class Program:
             os.execv(python, [python, *options, "-m", entry, self.name, *self.arguments])
 
     def set_import_path(self) -> None:
-        """Let the program import the modules beside it, or for a module those of the working directory."""
+        """Let a script import the modules next to it, and a module import from the working directory."""
         if sys.flags.isolated or getattr(sys.flags, "safe_path", False):
             return
         if self.is_module:
@@ -69,13 +69,13 @@ class Program:
         return next((path for path in paths if path.is_file()), None)
 
     def leave_to_python_if_missing(self) -> None:
-        """Replace this process by Python's own search for a module that is missing, and so its message and status."""
+        """If the module is missing, replace this process by `python -m`, so that Python gives its usual error."""
         if self.is_module and find_spec(self.name.partition(".")[0]) is None:
             os.execv(sys.executable, [sys.executable, "-m", self.name, *self.arguments])
 
     @with_room_for_callees
     def run(self) -> None:
-        """Run the program as `__main__`. It stays that, for threads and exit handlers that pickle its classes."""
+        """Run the program as `__main__`. It remains `__main__` for threads and exit handlers that pickle classes."""
         sys.argv = [self.name, *self.arguments]
         if self.is_module and not _has_module(self.name):
             raise UserError(f"there is no module {self.name}; check its name, and install it on every host")
@@ -104,7 +104,7 @@ def find_program(words: Sequence[str], entry: str = TRAINER_ENTRY) -> Program:
     """Return the program of `SCRIPT ...`, `-m MODULE ...` or `[--executable] CONSOLE_SCRIPT ...` after `entry`.
 
     Raises:
-        UserError: there is none, or it is not written in Python.
+        UserError: there is no such program, or it is not written in Python.
     """
     if len(words) > 1 and words[0] == "-m":
         return Program(words[1], words[2:], is_module=True)
@@ -118,7 +118,7 @@ def find_program(words: Sequence[str], entry: str = TRAINER_ENTRY) -> Program:
 
 
 def check_interpreter(name: str, entry: str) -> None:
-    """Raise `UserError` if this Python lacks the module `entry`. One that cannot start is left to fail by itself."""
+    """Raise `UserError` if the Python `name` lacks the module `entry`. A Python that cannot start fails later."""
     python = shutil.which(name)
     if python is None or is_this_python(python):
         return
@@ -153,6 +153,6 @@ def _has_module(name: str) -> bool:
     try:
         return find_spec(name) is not None
     except ModuleNotFoundError as error:
-        if error.name == name:  # its parent is no package, as in -m train.py
+        if error.name == name:  # the module's parent is not a package, as in -m train.py
             return False
         raise

@@ -1,4 +1,4 @@
-"""Run `trl sft`, `trl dpo` and `trl reward` in this process; TRL's command would start their scripts in new ones."""
+"""Run `trl sft`, `trl dpo` and `trl reward` in this process; TRL's command would start new processes for them."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def trl_script(command: Program) -> Program:
     """Return the script that a `trl` command would launch.
 
     Raises:
-        UserError: it is not one of `SUBCOMMANDS`, or has an argument that the script does not take.
+        UserError: the subcommand is not in `SUBCOMMANDS`, or has an argument that the script does not take.
     """
     subcommand = next(iter(command.arguments), "without a subcommand")
     if subcommand not in SUBCOMMANDS:

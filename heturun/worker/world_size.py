@@ -1,6 +1,6 @@
-"""The WORLD_SIZE that an unchanged program reads: the number of pipelines, as under DDP that of the replicas.
+"""The WORLD_SIZE that an unchanged program reads: the number of pipelines, like the number of replicas under DDP.
 
-A script divides its batch or its accumulation steps by it, and the stages of a pipeline share one batch.
+A script divides its batch or its accumulation steps by WORLD_SIZE, and the stages of a pipeline share one batch.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ _TO_WHOLE_NUMBER = frozenset({"int", "ceil", "floor", "round"})
 
 
 class Habits(NamedTuple):
-    """What a script and the modules beside it do with WORLD_SIZE.
+    """What a script and the modules next to it do with WORLD_SIZE.
 
     Attributes:
-        divides: it divides something by it, into a whole number such as a batch size.
-        meets: it reads it, and has a barrier or a process group of its own, which may depend on it.
-        guards: one of those stands in an `if` that asks for it.
+        divides: the code divides something by WORLD_SIZE, into a whole number such as a batch size.
+        meets: the code reads WORLD_SIZE, and has a barrier or a process group of its own, which may depend on it.
+        guards: such a barrier or process group is inside an `if` that tests WORLD_SIZE.
     """
 
     divides: bool = False
@@ -43,7 +43,7 @@ class Habits(NamedTuple):
 
 
 def count_pipelines_as_world(program: Program) -> None:
-    """Change this process's WORLD_SIZE and LOCAL_WORLD_SIZE, and keep the true ones where heturun reads them."""
+    """Change this process's WORLD_SIZE and LOCAL_WORLD_SIZE, and keep the true sizes where heturun reads them."""
     if "WORLD_SIZE" not in os.environ:
         return
     me = identify_quietly(os.environ)
@@ -92,7 +92,7 @@ def _count_pipelines(me: RankInfo, directory: Path) -> int:
 
 
 def habits_of(*sources: str | bytes) -> Habits:
-    """Return the habits of a program's files. One that cannot be parsed has none; Python reports it when it runs.
+    """Return the habits of a program's files. A file that cannot be parsed has none; Python reports its error later.
 
     >>> habits_of("n = int(os.environ['WORLD_SIZE']); steps = 16 // n")
     Habits(divides=True, meets=False, guards=False)

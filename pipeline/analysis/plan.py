@@ -85,15 +85,15 @@ from pipeline.zoo.registry import find_model
 
 SIMULATE_S = 15.0  # time budget for simulating all proposals
 SHOWN = 5
-LEAST_SIMULATED = 3  # however long that takes
-UPDATES = 80  # per pipeline: enough that start-up and drain matter little
+LEAST_SIMULATED = 3  # proposals that are simulated even beyond the time budget
+UPDATES = 80  # updates per pipeline: enough that start-up and drain matter little
 MICROBATCHES = 1280  # batches of many micro-batches are simulated for fewer updates
 LEAST_UPDATES = 12
-LEAST_SYNCHRONOUS_UPDATES = 2  # these all take equally long
+LEAST_SYNCHRONOUS_UPDATES = 2  # synchronous updates all take equally long
 LinkModel = Callable[[str, str], LinkSpeed]
 Rank = tuple[bool, float]  # whether a plan may be the first, and its score
 EXACT_FLAGS = ["--sync", "allreduce", "--pipeline", "1f1b"]
-OF_OLD_LAYOUT = ("--partition", "--microbatches", "--profile")  # obsolete even if a plan gives none of them
+OF_OLD_LAYOUT = ("--partition", "--microbatches", "--profile")  # flags dropped even if a plan sets none of them
 
 
 def propose(
@@ -110,7 +110,7 @@ def propose(
 
     A schedule or synchroniser given in `argv` is kept; the rest is searched. Slower pipelines may get fewer of the
     micro-batches, or smaller batches. Workers that are `threads` all-reduce only between equal pipelines.
-    Without `tries_codecs`, all-reduce compresses only if `argv` says so.
+    Without `tries_codecs`, all-reduce compresses only if `argv` asks for compression.
 
     Raises:
         UserError: there is no profile, the options conflict, or the model does not fit.
@@ -178,7 +178,7 @@ def _search(
     tries_codecs: bool = False,
     only_exact: bool = False,
 ) -> _Found:
-    """Find and rank the plans of a command; with `only_exact`, the exact ones, whatever the command has chosen."""
+    """Find and rank a command's plans; with `only_exact`, only exact plans, whatever the command has chosen."""
     exact_flags = EXACT_FLAGS if only_exact else []
     if only_exact:
         argv = without_overridden(argv, exact_flags)
@@ -235,15 +235,15 @@ def _search(
 
 
 def _implied_global_batch(script: str | Path | TrainingScript, argv: Sequence[str], settings: Settings) -> int | None:
-    """Return the global batch of a command that gives a layout and no --global-batch; None if it has none.
+    """Return the global batch of a command that gives a layout and no --global-batch; None if none is implied.
 
-    That of a user's own script is unknown, since it may compute its accumulation.
+    The global batch of a user's own script is unknown, since the script may compute its accumulation.
     """
     layout = layer_of_words(argv).values.get("placement")
     if layout in (None, "auto") or settings.global_batch or settings.macrobatch_size or settings.task == FIT:
         return None
     placement = attempt(lambda: load_placement(layout, directory=as_training_script(script).path.parent))
-    if isinstance(placement, UserError):  # the plan replaces it anyway
+    if isinstance(placement, UserError):  # the plan replaces the layout anyway
         return None
     return settings.global_batch_size(placement.num_pipelines) * settings.accumulate
 
@@ -257,7 +257,7 @@ def _kept_rate(settings: Settings, proposal: Proposal) -> list[str]:
 
 
 def _with_codecs(settings: Settings, problem: Problem) -> Problem:
-    """Add the codecs whose sample efficiency is measured, unless the links are too fast for one to earn its margin."""
+    """Add the codecs whose sample efficiency is measured, unless the links are too fast for a codec to pay off."""
     hosts = sorted({device.host for device, _ in problem.devices})[:MAX_PACKED]
     blocks = next(iter(problem.kinds[0].costs.values()))
     ring_bytes = 2 * sum(block.trained_bytes for block in blocks)
@@ -273,7 +273,7 @@ def _with_codecs(settings: Settings, problem: Problem) -> Problem:
 
 
 def _shown(plans: Sequence[SimulatedPlan]) -> list[SimulatedPlan]:
-    """Return the first ranked plans, always with the best exact one, the best inexact one and the top score."""
+    """Return the top-ranked plans, always including the best exact plan, the best inexact plan and the top score."""
     needed = {0, max(range(len(plans)), key=lambda place: plans[place].score)}
     exactness = [plan.efficiency.is_exact for plan in plans]
     needed.update(map(exactness.index, set(exactness)))
@@ -316,7 +316,7 @@ def _usable(
 
 
 def _fits(settings: Settings, problem: Problem, speed_between: LinkModel, proposal: Proposal) -> bool:
-    """Whether every worker fits into its device; the search has ensured that for one stage per worker."""
+    """Whether every worker fits into its device. With one stage per worker, the search has already checked this."""
     if proposal.strategy.stages_per_worker == 1:
         return True
     _, _, memories = _job_of(settings, problem_of(problem, proposal), speed_between, proposal, updates=UPDATES)
@@ -385,7 +385,7 @@ def build_problem(
         input_bytes=input_bytes(settings, first.conditions.inputs, first.data),
         tied=tied_size(model),
         recompute=settings.recompute,
-        accumulate=on_pipelines(settings, len(offers)).accumulate,  # for the search; each plan then gets its own
+        accumulate=on_pipelines(settings, len(offers)).accumulate,  # the search's value; each plan gets its own
         message_s=message_s,
         activation_compression=settings.activation_compression,
         ordered=allows_nccl(settings) and any(device.kind == "gpu" for device, _ in devices),
@@ -402,7 +402,7 @@ def _fixed_flags(settings: Settings, argv: Sequence[str]) -> set[str]:
 
 
 def _chosen_flags(settings: Settings, fixed_flags: Collection[str]) -> set[str]:
-    """Return those of --pipeline, --sync and --compressor that the command decides, by whichever flag."""
+    """Return which of --pipeline, --sync and --compressor the command decides, through whichever flag."""
     chosen = set()
     if settings.is_chosen("pipeline") or _has_typed_need_of_schedule(settings):
         chosen.add("--pipeline")
@@ -428,10 +428,10 @@ def _has_typed_need_of_schedule(settings: Settings) -> bool:
 
 
 def _strategies(settings: Settings, argv: Sequence[str], measured: set[int]) -> tuple[Strategy, ...]:
-    """Return the strategies to search: those the command fixes, else synchronous and asynchronous ones."""
+    """Return the strategies to search: whatever the command fixes, else synchronous and asynchronous strategies."""
     chosen = _chosen_flags(settings, _fixed_flags(settings, argv))
     syncs = [settings.synchroniser] if "--sync" in chosen else ["allreduce", "preduce"]
-    # On one worker, PipeDream is data parallelism, and the others are 1F1B.
+    # On one worker, PipeDream is data parallelism, and the other deep schedules are 1F1B.
     deep = [] if "--pipeline" in chosen else ["pipedream", "zb-h1", *V_VERSIONS.values()]
     schedules = ["dp", "1f1b", *deep] if deep else [settings.pipeline]
     if settings.team > 1:
@@ -453,13 +453,13 @@ def _strategies(settings: Settings, argv: Sequence[str], measured: set[int]) -> 
 
 
 def _completed(settings: Settings, devices: Sequence[tuple[Device, int]], strategy: Strategy) -> Strategy | None:
-    """Complete a strategy from the settings; None if they conflict."""
+    """Complete a strategy from the settings; None if the strategy conflicts with them."""
     chosen = attempt(lambda: _with_strategy(settings, strategy))
     if isinstance(chosen, UserError):
         return None
     overlapped, _ = predicted_rounds(chosen)
     completed = strategy_of(overlapped)
-    if is_plugin(chosen.synchroniser):  # it has no entry in the registry
+    if is_plugin(chosen.synchroniser):  # a plugin has no entry in the registry
         completed = replace(completed, shared=not is_asynchronous(make_synchroniser(chosen)))
     on_gpu = all(device.kind == "gpu" for device, _ in devices)
     return replace(
@@ -493,9 +493,9 @@ def rank_proposals(
 ) -> list[SimulatedPlan]:
     """Simulate proposals in order until the time budget is spent, and return them best first.
 
-    They are ranked by `SimulatedPlan.score`. Those without a measured sample efficiency come last, unless the user has
-    `chosen` the flags that make them inexact. One that is `predicted` to win is simulated even after the budget, so
-    that a busy machine finds the winner too.
+    Plans are ranked by `SimulatedPlan.score`. Plans without a measured sample efficiency come last, unless the user has
+    `chosen` the flags that make them inexact. A proposal that is `predicted` to win is simulated even after the budget,
+    so that a busy machine finds the winner too.
     """
 
     def rank(plan: SimulatedPlan) -> Rank:
@@ -519,7 +519,7 @@ def simulate_proposal(
 ) -> SimulatedPlan:
     """Simulate one proposal with the real schedule, synchroniser and coordinator, and each device's own speed.
 
-    The rounds of Streaming DiLoCo are too rare for a short simulation, so their exposed time is the cost model's.
+    Streaming DiLoCo's rounds are too rare for a short simulation, so their exposed time comes from the cost model.
     """
     problem = problem_of(problem, proposal)
     enough = min(UPDATES, MICROBATCHES // max(plan.microbatches for plan in proposal.pipelines))
@@ -528,7 +528,7 @@ def simulate_proposal(
     least = LEAST_UPDATES
     if is_synchronous(proposal.strategy):
         least = LEAST_SYNCHRONOUS_UPDATES
-        enough //= proposal.num_stages  # each worker's launch order takes a simulation of all
+        enough //= proposal.num_stages  # finding each worker's launch order takes a simulation of all workers
     updates = min(updates, max(least, enough))
     job, placement, memories = _job_of(settings, problem, speed_between, proposal, updates=updates)
     memory_bytes = tuple(memory.total for memory in memories)

@@ -44,12 +44,12 @@ class RelaunchRule(NamedTuple):
 
 
 class Attempted(NamedTuple):
-    """A job as its start-up leaves it.
+    """A job as it is after its start-up.
 
     Attributes:
-        profile: for its micro-batches; None if it emulates times of its own.
+        profile: the profile for the job's micro-batches; None if the job emulates times of its own.
         by_rank: the costs on each rank's device; empty under --emulate.
-        memory_bytes: of each rank's device; inf if unknown.
+        memory_bytes: the memory of each rank's device; inf if unknown.
     """
 
     settings: Settings
@@ -128,7 +128,7 @@ def _passes_s(blocks: Sequence[BlockCost]) -> float:
 
 
 def _with_slow_ranks(hetero: Slowdowns, placement: Placement, factors: Mapping[int, float]) -> Slowdowns:
-    """Return the rules with these constant slowdowns in place of their own."""
+    """Return the rules of --hetero with their slowdowns replaced by these constant factors."""
     rules = []
     for worker in placement.workers():
         if factors[worker.rank] != 1:
@@ -148,7 +148,7 @@ def _workload(first: Attempted) -> Workload:
     data = ProfiledData((), tied=tuple(costs.tied))
     profile = Profile(replace(known.conditions, batch=samples), tuple(costs.blocks), links=known.links, data=data)
 
-    normalises_batches = False  # a profile does not say that of a user's own model
+    normalises_batches = False  # for a user's own model, a profile does not record this
     overhead = 0.0
     if settings.emulate is None and settings.task != FIT and find_model(settings.model) is not None:
         model = check_model(settings, known)

@@ -15,8 +15,8 @@ from pipeline.preset_defaults import with_choice
 from pipeline.settings import Settings
 from pipeline.sync.registry import SYNCHRONISERS
 
-MAX_PIPELINES = 1024  # pipelines
-STEPS = 10  # updates per pipeline: enough to fill it and to average a few times
+MAX_PIPELINES = 1024
+STEPS = 10  # updates per pipeline: enough to fill the pipeline and to average a few times
 MAX_SIMULATION_S = 180.0  # a job that would probably take longer to simulate is left out
 Predict = Callable[[Settings, Placement], float]  # -> samples per second
 
@@ -52,7 +52,7 @@ def with_sync(settings: Settings, name: str) -> Settings:
     """Return the settings with another synchroniser.
 
     Raises:
-        UserError: it conflicts with the other settings.
+        UserError: the synchroniser conflicts with the other settings.
     """
     options: dict[str, Any] = {"sync": name, "max_steps": STEPS}
     if name in SYNCHRONISERS and SYNCHRONISERS[name].schedule:

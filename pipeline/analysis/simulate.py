@@ -83,9 +83,9 @@ from pipeline.train.profiling.memory_model import named_optimizer_state, num_mom
 from pipeline.train.profiling.sync_memory import sync_footprint
 
 STEPS = 100  # simulated updates, unless --max-steps is given
-BATCHES = 640  # per pipeline; the updates of a large --global-batch are fewer
+BATCHES = 640  # batches per pipeline; a large --global-batch is simulated for fewer updates
 LEAST_STEPS = 10
-LOW_RANK_SIDE = 512  # a guess; rank 4 then sends 1/64 of the gradients
+LOW_RANK_SIDE = 512  # assumed side of the weight matrices; rank 4 then sends 1/64 of the gradients
 
 
 def simulate(
@@ -175,7 +175,7 @@ def _describe_relaunch(attempt: Attempted) -> str:
 
 
 def _assumptions(attempt: Attempted, measured: Profile | None) -> list[str]:
-    """Return a line for each thing that the profile does not say, and that was guessed."""
+    """Return a line for each value that the profile lacks, and that was therefore guessed."""
     lines = []
     samples = microbatch_size(attempt.settings)
     if measured is not None and measured.conditions.batch != samples:
@@ -249,7 +249,7 @@ def _progress_lines(prediction: Prediction, efficiency: Efficiency) -> list[str]
 
 
 def with_low_rank_sizes(job: TimedJob, settings: Settings) -> TimedJob:
-    """Return the job with the bytes that a low-rank compressor sends, if it has one.
+    """Return the job with the bytes that a low-rank compressor sends, if the job has such a compressor.
 
     The simulator's weights are one vector, which such a compressor would send whole, and a profile has no shapes.
     """
@@ -258,7 +258,7 @@ def with_low_rank_sizes(job: TimedJob, settings: Settings) -> TimedJob:
 
 
 def _low_rank_share(settings: Settings) -> float:
-    """Return the share of the weights' bytes that low-rank factors have; 1 without them."""
+    """Return the size of the low-rank factors as a share of the weights' bytes; 1 without such factors."""
     compressor = settings.compressor or ("low-rank" if settings.synchroniser == "powersgd" else "none")
     if is_plugin(compressor):
         return 1.0
@@ -294,7 +294,7 @@ def _progress(text: str) -> None:
 def settings_of(script: str | Path | TrainingScript, argv: Sequence[str], *, profile: Path | None = None) -> Settings:
     """Return the settings that a training script would parse from `argv`; the script is read but not run.
 
-    If it computes its batch size, that is taken from `profile`, or else from the command's.
+    If the script computes its batch size, the size is taken from `profile`, or else from the command's --profile.
     """
     task = script_task(script)
     if task != FIT:
@@ -310,10 +310,10 @@ def settings_of(script: str | Path | TrainingScript, argv: Sequence[str], *, pro
     path = profile or options.get("profile")
     if path and "batch_size" not in options and {"batch_size", "**"} & set(call.unknown):
         measured = read_profile_file(Path(path))
-        recorded = None if measured.data is None else measured.data.batch_size  # not by older profiles
+        recorded = None if measured.data is None else measured.data.batch_size  # older profiles do not record it
         parts = options.get("microbatches") or DEFAULT_MICROBATCHES
         options["batch_size"] = recorded or measured.conditions.batch * parts
-    if call.is_own_loop:  # its rounds block unless it asks otherwise
+    if call.is_own_loop:  # a custom loop's rounds block unless it asks otherwise
         options.setdefault("overlap_sync", False)
     return fit_settings(preferring_accumulate(options))
 
@@ -404,7 +404,7 @@ def _run(started: _Started, *, trace: str | None) -> Prediction:
 
 
 def _on_listed_gpus(placement: Placement, settings: PlacementConfig, offers: Sequence[AvailableDevice]) -> Placement:
-    """Return a shape, such as 1x16, on the GPUs that the cluster file lists, if --device lets it take them."""
+    """Return a shape, such as 1x16, on the GPUs that the cluster file lists, if --device allows GPUs."""
     gpus = {replace(offer.device, kind="cpu"): offer.device for offer in offers if offer.device.kind == "gpu"}
     if not gpus or not placement.is_shape or not _on_own_gpus(settings, placement):
         return placement
@@ -424,7 +424,7 @@ def _as_surveyed(offers: Sequence[AvailableDevice]) -> list[AvailableDevice]:
 def _memory_limits(
     placement: Placement, by_rank: Sequence[DeviceCosts], offers: Sequence[AvailableDevice]
 ) -> list[float]:
-    """Return the bytes of each rank's device, from the cluster file or the profile; inf if they are unknown."""
+    """Return the memory of each rank's device in bytes, from the cluster file or the profile; inf if unknown."""
     if not by_rank:
         return [math.inf] * placement.size
     offer_of = {offer.device: offer for offer in offers}
@@ -433,7 +433,7 @@ def _memory_limits(
 
 
 def _costs_on_devices(placement: Placement, profile: Profile, offers: Sequence[AvailableDevice]) -> list[DeviceCosts]:
-    """Return the costs on each rank's device, at the cluster file's speed if it has one."""
+    """Return the costs on each rank's device, at the speed that the cluster file gives, if it gives one."""
     with_speed = [offer for offer in offers if offer.speed is not None]
     kinds, devices = kinds_of(with_speed, profile.all_devices, batch=profile.conditions.batch, parts=[1])
     kind_of = {device: kinds[kind] for device, kind in devices}
@@ -449,7 +449,7 @@ def _costs_on_devices(placement: Placement, profile: Profile, offers: Sequence[A
 def _seconds_by_worker(
     placement: Placement, costs: StageCosts, by_rank: Sequence[DeviceCosts]
 ) -> dict[tuple[int, int], tuple[Seconds, ...]]:
-    """Return (pipeline, worker) -> the times of all stages on its device."""
+    """Return (pipeline, worker) -> the times of all stages on that worker's device."""
     seconds = {}
     for worker, device in zip(placement.workers(), by_rank, strict=True):
         ranges = stage_ranges(costs.of(worker.pipeline).counts)
@@ -598,7 +598,7 @@ def _job_rules(settings: Settings, placement: Placement, hetero: Slowdowns, *, s
     job_rules = make_job_rules(settings, hosts, servers=servers, depths=placement.depths)
     rules = vars(job_rules) | {"heartbeat_timeout_s": NO_TIMEOUT_S}
     if settings.host_steps is None:
-        rules["hosts"] = None  # only hierarchical averaging needs them, and every worker would send them
+        rules["hosts"] = None  # only hierarchical averaging needs the hosts, and every worker would send them
     return rules
 
 
@@ -635,7 +635,7 @@ def _on_own_gpus(settings: PlacementConfig, placement: Placement) -> bool:
 def fitted_to_memory(
     settings: Settings, job: TimedJob, costs: StageCosts, placement: Placement, *, limits: Sequence[float]
 ) -> tuple[TimedJob, tuple[WorkerMemory, ...]]:
-    """Return the job with the flushes that start-up would choose for these bytes by rank, and its `worker_memories`."""
+    """Return the job with the flushes that start-up would choose for these memory limits, and its `worker_memories`."""
     memories = worker_memories(settings, job, costs, placement)
     load = _load(memories, limits)
     if load <= MAX_LOAD or settings.no_memory_check:
@@ -650,7 +650,7 @@ def fitted_to_memory(
 def rounds_that_fit(
     settings: Settings, job: TimedJob, costs: StageCosts, placement: Placement, *, limits: Sequence[float]
 ) -> tuple[Settings, str]:
-    """Return `predicted_rounds` for a job on devices with these bytes by rank."""
+    """Return `predicted_rounds` for a job whose ranks have these memory limits, in bytes."""
     return predicted_rounds(settings, lambda rounds: _load(worker_memories(rounds, job, costs, placement), limits))
 
 
@@ -669,7 +669,7 @@ def _load(memories: Sequence[WorkerMemory], limits: Sequence[float]) -> float:
 def worker_memories(
     settings: Settings, job: TimedJob, costs: StageCosts, placement: Placement
 ) -> tuple[WorkerMemory, ...]:
-    """Estimate each worker's memory, above that of an idle process; of one pipeline only, if all are alike."""
+    """Estimate each worker's memory above an idle process's; for one pipeline only, if all pipelines are equal."""
     on_gpus = _on_own_gpus(settings, placement)
     moments = named_optimizer_state(settings)
     footprint = sync_footprint(settings, job.pipelines, moments=num_moments(settings), on_gpu=on_gpus)

@@ -1,4 +1,4 @@
-"""Which options a simulation follows. A new option is named in the report until it is listed here."""
+"""Which options a simulation models. The report names a new option as unsimulated until it is listed here."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ SIMULATED = (
     *("compress_warmup", "compress_warmup_parts", "wave", "staleness", "check_staleness"),
     *("server_balance", "server_replicas"),
 )
-# These change the numbers that a step computes with, or what is kept of a run, but not the work that it does.
+# These options change the values that a step computes with, or what is kept of a run, but not the work of a step.
 WITHOUT_EFFECT_ON_TIME = (
     *("init", "init_partial", "vocab", "val_labels", "top_k", "label_smoothing", "steps_set_length"),
     *("learning_rate", "momentum", "nesterov", "adam_betas", "adam_eps", "weight_decay", "no_decay_norm_bias"),
@@ -26,7 +26,7 @@ WITHOUT_EFFECT_ON_TIME = (
     *("gc_threshold", "push_scale", "require_encryption", "timeout", "grace", "keep", "keep_every"),
     *("checkpoint_errors", "name", "runs", "metrics", "out", "trace", "trace_steps", "log_style", "log_level"),
 )
-# These change the times or sizes of the blocks, which come from the profile or from --emulate as they are.
+# These options change the blocks' times or sizes, which are taken unadjusted from the profile or from --emulate.
 OF_THE_BLOCKS = (
     *("bert_config", "sequence_length", "norm", "dropout", "memory_efficient", "pooling", "image_size"),
     *("train_crop_size", "loss", "batchnorm", "amp", "tf32", "cudnn_benchmark", "chunked_loss", "channels_last"),

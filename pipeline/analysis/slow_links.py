@@ -1,7 +1,7 @@
 """Propose Streaming DiLoCo or SparseLoCo for replicas on different hosts, with options that fit the links.
 
-The layout is chosen as if the rounds were as cheap as they can be. Then the options go down a ladder, from frequent and
-dense rounds to rare and sparse ones, and the first whose rounds hide behind the training is proposed.
+The layout is chosen as if the rounds were as cheap as they can be. Then sets of options are tried in order, from
+frequent, dense rounds to rare, sparse ones. The first set whose rounds are hidden behind the training is proposed.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ SLOW_BYTES_PER_S = 2.5e9 / 8  # on faster links, only a command that chooses loc
 LOCAL_STEPS = (32, 64, 128)
 FRAGMENTS = 8
 MARGIN = 1.5  # rounds must stay hidden if they take this many times as long
-HIDDEN = 0.99  # of the speed without rounds
+HIDDEN = 0.99  # rounds count as hidden if the job keeps this share of its speed without rounds
 Options = tuple[tuple[str, float | str], ...]
 
 
 def has_chosen_sync(settings: Settings, typed_flags: Collection[str]) -> bool:
     """Return whether the command's flags fix the synchroniser; --pipeline hetpipe does too."""
-    flags = ("--sync", "--compressor", *STORE_OPTIONS)  # those that can stand for all-reduce
+    flags = ("--sync", "--compressor", *STORE_OPTIONS)  # flags that can select all-reduce
     return settings.synchroniser != ALLREDUCE or any(flag in typed_flags for flag in flags)
 
 
@@ -38,7 +38,7 @@ def slow_link_proposals(
 
     Args:
         typed_flags: the command's flags, which are kept.
-        completed: fills in a strategy from the settings, or returns None if they conflict.
+        completed: fills in a strategy from the settings, or returns None if the strategy conflicts with them.
     """
     hosts = {device.host for device, _ in problem.devices}
     is_slow = any(
@@ -60,14 +60,14 @@ def slow_link_proposals(
 
 
 def note_on_loss(proposal: Proposal) -> str:
-    """Return a line that says where the loss of a plan's options for slow links is measured, or "" if it has none."""
+    """Return a line that says where the accuracy cost of a plan's slow-link options is measured; "" without them."""
     if not proposal.strategy.options:
         return ""
     return f"the options for the slow link cost some accuracy; {MEASUREMENTS} has measurements of short runs"
 
 
 def _ladder(settings: Settings, typed_flags: Collection[str]) -> Iterator[Options]:
-    """Yield the options that are not given, those that change the training least first."""
+    """Yield sets of the options that the user has not given, starting with the set that changes training least."""
     fixed = {
         name
         for name in ("local_steps", "fragments", "overlap_steps", "compressor")
@@ -84,14 +84,14 @@ def _ladder(settings: Settings, typed_flags: Collection[str]) -> Iterator[Option
                 options: dict[str, int | str] = {"outer": outer, "local_steps": steps, "fragments": fragments}
                 options |= {"overlap_steps": overlap, "compressor": "int8"}
                 proposed: Options = tuple((name, value) for name, value in options.items() if name not in fixed)
-                # These change no speed, so by themselves they make no further plan.
+                # The advised outer options change no speed, so by themselves they make no further plan.
                 if proposed and outer == "diloco" and has_outer_defaults(settings):
                     proposed += ADVISED_OUTER_OPTIONS
                 yield proposed
 
 
 def _first_hidden(problem: Problem, layout: Proposal, steps: list[Strategy]) -> Proposal:
-    """Return the layout with the first strategy whose rounds are hidden, or else with the last."""
+    """Return the layout with the first strategy whose rounds are hidden, or else with the last strategy."""
 
     def is_hidden(strategy: Strategy) -> bool:
         slower = LayoutTimes(problem, replace(strategy, gathered=MARGIN * strategy.gathered))

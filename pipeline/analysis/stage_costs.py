@@ -61,7 +61,7 @@ class StageCosts:
         recompute: whether forwards run again during the backward pass.
         cores: the hosts whose workers share CPU cores.
         over_nccl: whether the stages are GPUs that send over NCCL.
-        unequal: the costs of each pipeline, if their partitions differ; the other fields are then the first one's.
+        unequal: each pipeline's costs, if the partitions differ; the other fields then describe the first pipeline.
     """
 
     blocks: Sequence[BlockCost]
@@ -167,7 +167,7 @@ def profiled_costs(
     """Return the stage costs from a profile, partitioning the model as a real run would.
 
     Args:
-        profile: for the run's micro-batches; see `at_microbatch`.
+        profile: the profile for the run's micro-batches; see `at_microbatch`.
         by_rank: as in `layout_costs`.
 
     Raises:
@@ -188,7 +188,7 @@ def profiled_costs(
     partitions = _partitions(
         settings, placement, model, lambda pipeline: balance(pipeline)[1], on_gpus=is_of_gpus(profile)
     )
-    if None in balanced:  # the common partition is a measured one
+    if None in balanced:  # the common partition was balanced from measurements
         partitions = own_partitions(settings, placement, by_rank, balance) or partitions
     measured = {device.host: device for device in reversed(profile.all_devices)}
     profile_of_host = {host: measured.get(profiled_host(host), profile.all_devices[0]) for host in placement.hosts}
@@ -251,7 +251,7 @@ def _model_of(settings: Settings, profile: Profile) -> LayeredModel:
 
 
 def _outline_of(profile: Profile, tied: Sequence[TiedSize]) -> LayeredModel:
-    """Return a model that has only the profile's block names and tied parameters, in place of the user's own."""
+    """Return a stand-in for the user's model that has only the profile's block names and tied parameters."""
     parameters: dict[str, list[nn.Parameter]] = {cost.name: [] for cost in profile.costs}
     shared: dict[str, nn.Parameter] = {}
     for tie in tied:
@@ -281,7 +281,7 @@ def _guessed_data(settings: Settings, profile: Profile) -> ProfiledData:
 
 
 def check_model(settings: Settings, profile: Profile) -> LayeredModel:
-    """Return the model of these settings, which must be the one that every device of the profile measured.
+    """Return the model of these settings, which must be the model that every device of the profile measured.
 
     Raises:
         UserError: the profile is of another model.
@@ -312,7 +312,7 @@ def at_microbatch(profile: Profile, settings: ScheduleConfig) -> Profile:
     """Return the profile for a run's mean micro-batch; the passes' times and sizes are proportional to the samples.
 
     Raises:
-        UserError: it was measured with no samples.
+        UserError: the profile was measured with no samples.
     """
     samples = settings.batch_size / settings.num_microbatches
     devices = []

@@ -148,7 +148,7 @@ def _activation_sizes(
 def _exchange_times(history: History) -> tuple[float, ...]:
     """Return, per worker, the recorded time of an exchange of weights, or else of gradients.
 
-    That is the 10th percentile in the slowest pipeline, which seldom waits for a partner and seldom lacks one.
+    The time is the 10th percentile in the slowest pipeline, which seldom waits for a partner and seldom lacks one.
     """
     mixes_weights = any(entry.action.op is Op.MIX for entries in history.values() for entry in entries)
     exchange = Op.MIX if mixes_weights else Op.REDUCE
@@ -165,7 +165,7 @@ def _mean_pass_s(entries: Sequence[TimedAction]) -> float:
 
 
 def _weight_sizes(exchange_s: Sequence[float], hosts: Mapping[WorkerId, str], settings: PlacementConfig) -> list[int]:
-    """Return, per worker, the size of a message that takes that time, as to a parameter server."""
+    """Return, per worker, the size of a message that takes `exchange_s`, as when sent to a parameter server."""
     sizes = []
     for worker, seconds in enumerate(exchange_s):
         replica_hosts = sorted({host for (_, other), host in hosts.items() if other == worker})

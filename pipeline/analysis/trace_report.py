@@ -35,9 +35,9 @@ class RecordedRun:
     name: str
     reports: Sequence[RankReport]
     within_s: float  # the error bound of the hosts' clock offsets
-    spans: Sequence[Span]  # of one segment
+    spans: Sequence[Span]  # spans of the longest segment
     history: History
-    settings: Mapping[str, Any] | None = None  # as JSON values, if they were recorded
+    settings: Mapping[str, Any] | None = None  # the run's settings as JSON values, if they were recorded
     is_unequal: bool = False  # as in `Recording`
 
     @property

@@ -1,4 +1,4 @@
-"""Make room in a complete training command for the flags of a trial of `heturun compare`. Imports no torch.
+"""Adapt a complete training command to the flags of a trial of `heturun compare`. Imports no torch.
 
 command    --preduce --overlap-sync --max-steps 70000 --checkpoint bert --resume --data DIR
 trial      --sync adpsgd --max-steps 120
@@ -20,7 +20,7 @@ def command_for_trial(
     """Return a command without what a trial's `flags` replace, and with its state in `directory`.
 
     Args:
-        own_flags: those that the script defines itself, which stay.
+        own_flags: the flags that the script defines itself, which are kept.
     """
     words: list[str] = []
     for argument in read_arguments(without_overridden(command, flags, own_flags), own_flags):

@@ -4,8 +4,8 @@
     worker 1   RA4 ·······│····│ F4 ───                 RA4 waited for worker 0 to finish SA4 (`left`), and then for
                         left  until                     the message to arrive (`until`)
 
-Workers that wait for each other have the same step time; the one with the longest compute time determines it. So each
-wait is followed transitively to a worker that was working meanwhile:
+Workers that wait for each other have the same step time, which the worker with the longest compute time determines. So
+each wait is followed transitively to a worker that was working meanwhile:
 
     stage 0   F5 | RG4 ··············· | B4           stage 0 waits for stage 1, which waits for stage 2:
     stage 1   RG4 ··············· | B4 |              both waits are attributed to "stage 2 computes"
@@ -35,9 +35,9 @@ class TimedAction(NamedTuple):
     """One executed action, in seconds on the common clock.
 
     Attributes:
-        over: when the worker's next action began; host time in between counts towards this one.
-        peer, left: the worker that it depended on, and when that finished its part.
-        travel: the transfer time from that worker.
+        over: when the worker's next action began; host time in between counts towards this action.
+        peer, left: the worker that this action depended on, and when that worker finished its part.
+        travel: the transfer time from `peer`.
         until: when the waiting ended.
     """
 
@@ -49,7 +49,7 @@ class TimedAction(NamedTuple):
     until: float
     travel: float = 0.0
     peer: WorkerId | None = None
-    early: bool = False  # an all-reduce that only needed the others to have started it
+    early: bool = False  # whether this is an all-reduce that only needed the other replicas to have started it
 
     @property
     def waited_s(self) -> float:
@@ -190,7 +190,7 @@ def _message(worker_id: WorkerId, action: Action) -> tuple[MessageKey, int]:
 def _whole(done: Mapping[WorkerId, Sequence[Span]]) -> dict[WorkerId, list[Span]]:
     """Keep the micro-batches whose forward and backward every worker of a pipeline recorded.
 
-    With all-reduce, the pipelines share micro-batch numbers, so all of them must have recorded it.
+    With all-reduce, the pipelines share micro-batch numbers, so all pipelines must have recorded a micro-batch.
     """
     meeting = any(span.action.op.traits.meets == "replicas" for _, span in _all(done))
     common: dict[int, set[int]] = {}
@@ -234,7 +234,7 @@ def _typical_travel(
 ) -> defaultdict[object, float]:
     """Return each channel's median transfer time, from the messages that the receiver was already waiting for.
 
-    A channel without such messages gets the median of all.
+    A channel without such messages gets the median over all channels.
     """
     travel_times: defaultdict[object, list[float]] = defaultdict(list)
     for worker_id, span in _all(done):

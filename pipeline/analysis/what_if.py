@@ -3,8 +3,8 @@
 This applies the method of Lin et al., "Understanding Stragglers in Large Model Training Using What-if Analysis" (OSDI
 2025), to a pipeline's programs: each action's dependencies are known, and so is its duration once they were met.
 
-Replicas that average weights would get other partners and other shares of the work if one became faster. A replay
-cannot show that, so speed changes in such runs go to a `Resimulate` function.
+Replicas that average weights would get other partners and other shares of the work if one replica became faster. A
+replay cannot show that, so speed changes in such runs go to a `Resimulate` function.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ def planned(history: History) -> list[Span]:
 def planned_bubble(history: History) -> float:
     """Return the ideal timeline's bubble fraction.
 
-    It is computed per pipeline, since independent pipelines may run different numbers of micro-batches.
+    The fraction is computed per pipeline, since independent pipelines may run different numbers of micro-batches.
     """
     by_pipeline = defaultdict[int, list[Span]](list)
     for span in planned(history):

@@ -65,7 +65,7 @@ def pretraining_task(settings: Settings, splits: Splits, criterion: Criterion) -
 
 
 def _max_predictions(splits: Splits) -> int | None:
-    """Return the most masked tokens of any sample; None unless both splits know it."""
+    """Return the most masked tokens of any sample; None unless all splits know that number."""
     if splits.val is None:
         return splits.train.max_predictions
     if splits.train.max_predictions is None or splits.val.max_predictions is None:
@@ -82,10 +82,10 @@ def _with_dynamic_masks(splits: Splits, vocabulary: Vocabulary | None, *, seed: 
 
 
 def find_vocabulary(settings: Settings) -> Vocabulary | None:
-    """Return the first vocabulary of these: that beside the shards, --vocab, the resumed checkpoint's, that of --init.
+    """Return the first vocabulary found: next to the shards, in --vocab, in the resumed checkpoint, or with --init.
 
     Raises:
-        UserError: --vocab is not the vocabulary beside the shards.
+        UserError: --vocab is not the vocabulary next to the shards.
     """
     embedded = shape_of(settings.model, settings.bert_config).vocab_size
     of_data = None
@@ -117,7 +117,7 @@ def find_vocabulary(settings: Settings) -> Vocabulary | None:
 def _usable(path: Path) -> Vocabulary | None:
     try:
         return load_vocabulary(path)
-    except UserError as error:  # training itself needs none
+    except UserError as error:  # training itself needs no vocabulary
         logger.warning(f"warning: no tokenizer can be made of {error}")
         return None
 
@@ -129,13 +129,13 @@ def _in_directory(directory: Path) -> Vocabulary | None:
 
 def _of_initial_weights(init: str) -> Vocabulary | None:
     if is_hub_model_id(init):
-        with suppress(UserError):  # the model has none; or it cannot be reached, which loading its weights reports
+        with suppress(UserError):  # no vocabulary; or an unreachable model, which loading its weights reports
             return load_vocabulary(Path(init))
         return None
     if checkpoint_at(init) is not None:
         return _of_checkpoints(init)
     path = Path(init)
-    if path.name == "model.safetensors":  # the only file of weights that the tokenizer beside it surely belongs to
+    if path.name == "model.safetensors":  # the only weight file to which a tokenizer next to it surely belongs
         path = path.parent
     return _in_directory(path)
 

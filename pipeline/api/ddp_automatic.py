@@ -1,11 +1,11 @@
 """What `--ddp --compressor int8` does in a rank: every DDP model gets the int8 hook, and a slow rank is named.
 
-    the wrapper is made          one with its own group, or with the Python reducer, is left alone. For the first of the
-                                 others the ranks connect, before activations fill the memory
+    the wrapper is made          a wrapper with its own group, or with the Python reducer, is left alone. For the first
+                                 other wrapper the ranks connect, before activations fill the memory
     first gradient               the hook is registered, unless the program has registered one by then
 
 Frameworks register hooks as late as in their first step, and some programs call `forward` directly. A parameter's
-gradient is the last moment before DDP needs the hook, and no way of training passes it by.
+gradient is the last moment before DDP needs the hook, and no way of training skips that moment.
 """
 
 from __future__ import annotations
@@ -34,17 +34,17 @@ _states: weakref.WeakKeyDictionary[DistributedDataParallel, _TimedState | None] 
 
 
 class AutomaticHooks:
-    """Gives the hook to DDP models.
+    """Registers the int8 hook on DDP models.
 
     Attributes:
-        has_met_a_model: whether one has got the hook, or a warning has said why not.
+        has_met_a_model: whether a model has got the hook, or a warning has said why it has not.
     """
 
     def __init__(self) -> None:
         self.has_met_a_model = False
 
     def watch(self, wrapper: DistributedDataParallel, model: nn.Module) -> None:
-        """Take note of a wrapper that is being made."""
+        """Watch a wrapper that is being constructed, to register the hook at its first gradient."""
         trained = [each for each in trained_parameters(wrapper) if not nn.parameter.is_lazy(each)]
         if not _is_like_default_group(wrapper.process_group, wrapper.device_type):
             self.has_met_a_model = True
@@ -101,7 +101,7 @@ class _TimedState(HookState):
 
     @override
     def _compare_settings(self, group: dist.ProcessGroup, device: torch.device) -> None:
-        """Make no collective, since all ranks have the default settings."""
+        """Skip this collective, since all ranks have the default settings."""
 
 
 def _is_like_default_group(group: dist.ProcessGroup, device_type: str) -> bool:
@@ -121,7 +121,7 @@ def _leave(wrapper: DistributedDataParallel, model: nn.Module, reason: str) -> N
 
 @without_dynamo
 def _before_forward(wrapper: DistributedDataParallel, args: Any, kwargs: Any) -> None:
-    """Start the clock. This is no method, since copies of the wrapper take their hooks along."""
+    """Start the clock. This is not a method, since copies of the wrapper take their hooks along."""
     if not torch.is_grad_enabled():
         return
     if wrapper not in _states and wrapper.training:

@@ -1,6 +1,6 @@
 """Exchanges the buckets of stock DDP as int8.
 
-DDP's buckets mix matrices and vectors, without padding. Each is therefore copied for the exchange, and back:
+DDP's buckets mix matrices and vectors, without padding. Each bucket is therefore copied for the exchange, and back:
 
     DDP's bucket    | matrix | bias | small matrix | matrix |
     its copy        | matrix, padding | matrix, padding | padding | bias | small matrix |
@@ -44,7 +44,7 @@ class _Piece:
     """A part of a bucket's copy.
 
     Attributes:
-        starts, sizes: of its ranges in DDP's bucket. Padding has no start.
+        starts, sizes: the offsets and lengths of the piece's ranges in DDP's bucket. Padding has no start.
     """
 
     codec: str | None
@@ -57,7 +57,7 @@ class _Layout:
     """The copy of one of DDP's buckets.
 
     Attributes:
-        matrices: those that travel as int8, with their places in DDP's bucket.
+        matrices: the matrices that are sent as int8, with their offsets in DDP's bucket.
     """
 
     def __init__(
@@ -88,7 +88,7 @@ class _Layout:
             self._append(None, start, size)
 
     def _append(self, codec: str | None, start: int | None, size: int) -> None:
-        """Add a range of DDP's bucket, or padding, and begin as many pieces as it needs."""
+        """Add a range of DDP's bucket, or padding, and begin as many pieces as the range needs."""
         done = 0
         while done < size:
             if not self.pieces or self.pieces[-1].codec != codec or self.pieces[-1].numel == self._piece_size:
@@ -115,10 +115,10 @@ class _Layout:
 
 
 class Int8Buckets:
-    """Exchanges the buckets of one model, of which DDP averages the parameters `trained`.
+    """Exchanges the buckets of one model. `trained` holds the parameters whose gradients DDP averages.
 
     Attributes:
-        bytes_between_hosts: what all ranks have sent to other hosts so far.
+        bytes_between_hosts: the bytes that all ranks have sent to other hosts so far.
     """
 
     def __init__(self, model: nn.Module, trained: Sequence[Tensor], connection: Connection) -> None:
@@ -127,7 +127,7 @@ class Int8Buckets:
         self._names: dict[Tensor, str] = {parameter: name for name, parameter in model.named_parameters()}
         self._connection = connection
         self._hosts = connection.hosts
-        self._layouts: dict[int, _Layout] = {}  # by the bucket's index
+        self._layouts: dict[int, _Layout] = {}  # bucket index -> layout
         self.bytes_between_hosts = 0
         if dist.get_rank() == 0:
             logger.info(f"heturun's hook sends int8 between {len(set(self._hosts))} hosts")
@@ -143,7 +143,7 @@ class Int8Buckets:
         return self._connection.start(partial(self._average, buffer, layout, weight), buffer)
 
     def stock_bytes(self, buffer: Tensor) -> int:
-        """Return what DDP's own all-reduce of a bucket sends between hosts."""
+        """Return the bytes that DDP's own all-reduce of a bucket sends between hosts."""
         traffic = flat_traffic(BucketSpec(buffer.numel(), buffer.dtype, None), self._hosts, nccl=self._connection.nccl)
         return traffic.between_hosts * len(self._hosts)
 
@@ -157,7 +157,7 @@ class Int8Buckets:
         return layout
 
     def _average(self, buffer: Tensor, layout: _Layout, weight: float) -> None:
-        """Replace the buffer by the mean. All that this allocates stays on its stream."""
+        """Replace the buffer by the mean. All tensors that this method allocates stay on its stream."""
         is_watched = bool(layout.matrices) and dist.get_rank() == 0 and not is_capturing(buffer.device)
         if is_watched and layout.watch is None:
             layout.watch = RoundingWatch(layout.matrices, buffer.dtype, buffer.device)

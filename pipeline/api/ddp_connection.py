@@ -3,7 +3,7 @@
 The ranks exchange buckets in the order in which DDP hands them over. That order is the same on all ranks for the models
 of one process group, as stock DDP needs too. A model on another group has an order, and so a connection, of its own.
 
-Under NCCL the host only launches an exchange on the side stream; under Gloo a thread makes it.
+Under NCCL the host only launches an exchange on the side stream; under Gloo a thread runs the exchange.
 """
 
 from __future__ import annotations
@@ -44,13 +44,13 @@ def connect(group: dist.ProcessGroup, device: torch.device) -> Connection:
     connections = _connections.setdefault(group, {})
     nccl = has_nccl(group, device)
     if nccl not in connections:
-        with torch.inference_mode(False):  # later models write into its buffers
+        with torch.inference_mode(False):  # later models write into the connection's buffers
             connections[nccl] = Connection(group, device, nccl=nccl)
     return connections[nccl]
 
 
 def gather_from_ranks(value: Any, group: dist.ProcessGroup, device: torch.device) -> list[Any]:
-    """Return every rank's value, by global rank. It passes through the device only if the group needs that."""
+    """Return every rank's value, by global rank. Values pass through the device only if the group needs that."""
     if "cpu:" in dist.get_backend_config(group):
         device = torch.device("cpu")
     values = gather_values(value, group, device=device)
@@ -63,7 +63,7 @@ class Connection:
     Attributes:
         hosts: the host of each rank.
         device: where the exchange needs its tensors.
-        unit, piece_size: a piece that travels as int8 is a multiple of the first, and at most the second, in elements.
+        unit, piece_size: in elements; an int8 piece is a multiple of `unit`, and no larger than `piece_size`.
     """
 
     def __init__(self, group: dist.ProcessGroup, device: torch.device, *, nccl: bool) -> None:
@@ -91,7 +91,7 @@ class Connection:
         self.exchange = Int8Exchange(groups, self.piece_size, self.device)
         self._stream: torch.cuda.Stream | None = None
         self._launching = threading.Lock()  # autograd has a thread for each GPU
-        # Python joins this thread at exit. A daemon could be inside torch then, which aborts the process.
+        # Python joins this thread at exit. A daemon thread could be inside torch then, which aborts the process.
         self._thread = None if nccl else ThreadPoolExecutor(1, "the exchange of int8 gradients")
         if nccl:
             self._warm_up()
@@ -101,13 +101,13 @@ class Connection:
         return len(set(self.hosts)) > 1
 
     def new_store_key(self) -> str:
-        """Return a key for the next model that trains, which is the same on all ranks."""
+        """Return a store key for the next model that trains. The key is the same on all ranks."""
         return f"heturun/{self._token}/{next(self._models)}"
 
     def start(self, average: Callable[[], None], buffer: Tensor) -> torch.futures.Future[Tensor]:
         """Run `average` after all earlier exchanges, once the current stream has filled the buffer."""
         filled = torch.cuda.current_stream(buffer.device).record_event() if buffer.is_cuda else None
-        # With its device, a future makes the stream that waits for it wait for the one that has set its result.
+        # Given its device, a future makes the waiting stream wait for the stream that has set the result.
         mean: torch.futures.Future[Tensor] = torch.futures.Future(devices=[buffer.device] if buffer.is_cuda else None)
 
         def run() -> None:
@@ -124,16 +124,16 @@ class Connection:
         if self._thread is None:
             run()
             return mean
-        outcome = mean.then(lambda done: done.wait())  # DDP would take a bare exception for the result
+        outcome = mean.then(lambda done: done.wait())  # DDP would mistake a bare exception for the result
         try:
             self._thread.submit(run_or_fail)
-        except RuntimeError:  # the main thread has ended, and another one trains on
+        except RuntimeError:  # the main thread has ended, and another thread continues training
             self._thread.shutdown()
             run_or_fail()
         return outcome
 
     def _warm_up(self) -> None:
-        """Make each collective with the least and the most data, since NCCL allocates for each algorithm it uses."""
+        """Run each collective with the least and the most data, since NCCL allocates for each algorithm it uses."""
         with self._on_side_stream(self.device, torch.cuda.current_stream(self.device).record_event()):
             zeros = torch.zeros(self.piece_size, dtype=torch.float32, device=self.device)
             for size, codec in itertools.product((self.unit, self.piece_size), (None, INT8)):
@@ -146,7 +146,7 @@ class Connection:
             return
         if self._stream is None:
             self._stream = exchange_stream(device)
-        # Leaving a stream restores that of the thread's current device, which would get a context if it is another.
+        # Leaving a stream restores the stream of the thread's current device, which would get a context if it differs.
         with torch.cuda.device(self._stream.device), torch.cuda.stream(self._stream):
             self._stream.wait_event(filled)
             yield

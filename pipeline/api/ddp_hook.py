@@ -1,9 +1,9 @@
 """A communication hook for stock DDP, with all-reduce's int8 exchange.
 
-DDP itself deals with `no_sync` and unused parameters. `ddp_buckets.py` exchanges its buckets.
+DDP itself handles `no_sync` and unused parameters. `ddp_buckets.py` exchanges DDP's buckets.
 """
 
-# Without postponed annotations, since DDP compares those of a hook with its own classes.
+# No postponed annotations here, since DDP compares a hook's annotations with its own classes.
 
 import weakref
 from functools import cache
@@ -35,21 +35,21 @@ _WEIGH = "leave out sampler=, and write loss = sampler.weigh(loss, len(labels))"
 class HookState:
     """The state of `comm_hook`, for one model that all ranks replicate.
 
-    It may be made before the process group, since the ranks connect in their first backward pass.
+    The state may be created before the process group, since the ranks connect in their first backward pass.
 
     Args:
         model: the model, with or without its DDP wrapper.
         compressor: "int8", or "none" to average exactly.
         sampler: weights each rank's gradient by its share, which is right only for a mean over the rank's samples.
-            Prefer `ShareSampler.weigh`. Assign to the attribute of this name if a later epoch has another.
+            Prefer `ShareSampler.weigh`. Assign to the attribute `sampler` if a later epoch has another sampler.
 
     Raises:
         UserError: an argument is of another kind, or the model is replicated over only some of the ranks.
     """
 
-    # A pickle of an earlier release lacks these.
+    # A pickle from an earlier release lacks these attributes.
     _sampler: ShareSampler | None = None
-    _wrapper: weakref.ref[DistributedDataParallel] | None = None  # the one last seen with this state
+    _wrapper: weakref.ref[DistributedDataParallel] | None = None  # the wrapper last seen with this state
     _world: weakref.ref[Any] | None = None  # the default group under which the ranks have connected
     _group: weakref.ref[Any] | None = None  # the wrapper's group
     _weights: WeightWatch | None = None
@@ -65,7 +65,7 @@ class HookState:
         self._has_checked_shares = False
         self._int8: Int8Buckets | None = None
         self._pass = (0, 0)  # identifies a sampler, and its pass over the data
-        self._updates = 0  # in that pass
+        self._updates = 0  # updates made in that pass
 
         wrappers = [module for module in model.modules() if isinstance(module, DistributedDataParallel)]
         for wrapper in wrappers:
@@ -99,11 +99,11 @@ class HookState:
 
     @property
     def bytes_between_hosts(self) -> int:
-        """What the int8 exchanges of all ranks have sent to other hosts so far."""
+        """The bytes that the int8 exchanges of all ranks have sent to other hosts so far."""
         return 0 if self._int8 is None else self._int8.bytes_between_hosts
 
     def before_forward(self, wrapper: DistributedDataParallel) -> None:
-        """Check the wrapper before a pass with gradients, and sample its weights if that is due."""
+        """Check the wrapper before a pass with gradients, and sample its weights if a sample is due."""
         _check_wrapper(wrapper)
         self._wrapper = weakref.ref(wrapper)
         if wrapper.training:
@@ -217,7 +217,7 @@ def comm_hook(state: HookState, bucket: GradBucket) -> torch.futures.Future[Tens
     """Average a bucket of gradients over all ranks: exactly inside each host, and as int8 between hosts.
 
     Register it with `model.register_comm_hook(HookState(model), comm_hook)`. All ranks get the same bits, and an
-    infinity or a NaN reaches all.
+    infinity or a NaN reaches all ranks.
     """
     if not isinstance(state, HookState):
         raise UserError(f"heturun's hook got {state!r:.60} as its state; register it with HookState(model)")
@@ -232,11 +232,11 @@ def _check_wrapper(wrapper: DistributedDataParallel) -> None:
 
 
 def _checked_wrapper_of(parameter: Tensor) -> DistributedDataParallel | None:
-    """Return the wrapper with a hook that trains a parameter, if there is just one, and check all that do."""
+    """Check all wrappers that have a hook and train a parameter. Return the wrapper if there is exactly one."""
     found = []
     for wrapper in existing_wrappers():
         # `hook_name` would wait for the reducer's lock, which this thread holds while a hook runs.
-        has_hook = bool(private(wrapper, "_comm_hooks"))  # perhaps the program's own, which calls ours
+        has_hook = bool(private(wrapper, "_comm_hooks"))  # perhaps the program's own hook, which calls ours
         if has_hook and any(parameter is each for each in wrapper.parameters()):
             _check_wrapper(wrapper)
             found.append(wrapper)
@@ -256,7 +256,7 @@ def _watch(wrapper: DistributedDataParallel) -> None:
 
 @without_dynamo
 def _before_forward(wrapper: DistributedDataParallel, _: Any) -> None:
-    """This is no method, since copies of the wrapper take their hooks along."""
+    """Call `HookState.before_forward`. This is not a method, since copies of the wrapper take their hooks along."""
     if not torch.is_grad_enabled():
         return
     for _hook, state in getattr(wrapper, "_comm_hooks", ()):

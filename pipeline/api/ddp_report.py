@@ -1,10 +1,10 @@
-"""Says once what int8 has saved a DDP job, and whether the weights of its replicas are equal.
+"""Reports once how much traffic int8 has saved a DDP job, and whether the weights of its replicas are equal.
 
 Each rank samples a model's weights in its first exchange, and again after 1, 2, 4, 8, ... exchanges. It leaves a few
-sums of each sample in the store, and rank 0 compares them once all are there, or at its exit. So no rank waits for
-another, and no host for its GPU.
+sums of each sample in the store, and rank 0 compares them once all have arrived, or at its exit. So no rank waits for
+another rank, and no host waits for its GPU.
 
-The sums have random signs, so two ranks' sums differ by about the distance between their samples. Unlike processors
+The sums have random signs, so two ranks' sums differ by about the distance between their samples. Different processors
 round differently, so that distance is measured against how far the weights have moved.
 """
 
@@ -29,22 +29,23 @@ from pipeline.torch_internals import default_store
 
 logger = get_logger(__name__)
 
-SAMPLES = 64  # of each parameter
+SAMPLES = 64  # approximate number of elements sampled from each parameter
 SUMS = 8
-TOLERANCE = 0.02  # of the distance that the weights have moved
+TOLERANCE = 0.02  # allowed distance between ranks, as a share of the distance that the weights have moved
 MIN_EPSILON = 1e-6  # the samples are float32, and processors may draw initial weights that differ in their last bits
-MIN_EXCHANGES = 4  # before a running job calls the weights equal; momentum and schedules do not show in the first
+# Exchanges before a running job calls the weights equal; momentum and schedules do not show in the first exchange.
+MIN_EXCHANGES = 4
 
-_reports: weakref.WeakKeyDictionary[dist.ProcessGroup, Report] = weakref.WeakKeyDictionary()  # by default group
-_said: set[str] = set()  # the subjects on which this process has spoken
+_reports: weakref.WeakKeyDictionary[dist.ProcessGroup, Report] = weakref.WeakKeyDictionary()  # key: default group
+_said: set[str] = set()  # the topics that this process has already reported
 
 
 class Fingerprint(NamedTuple):
     """One rank's sample of a model's weights.
 
     Attributes:
-        moved: its distance from the first sample.
-        rounding: its distance from a sample in which every weight has another last bit.
+        moved: the sample's distance from the rank's first sample.
+        rounding: the sample's distance from a sample in which every weight has a different last bit.
     """
 
     sums: Sequence[float]
@@ -72,7 +73,7 @@ def parted_rank(fingerprints: Sequence[Fingerprint]) -> int | None:
 
 
 def are_equal(fingerprints: Sequence[Fingerprint]) -> bool:
-    """Return whether the weights have moved, and all ranks' alike. While they have hardly moved, it cannot be told."""
+    """Return whether the weights have moved, equally on all ranks. That cannot be told while they have hardly moved."""
     first = fingerprints[0]
     return all(first.distance(other) < TOLERANCE * first.moved for other in fingerprints)
 
@@ -94,9 +95,9 @@ class Report:
     def __init__(self) -> None:
         self.exchanges = 0
         self.sent_bytes = 0
-        self.stock_bytes = 0  # what DDP's own all-reduce would have sent between hosts
-        self.unpublished: deque[_Sample] = deque()  # the GPU may not have copied them
-        self._unjudged: deque[_Sample] = deque()  # other ranks may not have published them
+        self.stock_bytes = 0  # bytes that DDP's own all-reduce would have sent between hosts
+        self.unpublished: deque[_Sample] = deque()  # samples that the GPU may not have copied yet
+        self._unjudged: deque[_Sample] = deque()  # samples that other ranks may not have published yet
         self._store = default_store()  # None once the report has ended
         self._rank = dist.get_rank()
         self._ranks = dist.get_world_size()
@@ -127,7 +128,7 @@ class Report:
         return self._store is None
 
     def poll(self) -> None:
-        """Publish the samples that have reached the host, and judge those that all ranks have published."""
+        """Publish the samples that have reached the host, and judge the samples that all ranks have published."""
         while self.unpublished:
             sample = self.unpublished[0]
             if sample.copied is not None and not sample.copied.query():  # type: ignore[no-untyped-call]
@@ -145,7 +146,7 @@ class Report:
             self._judge(self._unjudged.popleft(), fingerprints)
 
     def finish(self) -> None:
-        """Say what is known, and release the store, whose port a new default group may need."""
+        """Report what is known, and release the store, whose port a new default group may need."""
         if self.has_ended or os.getpid() != self._pid:  # a loader process must not use its parent's socket
             return
         with self.ending_on_errors():
@@ -195,7 +196,7 @@ class WeightWatch:
         self._due = 0  # the number of exchanges after which the next sample is taken
 
     def sample_if_due(self) -> None:
-        """Call this before a forward pass: by a later one of the same update, SAM gives each rank other weights."""
+        """Call this before a forward pass: by an update's later passes, SAM has given each rank different weights."""
         if self._exchanges < self._due or self._report.has_ended:
             return
         self._due = max(1, 2 * self._exchanges)
@@ -214,7 +215,7 @@ class WeightWatch:
 
     def on_bucket(self, sent_bytes: int, stock_bytes: int, *, is_last: bool) -> None:
         """Count a bucket whose exchange has begun."""
-        self.sample_if_due()  # a program that calls `forward` itself passes the forward hooks by
+        self.sample_if_due()  # a program that calls `forward` itself bypasses the forward hooks
         self._report.sent_bytes += sent_bytes
         self._report.stock_bytes += stock_bytes
         if is_last and not self._report.has_ended:
@@ -227,6 +228,6 @@ class WeightWatch:
         device = self._parameters[0].device
         samples = []
         for parameter in self._parameters:
-            stride = parameter.numel() // SAMPLES | 1  # an even one might stay in one column
+            stride = parameter.numel() // SAMPLES | 1  # an even stride might stay in one column
             samples.append(parameter.detach().flatten()[::stride].to(device, torch.float32, copy=True))
         return torch.cat(samples)

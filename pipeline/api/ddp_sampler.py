@@ -2,7 +2,7 @@
 
     the epoch's order    | rank 0: 48 | rank 1: 16 | rank 0: 48 | rank 1: 16 | ... | rank 0: 30 | rank 1: 10 |
 
-DDP weights all ranks equally, so a mean over a rank's samples needs a weight. The sampler checks that it gets one.
+DDP weights all ranks equally, so a mean over a rank's samples needs a weight. The sampler checks that it is weighted.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _REMEDY = (
     'reduction="sum" for a sum or a loss that is divided by a count over all ranks'
 )
 _TWO_WEIGHTS = "HookState's sampler= would weight a loss that has its weight already, or needs none; leave out sampler="
-MAX_READ_AHEAD = 256  # batches by which a loader may have begun the next pass while the last one is still trained
+MAX_READ_AHEAD = 256  # batches of the next pass that a loader may have read while the previous pass is still trained
 
 _numbers = count()
 
@@ -44,16 +44,16 @@ _numbers = count()
 class ShareSampler(DistributedSampler[int]):
     """Divides each global batch between the ranks, which all get the same number of batches.
 
-    Load it with `DataLoader(dataset, sampler.batch_size, sampler=sampler)`, and pass each loss through `weigh`. It may
-    be made before the process group. If `set_epoch` is never called, a pass has a new order if it follows
-    training with `weigh`, with the hook's weights, or under `reduction="sum"`.
+    Load it with `DataLoader(dataset, sampler.batch_size, sampler=sampler)`, and pass each loss through `weigh`. The
+    sampler may be created before the process group. If `set_epoch` is never called, a pass has a new order if it
+    follows training with `weigh`, with the hook's weights, or under `reduction="sum"`.
 
     Args:
-        batch_sizes: that of each rank, the same list on all ranks.
-        drop_last: whether to leave out a short last batch. Otherwise it is divided in proportion, and a rank whose
-            part would be empty repeats one sample, to which `weigh` gives a weight of zero.
-        reduction: "mean" if the loss is a mean over the rank's samples. "sum" declares that it needs no weight, since
-            it is a sum, or is divided by a count over all ranks.
+        batch_sizes: each rank's batch size; the same list on all ranks.
+        drop_last: whether to leave out a short last batch. Otherwise that batch is divided in proportion, and a rank
+            whose part would be empty repeats one sample, to which `weigh` gives a weight of zero.
+        reduction: "mean" if the loss is a mean over the rank's samples. "sum" declares that the loss needs no weight,
+            since it is a sum, or is divided by a count over all ranks.
 
     Raises:
         UserError: the sizes do not fit the ranks or the loader, Accelerate has prepared the loader, or an optimiser
@@ -84,20 +84,20 @@ class ShareSampler(DistributedSampler[int]):
         self.drop_last = drop_last
         self.reduction = reduction
         self.epoch = 0
-        self.passes = 0  # that have begun
+        self.passes = 0  # passes over the data that have begun
         self._size = len(dataset)
         self._whole_batches, rest = divmod(self._size, sum(self.batch_sizes))
         self._last_sizes = divide_batch(rest, self.batch_sizes) if rest and not drop_last else ()
-        self._has_epochs = False  # whether the program sets them
-        self._number = next(_numbers)  # the same on all ranks
+        self._has_epochs = False  # whether the program calls `set_epoch`
+        self._number = next(_numbers)  # this sampler's number, the same on all ranks
         self._first_step = STEPS.count
-        self._weights_taken = 0  # for gradients
-        self._has_hook = False  # that applies the weights
-        self._whole_passes = 0  # with gradients enabled
+        self._weights_taken = 0  # weights handed out for gradients
+        self._has_hook = False  # whether a hook applies the weights
+        self._whole_passes = 0  # passes completed with gradients enabled
         self._trained_passes = 0
-        self._ended_pass_began: int | None = None  # at this step; None once that pass has been counted
+        self._ended_pass_began: int | None = None  # first step of the ended pass; None once that pass is counted
         self._is_reading = False
-        self._has_read_last = False  # the short batch of this pass
+        self._has_read_last = False  # whether this pass's short last batch has been read
         self._is_far_from_last = False  # whether the program cannot be at a short batch
         self._is_checked = False
         self._has_warned = False
@@ -126,7 +126,7 @@ class ShareSampler(DistributedSampler[int]):
 
     @property
     def global_batch_size(self) -> int:
-        """The samples of all ranks in one batch. Derive a learning rate from this."""
+        """The number of samples in one batch of all ranks together. Derive a learning rate from this number."""
         return sum(self.batch_sizes)
 
     @property
@@ -153,23 +153,23 @@ class ShareSampler(DistributedSampler[int]):
         self._has_epochs = True
 
     def describe(self) -> str:
-        """Return what must be equal on all ranks."""
+        """Describe the settings that must be equal on all ranks."""
         order = f"seed {self.seed}" if self.shuffle else "no shuffling"
         return f"batch sizes {list(self.batch_sizes)} for {self.total_size} samples, with {order}"
 
     @override
     def __iter__(self) -> Iterator[int]:
         self._check_loader()
-        STEPS.follow(self)  # it may have been unpickled
+        STEPS.follow(self)  # the sampler may have been unpickled
         may_train = torch.is_grad_enabled()
         if may_train and not self._is_checked:
             STEPS.check_next(self)
             if self._lacks_weights and self._whole_passes and STEPS.count == self._first_step and not self._has_hook:
-                self._warn_of_weights()  # the program may have no optimiser of torch's
+                self._warn_of_weights()  # the program may use no torch optimiser
         self.passes += 1
         began = STEPS.count
         if self._ended_pass_began is not None and began > self._ended_pass_began:
-            self._trained_passes += 1  # not the steps, since one rank may have a further optimiser
+            self._trained_passes += 1  # count passes, not steps, since one rank may have a further optimiser
         self._ended_pass_began = None
         whole_batches, last_batch = self._indices()
         early = MAX_READ_AHEAD * self.batch_size
@@ -183,18 +183,18 @@ class ShareSampler(DistributedSampler[int]):
             self._has_read_last = bool(last_batch)
             yield from last_batch
             self._whole_passes += may_train
-            self._ended_pass_began = began  # a loader may have read all of it before the first step
+            self._ended_pass_began = began  # a loader may have read the whole pass before the first step
         finally:
-            if STEPS.count > began:  # no mere look at the data
+            if STEPS.count > began:  # the pass has trained, and not only read the data
                 self._ended_pass_began = began
             self._is_reading = False
             self._is_far_from_last = False
 
     def _indices(self) -> tuple[list[int], list[int]]:
-        """Return this rank's samples in the whole batches, and in the short last one."""
+        """Return this rank's samples in the whole batches, and its samples in the short last batch."""
         order = torch.arange(self._size, device="cpu")
         if self.shuffle:
-            # All ranks have trained as much. Their passes may differ, as when one alone looks at the data.
+            # All ranks have trained equally, but their `passes` may differ, as when only one rank inspects the data.
             progress = self._trained_passes if self.reduction == "sum" else self._weights_taken
             offset = self.epoch if self._has_epochs else progress
             generator = torch.Generator().manual_seed(self.seed + offset)
@@ -211,14 +211,14 @@ class ShareSampler(DistributedSampler[int]):
     def weigh(self, loss: Tensor, samples: int) -> Tensor:
         """Return a loss with the weight that makes DDP's average over the ranks a mean over the global batch.
 
-        All ranks call this equally often. Under `reduction="sum"` the weight is 1, or 0 for a repeated sample.
+        All ranks must call this equally often. Under `reduction="sum"` the weight is 1, or 0 for a repeated sample.
 
         Args:
             loss: a mean over this rank's batch.
             samples: the length of that batch.
 
         Raises:
-            UserError: that is neither this rank's share nor its part of the last batch, or `HookState` has the sampler.
+            UserError: `samples` is not this rank's share or part of the last batch, or `HookState` has the sampler.
         """
         if self._has_hook:
             raise UserError(_TWO_WEIGHTS)
@@ -260,9 +260,9 @@ class ShareSampler(DistributedSampler[int]):
         return False
 
     def _weigh_together(self, loss: Tensor, samples: int, weights: Sequence[float]) -> Tensor:
-        """Add up the ranks' samples. Only a rank that is in doubt waits for the sum, and never on the host of a GPU.
+        """Weigh a loss by the sum of the ranks' samples. Only a rank in doubt waits for it, never on a GPU's host.
 
-        Counting would not tell the last batch, since loaders read ahead, and a batch may have several losses.
+        Counting would not identify the last batch, since loaders read ahead, and a batch may have several losses.
         """
         if max(self.batch_sizes) == 1:
             raise UserError("with batches of 1, weigh cannot tell a repeated sample; give ShareSampler drop_last=True")
@@ -282,7 +282,7 @@ class ShareSampler(DistributedSampler[int]):
     def take_weight(self, update: int) -> float:
         """Return the hook's factor on this rank's gradient in an update of the current pass, counted from 0.
 
-        The hook cannot see which batches an update has. With one each, the count tells when the short one has come.
+        The hook cannot see an update's batches. With one batch per update, the count identifies the short last batch.
         """
         self._weights_taken += 1
         sizes = self.batch_sizes
@@ -291,7 +291,7 @@ class ShareSampler(DistributedSampler[int]):
         return self._weight(sizes, self.rank)
 
     def _check_loader(self) -> None:
-        """Refuse a loader that would not yield this rank's batches. Only the call stack leads to it."""
+        """Refuse a loader that would not yield this rank's batches. Only the call stack leads to the loader."""
         frame = inspect.currentframe()
         while frame is not None:
             module = frame.f_globals.get("__name__")
@@ -328,13 +328,13 @@ class ShareSampler(DistributedSampler[int]):
         """Check the first optimiser step of a pass. A count of batches would not do, since loaders read ahead.
 
         Args:
-            samplers: all of this process.
+            samplers: all samplers of this process.
             is_resumed: whether the optimiser had a state before its first step.
         """
         if self._lacks_weights:
             if self._is_reading and not any(other._weights_taken for other in samplers):
                 raise UserError(f"{self._missing_weights()}; {_REMEDY}")
-            if self._is_reading or not any(other._is_training for other in samplers):  # else it was a validation
+            if self._is_reading or not any(other._is_training for other in samplers):  # else this is a validation set
                 self._warn_of_weights()
         if not self._is_training:
             return

@@ -1,11 +1,11 @@
-"""Says once if a rank of stock DDP is lastingly slower than the others, and which shares would suit.
+"""Warns once if a rank of stock DDP is persistently slower than the others, and suggests suitable shares.
 
     | DDP's broadcast of buffers | forward, loss, backward | wait for the others |
                                  '-------- timed ----------'
 
 A pass with a collective of its own, such as SyncBatchNorm's, is not counted, since its time includes waiting.
-Passes are timed in windows of updates, which lie ever further apart. Each rank leaves a window's summary in the store,
-and rank 0 compares them once all are there. So no rank waits for another, and no host for its GPU.
+Passes are timed in windows of updates, at growing intervals. Each rank leaves a window's summary in the store, and
+rank 0 compares the summaries once all have arrived. So no rank waits for another rank, and no host waits for its GPU.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ from pipeline.torch_internals import count_collectives, default_store, private, 
 
 logger = get_logger(__name__)
 
-WARM_UP = 3  # updates, in which DDP rebuilds its buckets
-WINDOW = 12  # updates
+WARM_UP = 3  # untimed first updates, in which DDP rebuilds its buckets
+WINDOW = 12  # updates per window
 MIN_FACTOR = 1.25
 MIN_DIFFERENCE_S = 0.001
-MIN_DURATION_S = 2.0  # of a slowdown, which must also show in two windows in a row
+MIN_DURATION_S = 2.0  # shortest slowdown to report; it must also show in two windows in a row
 
 _Mark = Any  # a CUDA event, or a time of the host
 
@@ -45,9 +45,9 @@ class Summary(NamedTuple):
     """One rank's passes in one window.
 
     Attributes:
-        low_s, median_s, high_s: the quartiles of their times.
+        low_s, median_s, high_s: the quartiles of the passes' times.
         batch_size: the median length of the model's first input; 0 if it gets no tensor.
-        began_s, ended_s: the window, on that rank's clock.
+        began_s, ended_s: the window's start and end, on that rank's clock.
     """
 
     place: str
@@ -63,7 +63,7 @@ class Slowdowns:
     """Compares the ranks, window after window."""
 
     def __init__(self) -> None:
-        self._since_s: dict[int, float] = {}  # of the ranks that were slow in the last window
+        self._since_s: dict[int, float] = {}  # when each rank that was slow in the last window became slow
 
     def judge(self, summaries: Sequence[Summary]) -> str | None:
         """Return the line for the user, if a rank has been slow for long enough."""
@@ -113,7 +113,7 @@ class _Window:
 
 
 class SpeedReport:
-    """Times the passes of one model. All ranks make their reports in the same order."""
+    """Times the passes of one model. All ranks must create their reports in the same order."""
 
     _numbers: ClassVar[itertools.count[int]] = itertools.count()
     _has_reported: ClassVar[bool] = False
@@ -123,11 +123,11 @@ class SpeedReport:
         self._prefix = f"heturun/speeds/{next(self._numbers)}"
         self._updates = 0
         self._window = _Window(0)
-        self._unpublished: deque[_Window] = deque()  # the GPU may not have finished them
-        self._unjudged: deque[int] = deque()  # other ranks may not have published them
+        self._unpublished: deque[_Window] = deque()  # windows that the GPU may not have finished
+        self._unjudged: deque[int] = deque()  # windows that other ranks may not have published
         self._slowdowns = Slowdowns()
-        self._start: _Mark | None = None  # of the pass under way
-        self._collectives: int | None = None  # before that pass
+        self._start: _Mark | None = None  # start of the current pass
+        self._collectives: int | None = None  # number of collectives before that pass
 
     def before_forward(self, wrapper: DistributedDataParallel, inputs: Any) -> None:
         """Start the clock, if this update is timed. Of an update's several forward passes, the last one counts."""

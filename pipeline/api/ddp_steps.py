@@ -1,4 +1,4 @@
-"""Follows the optimisers of a program that has a `ShareSampler`, and warns if their rates differ between the ranks."""
+"""Watches the optimisers of a program that has a `ShareSampler`, and warns if the ranks' learning rates differ."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from pipeline.torch_internals import default_store, without_dynamo
 
 logger = get_logger(__name__)
 
-# What programs derive from the batch size. A warm-up may start all ranks at one rate, but keeps the initial one.
+# Values that programs derive from the batch size. A warm-up may start all ranks at one rate, but keeps `initial_lr`.
 COMPARED = {"lr": "learning rate", "initial_lr": "initial learning rate", "weight_decay": "weight decay"}
 
 
@@ -35,9 +35,9 @@ class Sampler(Protocol):
 
 
 def values_of_ranks(key: str, value: Any) -> list[Any]:
-    """Leave a JSON value in the store. Return those of all ranks on the last to do so, and none on the others.
+    """Put a JSON value in the store. Return all ranks' values on the last rank to do so, and [] on the other ranks.
 
-    No rank waits, so none hangs if another never comes here.
+    No rank waits, so no rank hangs if another never calls this function.
     """
     if not dist.is_initialized():
         return []
@@ -56,7 +56,7 @@ class StepWatch:
     """Hooks into the steps of all optimisers, for as long as a sampler exists.
 
     Attributes:
-        count: the steps that it has seen.
+        count: the number of optimiser steps seen so far.
     """
 
     def __init__(self) -> None:
@@ -65,8 +65,8 @@ class StepWatch:
         self._unchecked = weakref.WeakSet[Sampler]()
         self._seen = weakref.WeakSet[Optimizer]()
         self._compared = weakref.WeakSet[Optimizer]()
-        self._kinds = Counter[str]()  # of the optimisers that have been compared
-        self._is_resumed = False  # the optimiser of the step under way
+        self._kinds = Counter[str]()  # how many optimisers of each kind have been compared
+        self._is_resumed = False  # whether the current step's optimiser had a state before its first step
         self._handles: list[RemovableHandle] = []
 
     def follow(self, sampler: Sampler) -> None:
@@ -82,7 +82,7 @@ class StepWatch:
             ]
 
     def check_next(self, sampler: Sampler) -> None:
-        """Have a sampler check the next step; after it, since a closure has its backward pass inside the step."""
+        """Have a sampler check the next step once it ends, since a closure runs its backward pass inside the step."""
         self._unchecked.add(sampler)
 
     def _release(self) -> None:
@@ -115,7 +115,7 @@ class StepWatch:
             return  # a warm-up from zero hides a difference until the next step
         self._compared.add(optimizer)
 
-        # One rank may have a further optimiser, which must not be taken for the others' next one.
+        # One rank may have a further optimiser, which must not be mistaken for the other ranks' next optimiser.
         sizes = [sum(each.numel() for each in group["params"]) for group in optimizer.param_groups]
         kind = f"{type(optimizer).__name__} {len(sizes)} {sum(sizes)}"
         self._kinds[kind] += 1

@@ -19,7 +19,7 @@ _is_trained: weakref.WeakKeyDictionary[DistributedDataParallel, list[bool]] = we
 
 
 def existing_wrappers() -> list[DistributedDataParallel]:
-    """Return all of this process. A model has no reference to its wrapper, but a wrapper has one to its class."""
+    """Return all wrappers in this process. A model does not refer to its wrapper, but a wrapper refers to its class."""
     classes = [DistributedDataParallel]
     for each in classes:  # the list grows meanwhile
         classes.extend(each.__subclasses__())
@@ -50,20 +50,21 @@ def constructor_is_collective(wrapper: DistributedDataParallel) -> bool:
 
 
 def trained_parameters(wrapper: DistributedDataParallel) -> list[Tensor]:
-    """Return the parameters that DDP averages: those that needed gradients when this was first asked.
+    """Return the parameters that DDP averages: the parameters that needed gradients at the first call of this function.
 
-    DDP chooses them when the wrapper is made, so ask then. A GAN freezes and unfreezes them later.
+    DDP chooses them when the wrapper is made, so call this then. A GAN freezes and unfreezes them later.
     """
-    parameters = private(wrapper, "_module_parameters")  # without those that DDP is told to ignore
+    parameters = private(wrapper, "_module_parameters")  # excludes parameters that DDP is told to ignore
     if not any(_is_trained.get(wrapper, ())):
         _is_trained[wrapper] = [parameter.requires_grad for parameter in parameters]
     return list(compress(parameters, _is_trained[wrapper]))
 
 
 def hook_name(wrapper: DistributedDataParallel) -> str | None:
-    """Return the name of its communication hook. Its own list lacks built-in ones, and in a copy has the original's.
+    """Return the name of a wrapper's communication hook, or None.
 
-    This takes the reducer's lock, so a communication hook must not call it.
+    `_comm_hooks` lacks built-in hooks, and in a copy lists the original's hooks, so the logging data are read instead.
+    That takes the reducer's lock, so a communication hook must not call this function.
     """
     name: str | None = private(wrapper, "_get_ddp_logging_data")().get("comm_hook")
     return name

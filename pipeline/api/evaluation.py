@@ -33,7 +33,7 @@ logger = get_logger(__name__)
 
 
 def make_evaluation(compute_metrics: Any, preprocess: Any, label_names: Any, callbacks: Any = None) -> Evaluation:
-    """Return these arguments as an `Evaluation`, or raise `UserError` if one is of the wrong kind."""
+    """Return these arguments as an `Evaluation`, or raise `UserError` if an argument is of the wrong kind."""
     for name, value, expected in (
         ("compute_metrics", compute_metrics, "(EvalPrediction) -> {name: number}"),
         ("preprocess_logits_for_metrics", preprocess, "(logits, labels) -> logits"),
@@ -81,13 +81,13 @@ def _are_columns(val: Mapping[Any, Any], train: Any, options: LoaderOptions) -> 
         if not set(val).isdisjoint(train_columns):
             return True
 
-    # The training data do not decide it. A data set's items are dicts or tuples, and a column's are plain values.
+    # The training data do not settle it. A data set's items are dicts or tuples, and a column's are plain values.
     first_items = (value[0] for value in val.values() if isinstance(value, list) and value)
     return any(not isinstance(item, Mapping | tuple) for item in first_items)
 
 
 def _columns_of(data: Any, options: LoaderOptions) -> list[Any] | None:
-    """Return the keys of a data set's samples, if they are dicts; None for a stream, or if none can be read."""
+    """Return the keys of a data set's samples, if they are dicts; None for a stream, or if no sample can be read."""
     if isinstance(data, Mapping):
         return list(data)
     if data is None or is_stream(data):
@@ -139,7 +139,7 @@ def labels_of(data: UserData, label_names: Sequence[str] | None) -> Labels:
 def for_outputs(data: UserData, batch: Any, label_names: Sequence[str] | None) -> UserData:
     """Return a copy of `data` for recording the outputs of batches like this one.
 
-    Every sample needs its output, so a batch with no label to count is not replaced by another.
+    Every sample needs its output, so a batch with no label to count is not replaced by another batch.
     """
     if labels_of(data, label_names).are_missing(batch):
         return replace(data, countable=(), count=None)
@@ -147,10 +147,10 @@ def for_outputs(data: UserData, batch: Any, label_names: Sequence[str] | None) -
 
 
 def output_split(data: UserData, source: BatchSource, label_names: Sequence[str] | None) -> Split:
-    """Return the split of a data set whose outputs are recorded. It need not have labels.
+    """Return the split of a data set whose outputs are recorded. The data set need not have labels.
 
     Raises:
-        UserError: its batches do not fit the model.
+        UserError: the data set's batches do not fit the model.
     """
     batch = first_batch(source)
     if as_batch(batch, data.batches) is not batch:
@@ -164,7 +164,7 @@ def validation_split(data: UserData, source: BatchSource, given: Evaluation, *, 
     """Return the split of a validation set.
 
     Raises:
-        UserError: it lacks labels that are needed. The message names the set by `called`, and ends with `remedy`.
+        UserError: the set lacks needed labels. The message names the set by `called`, and ends with `remedy`.
     """
     labels = labels_of(data, given.label_names)
     has_metrics = given.compute_metrics is not None

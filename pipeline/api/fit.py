@@ -82,8 +82,8 @@ def fit(
 ) -> Result:
     """Train an unchanged model. Every rank calls this with its own copy of the model and of the data.
 
-    In one process, or with one stage, `model` then holds the trained weights. Otherwise it holds those of the rank's
-    own stage, and the others are on the meta device; `Result.export` writes all of them.
+    In one process, or with one stage, `model` then holds the trained weights. Otherwise it holds the weights of the
+    rank's own stage, and the other weights are on the meta device; `Result.export` writes all of them.
 
     Args:
         model: an `nn.Module`, the result of `cut`, or a hand-written `LayeredModel`.
@@ -91,14 +91,14 @@ def fit(
             on, and to predict with the final weights. `val` may be a dict of named sets; `test` needs no labels.
         compute_metrics: `EvalPrediction` of a whole data set -> {name: number}.
         preprocess_logits_for_metrics: (logits, labels) of a micro-batch -> what is kept of the logits.
-        label_names: the keys of the labels in a batch; by default those that contain "label".
+        label_names: the keys of the labels in a batch; by default the keys that contain "label".
         callbacks: objects with some of `on_train_begin`, `on_log`, `on_evaluate`, `on_save` and `on_train_end`.
-        loss: (model, batch) -> a scalar mean, or (that, {name: mean}). By default `model(**batch).loss` for a dict,
-            and the cross-entropy for (input, label). For hand-written blocks, a `Criterion`.
-        count: batch -> the number of items that its loss is a mean of.
+        loss: (model, batch) -> a scalar mean, or (scalar mean, {name: mean}). By default `model(**batch).loss` for a
+            dict, and the cross-entropy for (input, label). For hand-written blocks, a `Criterion`.
+        count: batch -> the number of items that the batch's loss is a mean of.
         collate: list of samples -> batch.
         sampler: the indices of an epoch, for all pipelines together; it is iterated once per epoch.
-        processing_class: the tokenizer or processor for exports and checkpoints; by default that of `collate`.
+        processing_class: the tokenizer or processor for exports and checkpoints; by default the one in `collate`.
             Without `collate`, it also pads encoded texts and their labels.
         optimizer: a torch optimiser on the model's parameters, or a value of `--optimizer`; by default AdamW.
         scheduler: a torch scheduler of that optimiser.
@@ -111,7 +111,7 @@ def fit(
     Raises:
         UserError: the options, the model and the data do not fit together, or do not fit the launched processes.
         SystemExit: with status 0 after `--help`, `--dry-run` or `--measure`, so that the script goes no further;
-            also on a rank without the trained weights, because an elastic job has finished while it was lost.
+            also on a rank without the trained weights, because an elastic job has finished while the rank was lost.
     """
     report_uncaught_errors()
     of_task = {"val": val, "test": test, "loss": loss, "count": count, "example": example, "check": check}
@@ -132,7 +132,7 @@ def _join_and_fit(
     options: dict[str, Any],
     argv: Sequence[str] | None,
 ) -> Result:
-    """Do what `fit` says; `of_task` are the arguments that only `make_task` needs."""
+    """Join the job and carry out `fit`; `of_task` holds the arguments that only `make_task` needs."""
     model, wrapper = without_ddp(model)
     optimizer_name = optimizer if isinstance(optimizer, str) else None
     resolved = resolve_options({**options, "optimizer": optimizer_name}, argv, of_loader=loaded.options)
@@ -178,12 +178,12 @@ def _fit(
     *,
     processing_class: Any,
 ) -> Result:
-    """Make the task and train it, and leave the module and the random generators in order however that ends."""
+    """Make the task and train it. Clean up the module and restore the random generators however training ends."""
     end_earlier_jobs(world)
     set_up_device(decisions.settings, world)
     module = module_of(model)
     if module is not None:
-        stop_offloading(module)  # as a Trainer may have left it
+        stop_offloading(module)  # a Trainer may have left offloading on
     on_meta = is_on_meta(model)
     with (
         kept_generators(world.device),
@@ -254,12 +254,12 @@ def _evaluated(worker: FitLoop) -> dict[str, Any]:
 
 
 class _FitHooks(RunHooks):
-    """The `RunHooks` of `fit`; workers that are threads share one.
+    """The `RunHooks` of `fit`; workers that are threads share one instance.
 
     Attributes:
         module: the module that is to hold the trained weights, if there is one.
         own: the trained weights of this process.
-        all: those of the whole model, in the main process.
+        all: the trained weights of the whole model, in the main process.
     """
 
     writes_export = True  # `Result.export` needs no shared file system, unlike the worker's export
@@ -273,7 +273,7 @@ class _FitHooks(RunHooks):
         self.generation = Generation(model if self.module is None else self.module)
         self.own: Weights = {}
         self.all: Weights | None = None
-        self.decisions: Decisions | None = None  # of the plan; a dry run builds no worker
+        self.decisions: Decisions | None = None  # the plan's decisions; a dry run builds no worker
         self.steps = 0
         self.val_losses: tuple[float, ...] = ()
         self.evaluated: dict[str, Any] = {}  # the fields of `Result` that follow from metrics
@@ -309,7 +309,7 @@ class _FitHooks(RunHooks):
         self.steps = worker.step_schedule.updates_after(worker.batches)
         validations = worker.collectives.from_last_stage(worker.log.curves()["validations"])
         self.val_losses = tuple(float(value) for _, value in validations)
-        if worker.world.is_last_stage or not self._one_process:  # of threads, only these have the predictions
+        if worker.world.is_last_stage or not self._one_process:  # only last-stage threads have the predictions
             self.evaluated = _evaluated(worker)
         if not self._one_process:
             live = stage_weights(worker.stage, copy=False)

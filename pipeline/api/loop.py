@@ -82,8 +82,8 @@ class Pipeline:
             scheduler.step()
         pipe.export("tuned")
 
-    The steps run `model` itself, so whatever the loop does to it takes effect. With several stages it is cut when the
-    first data arrive. It then holds the weights of the rank's own stage, and the others are on the meta device.
+    The steps run `model` itself, so whatever the loop does to it takes effect. With several stages the model is cut
+    when the first data arrive. It then holds the weights of the rank's own stage; the rest are on the meta device.
 
     Args:
         optimizer: a torch optimiser on the model's parameters; `step` steps it.
@@ -93,10 +93,10 @@ class Pipeline:
 
     Attributes:
         rank: this process's number in the job.
-        stage: its position in its pipeline.
+        stage: this process's position in its pipeline.
         pipeline: the number of that pipeline.
         num_pipelines: how many pipelines the job has.
-        metrics: the loss and the loss function's further values, of the last `step` or `evaluate`. With
+        metrics: the loss and the loss function's further values, from the last `step` or `evaluate`. With
             `compute_metrics` or named data sets, `evaluate` adds all its values under their `eval_` names.
 
     Raises:
@@ -195,7 +195,7 @@ class Pipeline:
         """Return this pipeline's batches of a data set. Each iteration is one epoch, in a new order.
 
         All stages of a pipeline get the same batches. Under partial reduce, fast pipelines get more than slow ones, and
-        the length is their mean. A `break` drops the rest of the epoch; no batch comes after `max_steps` steps.
+        the length is the pipelines' mean. A `break` drops the rest of the epoch; no batch follows `max_steps` steps.
         A DataLoader, or a `sampler`, is as in `fit`; the main rank draws each pass when it begins.
 
         Raises:
@@ -248,7 +248,7 @@ class Pipeline:
             return self.metrics["loss"]
 
     def _global_batch(self, parts: list[tuple[Any, int]]) -> int:
-        """Return the samples of a full step on all pipelines, given this one's micro-batches and their sizes."""
+        """Return the samples of a full step on all pipelines, given this pipeline's micro-batches and their sizes."""
         if self._passes.has_own_batches and not self._job.settings.batch_sizes:
             return sum(size for _, size in parts) * self.num_pipelines
         return self._job.batch.global_size
@@ -265,14 +265,14 @@ class Pipeline:
 
     @property
     def epoch(self) -> int:
-        """The number of passes that have ended, including those before a checkpoint that was loaded."""
+        """The number of passes that have ended, including the passes before a checkpoint that was loaded."""
         return self._passes.epoch
 
     @property
     def progress(self) -> float:
         """How much of the run the job has done, from 0 to 1; without `epochs` or `max_steps`, of the current pass.
 
-        It follows the position in the data, so fast and slow pipelines agree on it.
+        The value follows the position in the data, so fast and slow pipelines agree on it.
 
         Raises:
             UserError: the batches are your own, and `max_steps` was not given.
@@ -287,10 +287,10 @@ class Pipeline:
     def generate(self, *args: Any, **kwargs: Any) -> Any:
         """Return the result of the model's `generate` in evaluation mode, on all ranks of this pipeline.
 
-        They all call it with the same arguments, at any point of the loop. Other pipelines need not call it.
+        These ranks all call it with the same arguments, at any point of the loop. Other pipelines need not call it.
 
         Raises:
-            UserError: another rank of the pipeline does not, or a model on the meta device cannot be cut on the prompt.
+            UserError: a rank of the pipeline does not call it, or a meta-device model cannot be cut on the prompt.
         """
         job = self._job
         with job.call():
@@ -320,7 +320,7 @@ class Pipeline:
 
         Args:
             outputs: whether to return the logits and labels too, as `compute_metrics` would get them.
-            ignore_keys: of the model's result, in place of its `config.keys_to_ignore_at_inference`.
+            ignore_keys: keys of the model's result to leave out, in place of its `config.keys_to_ignore_at_inference`.
             function: (model, batch) -> what to return as the logits. It runs on the whole batch, in place of the loss.
         """
         with self._job.call():
@@ -339,15 +339,15 @@ class Pipeline:
             )
             return BatchOutput(None if self._inputs.predicts_only else loss, logits, labels)
 
-    # --- between two steps under all-reduce, else between two passes
+    # --- called between two steps under all-reduce, else between two passes
 
     def evaluate(self, data: Any, *, collate: Collate | None = None) -> float:
         """Return the mean loss over a whole data set in eval mode, the same on all ranks; see also `metrics`.
 
-        Of a dict of named data sets it evaluates each, and returns the loss of the first.
+        Given a dict of named data sets, it evaluates each set, and returns the loss of the first.
 
         Raises:
-            UserError: it is called inside a pass of an elastic job, or the data have no labels.
+            UserError: the call is inside a pass of an elastic job, or the data have no labels.
         """
         with self._job.call():
             sets = self._inputs.named_sets(data) or {"": data}
@@ -364,10 +364,10 @@ class Pipeline:
             return self.metrics["loss"]
 
     def predict(self, data: Any, *, collate: Collate | None = None) -> PredictionOutput:
-        """Return the model's outputs for a whole data set, in its order and on all ranks. It need not have labels.
+        """Return the model's outputs for a whole data set, in its order and on all ranks. The data need no labels.
 
         Raises:
-            UserError: it is called inside a pass of an elastic job.
+            UserError: the call is inside a pass of an elastic job.
         """
         with self._job.call():
             evaluated = self._evaluate(data, collate, "predict")
@@ -385,7 +385,7 @@ class Pipeline:
         """Add a checkpoint of the weights, the optimiser, the counters and `scheduler` to a directory of all hosts.
 
         Raises:
-            UserError: it is inside an elastic pass, the directory has another run's checkpoints, or writing fails.
+            UserError: an elastic pass is under way, the directory has another run's checkpoints, or writing fails.
         """
         with self._job.call():
             self._passes.make_way_for("save")
@@ -395,10 +395,10 @@ class Pipeline:
                 self._job.peers.warn_unless_shared(os.path.expanduser(directory), option="the checkpoint directory")
 
     def load(self, directory: str | os.PathLike[str], *, scheduler: LRScheduler | None = None) -> None:
-        """Continue from the newest checkpoint in a directory, on any layout. `epoch` and `steps` say where that is.
+        """Continue from the newest checkpoint in a directory, on any layout. `epoch` and `steps` give its position.
 
         Raises:
-            UserError: it is called inside a pass, or there is no checkpoint of this model and optimiser.
+            UserError: the call is inside a pass, or there is no checkpoint of this model and optimiser.
         """
         with self._job.call():
             self._passes.make_way_for("load")
@@ -406,10 +406,10 @@ class Pipeline:
             self._passes.follow_checkpoint(resume)
 
     def load_weights(self, path: str | os.PathLike[str]) -> None:
-        """Read the weights of an `export` into the model, each rank those of its stage. The optimiser stays as it is.
+        """Read the weights of an `export` into the model; each rank reads its own stage. The optimiser is unchanged.
 
         Raises:
-            UserError: it is called inside a pass or before the model has weights, or the export is of another model.
+            UserError: the call is inside a pass or before the model has weights, or the export is of another model.
         """
         with self._job.call():
             self._passes.make_way_for("load_weights")
@@ -418,10 +418,10 @@ class Pipeline:
     def export(self, path: str | os.PathLike[str], *, processing_class: Any = None, merge: bool = False) -> None:
         """Write the weights as `Result.export` does, once, on the chief's host; all ranks or only one may call it.
 
-        A `processing_class` replaces that of the constructor from now on.
+        A `processing_class` replaces the constructor's from now on.
 
         Raises:
-            UserError: it is called inside a pass of an elastic job, or as `Result.export`.
+            UserError: the call is inside a pass of an elastic job, or as `Result.export`.
         """
         with self._job.call():
             self._passes.make_way_for("export")
@@ -432,7 +432,7 @@ class Pipeline:
     def close(self) -> None:
         """Wait for the other ranks and leave the job. The end of the script, or of a `with` block, does this, too."""
         self._until_closed.close()
-        if self._job.world.has_lost_groups:  # through a name that the script had imported earlier
+        if self._job.world.has_lost_groups:  # the script destroyed the groups via a function imported earlier
             self._job.has_failed = True
         if self._job.is_running:
             with self._job.call():

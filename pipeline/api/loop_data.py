@@ -29,8 +29,8 @@ class LoopData:
     """A user's data set, with the `collate` that was given for it, and its readers.
 
     Attributes:
-        options: of its loader processes. Unless they are persistent, each pass starts its own, which see what the loop
-            has changed in the data set.
+        options: the options of the data set's loader processes. Unless the processes are persistent, each pass starts
+            new ones, which see what the loop has changed in the data set.
     """
 
     data: Any
@@ -38,10 +38,10 @@ class LoopData:
     source: BatchSource
     split: Split
     options: LoaderOptions
-    kept_feeds: dict[int, MicrobatchFeed] = field(default_factory=dict)  # by their number of processes
+    kept_feeds: dict[int, MicrobatchFeed] = field(default_factory=dict)  # number of loader processes -> persistent feed
 
     def is_for(self, data: Any, collate: Any) -> bool:
-        """Return whether it reads this data set, which must not have changed its length."""
+        """Return whether this object reads the given data set, whose length must not have changed."""
         return data is self.data and collate is self.collate and len(self.source) == self.split.size
 
     def read(self, assignment: SegmentBatches, layout: BatchFormat, world: World) -> Iterator[tuple[Any, int]]:
@@ -97,8 +97,8 @@ class Collated(NamedTuple):
     """What is known of a batch from `Pipeline.batches`, which the user may change before the step.
 
     Attributes:
-        has_rows: whether it had a row or a list entry per sample, unlike packed sequences and graphs, and no number
-            that depends on all samples, such as a total to divide by.
+        has_rows: whether the batch had a row or a list entry per sample, unlike packed sequences and graphs, and no
+            number that depends on all samples, such as a total to divide by.
     """
 
     samples: int

@@ -1,4 +1,4 @@
-"""What `heturun.Pipeline` makes of the data sets and batches that it is given. The first of them start the job."""
+"""How `heturun.Pipeline` opens the data sets and splits the batches that it is given. The first data start the job."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ from pipeline.train.run import loader_options
 
 logger = get_logger(__name__, rank_zero_only=True)
 
-_WITH_NEW_DATA = {  # by the method of `Pipeline`
+_WITH_NEW_DATA = {  # keyed by the name of the `Pipeline` method
     "batches": JobCall.BATCHES_OF_NEW_DATA,
     "evaluate": JobCall.EVALUATE_NEW_DATA,
     "predict": JobCall.PREDICT_NEW_DATA,
@@ -49,7 +49,7 @@ class LoopInputs:
     """Opens data sets and splits batches. The keywords are the arguments of `Pipeline`.
 
     Args:
-        has_workers: whether the user has given their number, which then overrides a DataLoader's.
+        has_workers: whether the user has given the number of loader processes, which then overrides a DataLoader's.
 
     Attributes:
         predicts_only: whether the model was cut on a batch without labels.
@@ -77,20 +77,20 @@ class LoopInputs:
         self._processing_class = job.files.processing_class
         self._example = example
         self._conditions = trial_conditions(job.settings, job.world)
-        self._data: dict[str, LoopData] = {}  # the latest for each purpose
+        self._data: dict[str, LoopData] = {}  # the latest data set for each purpose
         self._has_workers = has_workers
         self._has_warned_unsplit = False
-        self._named_options: set[str] = set()  # the ignored ones of DataLoaders
+        self._named_options: set[str] = set()  # ignored DataLoader options that a warning has named
 
     def named_sets(self, data: Any) -> dict[str, Any]:
-        """Return name -> data set, of what `Pipeline.evaluate` is given."""
+        """Return name -> data set for the argument of `Pipeline.evaluate`."""
         if "batches" not in self._data:
             return named_sets(data, None)
         train = self._data["batches"]
         return named_sets(data, train.data, train.options)
 
     def open_for_training(self, loaded: Loaded, collate: Collate | None) -> LoopData:
-        """Like `open`; the DataLoader may be another one over a data set that is open already."""
+        """Like `open`, but the DataLoader may be a new loader over a data set that is open already."""
         collate = loaded.collate or collate or self._collate
         self._name_ignored_options(loaded.loader, collate, "batches")
         options = self._options().following(loaded.loader)
@@ -98,7 +98,7 @@ class LoopInputs:
         return replace(loop_data, options=options.for_data(loaded.data, seed=self._job.settings.seed, split=TRAIN))
 
     def open(self, data: Any, collate: Collate | None, action: str, name: str = "") -> LoopData:
-        """Return the readers of a data set. A new one is compared between the ranks, and the first starts the job."""
+        """Return the readers of a data set. A new data set is compared between the ranks; the first starts the job."""
         collate = collate or self._collate
         self._name_ignored_options(data, collate, action)
         return self._open(data, collate, action, name, self._options())
@@ -203,7 +203,7 @@ class LoopInputs:
         )
 
     def start_on_batch(self, batch: Any) -> None:
-        """Start on a batch of the user's own."""
+        """Start the job on a batch of the user's own."""
         parts, sizes = zip(*split_batch(batch, self._job.settings.num_microbatches, min_samples=2), strict=True)
         self._job.prepare_for_trials()
         prepared = prepare_own_batches(
@@ -217,7 +217,7 @@ class LoopInputs:
         self._start(replace(prepared, own_batch_size=sum(sizes)))
 
     def start_for_prediction(self, batch: Any) -> bool:
-        """Start on `example`, or else without a loss, if this first batch has no labels; return whether that is so."""
+        """If this first batch has no labels, start the job on `example`, or else without a loss, and return True."""
         batch = as_batch(batch, None)
         self._job.prepare_for_trials()
         stand_in = loss_without_labels(self._job.model, self._loss, batch, self._conditions)
@@ -232,7 +232,7 @@ class LoopInputs:
         return True
 
     def start_on_prompt(self, args: Sequence[Any], kwargs: dict[str, Any]) -> None:
-        """Start on `example`, or else on the arguments of `generate`."""
+        """Start the job on `example`, or else on the arguments of `generate`."""
         example = self._example
         if example is None:
             example = labelled_prompt(self._job.model, self._loss, args, kwargs)

@@ -25,10 +25,10 @@ class _Pass:
     """The pass over a data set that has begun.
 
     Attributes:
-        steps_before: the job's steps when it began.
-        done, after_step: the job's steps in it that `progress` counts, now and once the batch at hand is trained.
+        steps_before: the job's steps when the pass began.
+        done, after_step: the pass's steps that `progress` counts, now and once the current batch is trained.
         is_left: whether the user's loop has been left before its end.
-        batch: what is known of the batch at hand.
+        batch: what is known of the current batch.
     """
 
     plan: PassPlan
@@ -40,12 +40,12 @@ class _Pass:
 
 
 class Batches:
-    """What `Pipeline.batches` returns. Each iteration is one pass, and the length is the steps of the next one."""
+    """What `Pipeline.batches` returns. Each iteration is one pass, and the length is the steps of the next pass."""
 
     def __init__(self, iterate: Callable[[], Iterator[Any]], steps: Callable[[], int]) -> None:
         self._iterate = iterate
         self._steps = steps
-        self._begun: Iterator[Any] | None = None  # by `next`
+        self._begun: Iterator[Any] | None = None  # the iterator that next() has started
 
     def __iter__(self) -> Iterator[Any]:
         begun = self._begun
@@ -62,7 +62,7 @@ class Batches:
 
 
 class Passes:
-    """Begins and ends the passes of one job. The user's loop may leave one at any time, or step on its own batches.
+    """Begins and ends the passes of one job. The user's loop may leave a pass at any time, or step on its own batches.
 
     Args:
         has_epochs: whether the user has given the number of passes.
@@ -76,8 +76,8 @@ class Passes:
         self._job = job
         self._has_epochs = has_epochs
         self._pass: _Pass | None = None
-        self._stored_order: tuple[int, str | None] = (0, None)  # of the epoch that a loaded checkpoint is in
-        self._stream_start: EpochStart | None = None  # of that epoch
+        self._stored_order: tuple[int, str | None] = (0, None)  # a loaded checkpoint's epoch, and its order of samples
+        self._stream_start: EpochStart | None = None  # where the stream began that epoch
         self._is_just_loaded = False
         self._has_passes = False
 
@@ -145,7 +145,7 @@ class Passes:
                 yield batch
                 self._job.data_passes.end_batch()
         finally:
-            current.is_left = True  # the next call ends the pass: an exception may be on its way, and must not wait
+            current.is_left = True  # the next call ends the pass: an exception may be propagating, and must not wait
 
     def end(self) -> None:
         """End the pass that has begun, if any, without its remaining batches."""
@@ -179,7 +179,7 @@ class Passes:
     # --- a step
 
     def before_step(self) -> None:
-        """Note whether the step is in a pass; raise `UserError` if it is not, and has to be."""
+        """Note whether the step is in a pass; raise `UserError` if it is outside a pass, and must be inside one."""
         if self._pass is None or self._pass.is_left:
             if self._job.peers.is_elastic:
                 raise UserError(
@@ -191,15 +191,15 @@ class Passes:
 
     @property
     def batch(self) -> Collated | None:
-        """What is known of the batch at hand; None for one of the user's own."""
+        """What is known of the current batch; None for a batch of the user's own."""
         return None if self._pass is None else self._pass.batch
 
     def after_step(self) -> None:
-        """Count the batch at hand as trained."""
+        """Count the current batch as trained."""
         if self._pass is not None:
             self._pass.done = max(self._pass.done, self._pass.after_step)
 
-    # --- how far they have come
+    # --- progress
 
     @property
     def epoch(self) -> int:

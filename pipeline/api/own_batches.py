@@ -1,7 +1,7 @@
 """Warnings about the batches that a loop brings to `heturun.Pipeline` from a loader of its own.
 
-Only the first stage's batch is trained, so a loader that divides the data by rank loses the other stages' shares. Their
-batches also differ under unseeded augmentation or shuffling, which is harmless. So a warning needs a second sign:
+Only the first stage's batch is trained, so a loader that divides the data by rank loses the other stages' shares. The
+stages' batches also differ under unseeded augmentation or shuffling, which is harmless. So a warning needs two signs:
 
     who has read the number of ranks    the stages' batches
     a data set or a sampler             have no tensor in common that changes from step to step, as labels do
@@ -23,7 +23,7 @@ from pipeline.models.replay.rows import Rows
 from pipeline.stepped.job import SteppedJob
 from pipeline.unchanged.accelerate_state import may_have_prepared_loader
 
-CHECKED_STEPS = 3  # the first of a run; each check makes the host wait for the device, and for all ranks
+CHECKED_STEPS = 3  # a run's first steps are checked; each check makes the host wait for the device, and for all ranks
 _BY_PIPELINE = (
     "if it divides the data by rank, only the first stage's share is trained; divide them by pipe.pipeline and "
     "pipe.num_pipelines, or use pipe.batches"
@@ -39,14 +39,14 @@ class _Batches(NamedTuple):
     """
 
     pipelines_by_checksum: Annotated[dict[str, int], Fold.SUM]
-    size_by_pipeline: Annotated[dict[int, int], Fold.SUM]  # of those whose number of samples is clear
+    size_by_pipeline: Annotated[dict[int, int], Fold.SUM]  # only pipelines whose number of samples is clear
     common: Annotated[dict[str, str | None], Fold.SAME]
     read_by_data: Annotated[str | None, Fold.FIRST]
     read_at_all: Annotated[str | None, Fold.FIRST]
 
 
 class OwnBatchCheck:
-    """Compares the first such batches between the pipelines, between the stages, and with --batch-size.
+    """Compares a loop's first own batches between the pipelines, between the stages, and with --batch-size.
 
     Args:
         has_batch_size: whether the user has given the pipelines' batch sizes.
@@ -62,7 +62,7 @@ class OwnBatchCheck:
             rank_reads.watch_loaders()
 
     def check(self, batch: Any) -> None:
-        """Look at the batch of a step on which all ranks have agreed; all call it."""
+        """Check the batch of a step on which all ranks have agreed. All ranks call this."""
         if len(self._checked) == CHECKED_STEPS:
             self._check_later_epoch()
             return
@@ -74,7 +74,7 @@ class OwnBatchCheck:
                 "shard it by pipe.pipeline and pipe.num_pipelines, which Accelerate's prepare has not done, or "
                 "use pipe.batches"
             )
-        if self._has_batch_size and len(self._checked) == 1:  # a later one may be the short last batch of an epoch
+        if self._has_batch_size and len(self._checked) == 1:  # a later batch may be the short last batch of an epoch
             self._compare_sizes(batches.size_by_pipeline)
         if not self._is_division_judged and _seems_divided_by_rank(self._checked):
             self._is_division_judged = True
@@ -84,7 +84,7 @@ class OwnBatchCheck:
             )
 
     def _check_later_epoch(self) -> None:
-        """Warn of data that ask the process group, which the first epoch's loader has not found yet."""
+        """Warn if the data query the process group's size, which the first epoch's loader has not done yet."""
         if self._is_division_judged or self._checked[-1].read_by_data is not None:
             return
         if rank_reads.size_read_by_data() == rank_reads.GROUP_SIZE:
@@ -134,8 +134,8 @@ def _tells_samples_apart(tensor: Tensor) -> bool:
 
 
 def _seems_divided_by_rank(steps: list[_Batches]) -> bool:
-    """Whether the steps so far show what the table above describes, in any pipeline."""
-    checksums: dict[str, dict[str, set[str | None]]] = {}  # by pipeline and tensor
+    """Whether, in any pipeline, the steps so far show what the table in the module docstring describes."""
+    checksums: dict[str, dict[str, set[str | None]]] = {}  # pipeline -> tensor -> checksums
     for step in steps:
         for key, checksum in step.common.items():
             pipeline, tensor = key.split("/")

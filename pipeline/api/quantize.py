@@ -19,7 +19,7 @@ def quantize(model: Model, config: Any = None) -> Model:
     after another as it reads them. Returns `model`, which is changed in place.
 
     Args:
-        config: a `BitsAndBytesConfig`; by default that in the model's config, for weights that are stored quantised.
+        config: a `BitsAndBytesConfig`; by default the model's `quantization_config`, for weights stored quantised.
 
     Raises:
         UserError: the model or the config is of another kind, or bitsandbytes is not installed.

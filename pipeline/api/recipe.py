@@ -1,4 +1,4 @@
-"""`heturun.run_recipe`: the frame of a training script whose model and data are chosen by flags."""
+"""`heturun.run_recipe`: the skeleton of a training script whose model and data are chosen by flags."""
 
 from __future__ import annotations
 
@@ -53,10 +53,10 @@ def run_recipe(
 
     Args:
         load_data: calls its second argument with the further keywords of `datasets.load`.
-        directory: where device_list.py is.
+        directory: the directory of device_list.py.
 
     Raises:
-        SystemExit: after one line and with status 2 for a usage error, with status 1 for any other.
+        SystemExit: after one line and with status 2 for a usage error, with status 1 for any other error.
     """
     with report_failures():
         world = join_world(settings.placement, timeout_s=deadline(settings), directory=directory)
@@ -71,7 +71,7 @@ def run_recipe(
             max_depth = max(world.placement.depths)
             if not world.placement.is_rectangle and not settings.emulates_profile:  # all pipelines need the same blocks
                 decisions = decisions.add(emulate_blocks=settings.emulate_blocks or max_depth)
-            if settings.has_preset_batch_to_cut:  # the emulated times are those of a micro-batch
+            if settings.has_preset_batch_to_cut:  # the emulated times are per micro-batch
                 accumulating = with_global_batch(decisions, pipelines=world.num_pipelines).settings
                 decisions = decisions.add(microbatches=preset_counts(accumulating, workers=max_depth)[0])
             task = make_emulated(decisions.settings, stages=max_depth, pipelines=world.num_pipelines)
@@ -120,7 +120,7 @@ def run_recipe(
 
 
 def _without_presets_validation(decisions: Decisions, log: Callable[[str], None]) -> Decisions:
-    """Drop the options that need validations, if only the preset has set them. A typed one is refused later."""
+    """Drop the options that need validations, if only the preset has set them. A typed option is refused later."""
     settings = decisions.settings
     defaults: dict[str, Any] = {}
     for name in (*settings.validation_options, "early_stopping_threshold"):
@@ -142,7 +142,7 @@ def _why_no_fast_decode(settings: Settings, splits: datasets.Splits, world: Worl
 
 
 class _KeepWeights(RunHooks):
-    """Has a run on real data export into --out, if it would otherwise save its weights nowhere."""
+    """Makes a run on real data export into --out, if the run would otherwise save its weights nowhere."""
 
     @override
     def after_load(self, worker: FitLoop) -> None:
@@ -158,7 +158,7 @@ def recipe_task(settings: Settings, splits: datasets.Splits, criterion: Criterio
     An `nn.Module` that is more than a sequence of its children is cut as by `heturun.cut`.
 
     Args:
-        model_options: for the model's factory function.
+        model_options: keywords for the model's factory function.
 
     Raises:
         UserError: the model or the loss cannot be loaded, or do not fit the data.

@@ -1,7 +1,7 @@
 """The tasks of the scripts for `--model` with an ordinary `nn.Module`, and for `--loss FILE.py:NAME`.
 
-A loss is a function (model, (input, label)) -> mean. A cut model runs it as it is. Blocks have no whole model, so their
-last stage passes it a stand-in that returns the outputs which the pipeline has computed.
+A loss is a function (model, (input, label)) -> mean. A cut model runs the loss unchanged. Blocks have no whole model,
+so their last stage passes the loss a stand-in that returns the outputs which the pipeline has computed.
 """
 
 from __future__ import annotations
@@ -120,7 +120,7 @@ def _criterion_loss(criterion: Criterion, model: Callable[..., Any], batch: Any)
 
 
 def _stacked(samples: Samples) -> Tensors:
-    """Return the first two samples as a batch. A data set of one sample gives it twice."""
+    """Return the first two samples as a batch. If the data set has one sample, the batch holds it twice."""
     return tuple(torch.stack(column) for column in zip(*readable_samples(samples, 2), strict=True))
 
 
@@ -138,7 +138,7 @@ class _Joined:
     first: Samples
     second: Samples
     size: int
-    read_with_inputs = True  # as targets, they hold the inputs
+    read_with_inputs = True  # when used as targets, these columns hold the inputs
 
     def __len__(self) -> int:
         return self.size
@@ -152,7 +152,7 @@ class _Joined:
 
 @dataclass(frozen=True, eq=False)
 class _Weights:
-    """The weight of each sample: its labels that `criterion` counts, or 1."""
+    """The weight of each sample: the number of its labels that `criterion` counts, or 1."""
 
     targets: Samples
     size: int
@@ -186,7 +186,7 @@ class _Computed:
         self._inputs = inputs
         self._outputs = outputs
         self._called = False
-        # A change in place increases a tensor's version. Inference tensors have none.
+        # A change in place increases a tensor's version. Inference tensors have no version.
         self._versions = [tensor._version for tensor in inputs if not tensor.is_inference()]
 
     def __call__(self, *inputs: Any, **keywords: Any) -> Tensor | Tensors:
@@ -209,7 +209,7 @@ def _only_the_outputs(what: str) -> str:
 
 
 class _LossOfBlocks(WeightedMean):
-    """The criterion of --loss for blocks. targets: the `labels` columns of the label, then the inputs."""
+    """The criterion of --loss for blocks. Its targets are the label's `labels` columns, followed by the inputs."""
 
     def __init__(self, loss: Loss, metrics: Sequence[str], *, labels: int) -> None:
         super().__init__(metrics, uneven=False)

@@ -56,7 +56,7 @@ def make_task(
 
     Args:
         loader: the DataLoader that `data` come from.
-        has_workers: whether the user has given their number, which then overrides a DataLoader's.
+        has_workers: whether the user has given the number of loader processes, which then overrides a DataLoader's.
 
     Raises:
         UserError: the model cannot be cut, or does not fit the data.
@@ -127,7 +127,7 @@ def make_task(
 
 
 def _called(name: str) -> str:
-    """Return what messages call the validation set of this name."""
+    """Return how messages refer to the validation set of this name."""
     return f"val[{name!r}]" if name else "val"
 
 

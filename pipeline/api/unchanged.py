@@ -2,7 +2,7 @@
 
 No library is imported here, since the program may set variables such as HF_HOME before it imports them itself.
 
-`Trainer.__new__` picks the adapted class, which covers subclasses and any way of importing them. The hooks are
+`Trainer.__new__` picks the adapted class, which covers subclasses and any way of importing Trainer. The hooks are
 installed by an entry module, `heturun/trainer.py`, since a `sitecustomize` would reach every child process.
 """
 
@@ -33,7 +33,7 @@ _REMEDY = (
     "it adapts transformers' Trainer and its subclasses; for a loop of your own, use --split or heturun.Pipeline, or "
     "--ddp if it runs under torchrun"
 )
-_DIVIDERS = {  # they reject a RANK beyond WORLD_SIZE, which counts the pipelines
+_DIVIDERS = {  # these functions reject a RANK beyond WORLD_SIZE, which counts the pipelines
     ("torch.utils.data.distributed", "__init__"): "DistributedSampler",
     ("datasets.arrow_dataset", "shard"): "shard or split_dataset_by_node",
 }
@@ -41,10 +41,10 @@ _DIVIDERS = {  # they reject a RANK beyond WORLD_SIZE, which counts the pipeline
 
 @contextmanager
 def adapting_trainers(name: str, arguments: Sequence[str], follower: Follower) -> Iterator[None]:
-    """Adapt this process for good, and run the program `name` in the body.
+    """Adapt this process permanently. The body of the `with` block runs the program `name`.
 
     Raises:
-        UserError: neither the program nor a child of it builds a Trainer, or it trains in another way.
+        UserError: neither the program nor a child of it builds a Trainer, or the program trains in another way.
     """
     mark_trainer_program()
     prepare_trainer_program()
@@ -90,7 +90,7 @@ def _adapt_every_trainer(follower: Follower, module: Any) -> None:
     def create(kind: type, /, *_: Any, **__: Any) -> Any:
         from pipeline.hf_trainer.trainer import adapt_trainer
 
-        # The callbacks for wandb and DVCLive build one on the main rank alone, only to save the model.
+        # The callbacks for wandb and DVCLive build a Trainer on the main rank alone, only to save the model.
         calling_module = str(sys._getframe(1).f_globals.get("__name__"))
         if kind is stock and calling_module.startswith("transformers.integrations."):
             return object.__new__(stock)
@@ -106,7 +106,7 @@ def _adapt_every_trainer(follower: Follower, module: Any) -> None:
     def initialise(self: Any, *more: Any, **named: Any) -> None:
         from pipeline.hf_trainer.trainer import Trainer, has_joined
 
-        if type(self) is stock or has_joined(self):  # it is not adapted, or heturun's constructor is the caller
+        if type(self) is stock or has_joined(self):  # the object is not adapted, or heturun's constructor is the caller
             initialise_stock(self, *more, **named)
         else:  # a subclass calls Trainer.__init__ by name
             Trainer.__init__(self, *more, **named)

@@ -2,10 +2,10 @@
 
     training thread   make the temporary directory (collective) ── copy the state ── train on
     writer thread                                                    write the tensors, then stage-N.json
-    that of stage 0                                                  ... wait for all stages ── manifest ── publish
+    stage 0's writer                                                 ... wait for all stages ── manifest ── publish
 
-The writer threads use no communicator and no GPU: a stage says that it has finished by removing its file
-stage-N.writing, which works even on a full disk. The training thread waits for the disk only as long as `disk.py` says.
+The writer threads use no communicator and no GPU: a stage signals that it has finished by removing its file
+stage-N.writing, which works even on a full disk. `disk.py` limits how long the training thread waits for the disk.
 """
 
 from __future__ import annotations
@@ -38,8 +38,8 @@ from pipeline.core.io.atomic_write import describe_write_error
 from pipeline.errors import UserError, first_line
 
 POLL_S = 0.05
-REPLICAS_S = 10.0  # for the other pipelines' own checkpoints, which began earlier and are smaller
-MEMORY_SHARE = 0.5  # of the host's free memory that the copies may take
+REPLICAS_S = 10.0  # longest wait for the other pipelines' own checkpoints, which began earlier and are smaller
+MEMORY_SHARE = 0.5  # share of the host's free memory that the copies may take
 
 
 class StagingBuffers:
@@ -69,11 +69,11 @@ class StagingBuffers:
 
 
 def has_memory_for(needed_bytes: int, *, workers: int) -> bool:
-    """Return whether each of this host's `workers` processes could allocate as much, if they are all like this one."""
+    """Return whether each of this host's `workers` processes, if all are like this one, could allocate these bytes."""
     if not needed_bytes:
         return True
     available_bytes = available_memory()
-    # Slurm may enforce its limit without a cgroup; only `host_memory` knows that one.
+    # Slurm may enforce its limit without a cgroup; only `host_memory` knows that limit.
     limit_bytes = host_memory()
     used_bytes = workers * psutil.Process().memory_info().rss
     free_bytes = min(available_bytes, limit_bytes - used_bytes)
@@ -97,7 +97,7 @@ class CheckpointRequest:
     finite: Collection[str] = ()
 
     def save(self) -> Path:
-        """Write it in this thread, as `dcp.save` does."""
+        """Write the checkpoint in this thread, as `dcp.save` does."""
         return dcp.save(
             self.directory,
             self.step,
@@ -117,10 +117,10 @@ class BackgroundWrite:
     """A checkpoint that a thread writes. Only the first stage learns the outcome.
 
     Attributes:
-        saved: the published checkpoint; None if there is none, also because this pipeline was declared lost meanwhile.
-        error: why it could not be written.
-        size_bytes: about what all stages write, in this write and the one that it waits for.
-        duration_s: until the checkpoint was published.
+        saved: the published checkpoint; None if there is none, as when this pipeline was declared lost meanwhile.
+        error: why the checkpoint could not be written.
+        size_bytes: the approximate bytes that all stages write, in this write and in the write that it waits for.
+        duration_s: the time until the checkpoint was published.
     """
 
     task: DiskTask
@@ -157,7 +157,7 @@ class BackgroundWrite:
 
         Args:
             after: a write that must finish before this one begins.
-            generation: that of this pipeline; the write is given up if it changes.
+            generation: this pipeline's generation; the write is abandoned if the generation changes.
             workers: the number of workers on this host.
 
         Raises:
@@ -184,7 +184,7 @@ class BackgroundWrite:
         return write
 
     def cancel(self) -> None:
-        """Keep the checkpoint from being published, unless that has begun."""
+        """Keep the checkpoint from being published, unless publishing has begun."""
         self._cancelled.set()
 
     def _run(self, tensors: Mapping[str, Tensor], values: Mapping[str, Any], after: BackgroundWrite | None) -> None:
@@ -198,7 +198,7 @@ class BackgroundWrite:
                 self.saved = self._commit(values)
                 self.duration_s = monotonic() - began
         except (OSError, TypeError, ValueError) as error:
-            if not self._cancelled.is_set() and not self._is_fenced():  # else others may have removed its files
+            if not self._cancelled.is_set() and not self._is_fenced():  # else the files may have been removed
                 self.error = UserError(f"checkpoint {request.directory}, step {request.step}: {first_line(error)}")
         except Exception as error:  # the training thread raises it
             self.error = error
@@ -236,7 +236,7 @@ class BackgroundWrite:
         if not self._until(stages_have_finished, self._timeout_s):
             raise UserError(f"another stage has not written its part within {self._timeout_s:g} s")
         sums = [_read_result(directory, stage) for stage in stages]
-        # A resume should find the per-replica checkpoints of this step, but can do without those of a stuck pipeline.
+        # A resume should find this step's per-replica checkpoints, but can do without a stuck pipeline's checkpoint.
         self._until(replicas_have_finished, REPLICAS_S)
         if self._cancelled.is_set() or self._is_fenced():
             return None
@@ -252,14 +252,14 @@ class BackgroundWrite:
 
     def _is_fenced(self) -> bool:
         """Return whether this pipeline has been declared lost since the copy, as far as this process knows."""
-        with suppress(UserError):  # another job holds the lock, which is an error and no fence
+        with suppress(UserError):  # another job holds the lock, which is an error and not a fence
             return self._stage == 0 and self._request.writer().generation != self._generation
         return False
 
     def _until(self, done: Callable[[], bool], within_s: float) -> bool:
         """Poll until `done()`; return False if time runs out first, or the write is cancelled or fenced."""
         deadline = monotonic() + within_s
-        while not self._cancelled.is_set():  # after that, asking for the writer would take the lock again
+        while not self._cancelled.is_set():  # after a cancel, asking for the writer would take the lock again
             if done():
                 return True
             if monotonic() > deadline or self._is_fenced():
@@ -277,7 +277,7 @@ def _result(directory: Path, stage: int) -> Path:
 
 
 def _read_result(directory: Path, stage: int) -> dict[str, list[int]]:
-    """Return the checksums of a stage's files, or raise its error; remove the file that held them."""
+    """Return the checksums of a stage's files, or raise the stage's error; remove the file that held them."""
     try:
         result = json.loads(_result(directory, stage).read_text(encoding="utf-8"))
         _result(directory, stage).unlink()

@@ -12,8 +12,8 @@ from typing import Protocol
 from pipeline.cluster.relay.protocol import HOST_SERVICE
 from pipeline.cluster.secure.pending_connections import hang_up
 
-FRAME_BYTES = 64 << 10  # all that a process holds of one direction of a stream
-MAX_STREAMS = 2048  # of one member; Gloo needs one for each pair of ranks in each group
+FRAME_BYTES = 64 << 10  # the most that a process buffers for one direction of a stream
+MAX_STREAMS = 2048  # limit per member; Gloo needs a stream for each pair of ranks in each group
 
 
 class StreamEnd(Protocol):
@@ -48,7 +48,7 @@ class LocalEnd:
 
 
 def start_thread(target: Callable[..., None], *arguments: object) -> threading.Thread:
-    """Start a thread for one connection; raises `OSError` at a container's limit, so that only this one fails."""
+    """Start a connection's thread; raises `OSError` at a container's limit, so that only this connection fails."""
     thread = threading.Thread(target=target, args=arguments, name="relay", daemon=True)
     try:
         thread.start()
@@ -69,7 +69,7 @@ def splice(one: StreamEnd, other: StreamEnd) -> None:
 
 def _copy(source: StreamEnd, target: StreamEnd) -> None:
     while data := source.receive_bytes(FRAME_BYTES):
-        # Read on if the target has gone: to close the source with unread data would discard what is on its way there.
+        # Keep reading if the target has gone: closing the source with unread data would discard data in flight to it.
         # The other direction tells the source to stop.
         with suppress(OSError):
             target.send_bytes(data)
@@ -78,14 +78,14 @@ def _copy(source: StreamEnd, target: StreamEnd) -> None:
 
 
 def last_attempt_of(service: int, attempt: int) -> float:
-    """Return the last attempt in which a stream may live. Hosts go on copying snapshots during a relaunch."""
+    """Return the last attempt in which a stream may live. Hosts keep copying snapshots during a relaunch."""
     if service == HOST_SERVICE:
         return inf
     return attempt
 
 
 class OpenStreams:
-    """The streams of one member. Whoever adds one still closes its sockets. Thread-safe."""
+    """The streams of one member. The caller that adds a stream must still close its sockets. Thread-safe."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -94,7 +94,7 @@ class OpenStreams:
         self._closed = False
 
     def add(self, *sockets: socket.socket, last_attempt: float = inf) -> None:
-        """Count the sockets of a stream until they are closed; raises `ConnectionError` if it may not be opened."""
+        """Count a stream until its sockets are closed; raises `ConnectionError` if the stream is not allowed."""
         with self._lock:
             for stream in list(self._last_attempts):
                 if all(sock.fileno() < 0 for sock in stream):

@@ -1,4 +1,4 @@
-"""A member's connections to the hub: its line, the streams that it opens, and those with which it answers calls."""
+"""A member's connections to the hub: its control line, the streams that it opens, and the streams that answer calls."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ HEARTBEAT_S = 1.0
 
 
 class Uplink:
-    """One membership, from admission until `close`. Thread-safe.
+    """A member's connections to the hub, from its admission until `close`. Thread-safe.
 
     Args:
-        address: where this host has reached the launcher, which may not know that address itself.
+        address: where this host has reached the launcher. The launcher may not know that address itself.
         connect_locally: returns a connection to a service of this host in an attempt, or raises `OSError`.
-        serve_launcher: answers the launcher's requests on a channel, until that ends.
+        serve_launcher: answers the launcher's requests on a channel, until the channel ends.
     """
 
     def __init__(
@@ -39,7 +39,7 @@ class Uplink:
         self._token = token
         self._connect_locally = connect_locally
         self._serve_launcher = serve_launcher
-        self._opening = threading.Semaphore(MAX_PENDING_CALLS // 2)  # a burst waits here, and is not refused there
+        self._opening = threading.Semaphore(MAX_PENDING_CALLS // 2)  # queues bursts that the hub would refuse
         self._answering = threading.Semaphore(MAX_STREAMS)
         self._closed = threading.Event()
         self.streams = OpenStreams()
