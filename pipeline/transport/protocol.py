@@ -26,7 +26,7 @@ CHANNELS: Mapping[str, str] = {
     "D": "report of damaged samples",
     "L": "targets",
 }
-NEIGHBOUR_CHANNELS = "AG"  # with interleaving, each lap round the workers has its own: A, G, A1, G1 ...
+NEIGHBOUR_CHANNELS = "AG"  # with interleaving, each lap round the workers has its own pair: A, G, A1, G1 ...
 HOST_CHANNELS = frozenset("NCDL")  # control flow and targets: in host memory at both ends, whatever the device
 DTYPES: tuple[torch.dtype, ...] = (
     torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.int64, torch.int32, torch.int16, torch.int8,

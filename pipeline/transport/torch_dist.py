@@ -1,6 +1,6 @@
 """Transport over torch.distributed's Gloo backend, for CPU tensors and for the headers of `nccl.py`.
 
-Every Gloo message costs a round of thread wake-ups, so a message with the previous one's layouts avoids extra ones:
+Every Gloo message costs a round of thread wake-ups, so a message with unchanged layouts takes as few as possible:
 
     small (<= 16 KiB)    header and tensors in one message
     large                one message per tensor, straight into a buffer of the last layout; no header
@@ -8,11 +8,11 @@ Every Gloo message costs a round of thread wake-ups, so a message with the previ
 A large message gets a separate header when its layouts change, when its micro-batch is not the next one, or when
 acknowledgements are due. Gloo cannot wait for either of two messages. So the receiver waits for the tensor, then checks
 whether the header, which was posted and sent first, has arrived and belongs to this message (Gloo does not order
-different tags, so it may be a later one). A message with new layouts sends one byte in place of the tensor to wake the
-receiver, then the layouts and the tensors.
+different tags, so it may be a later message's). A message with new layouts sends one byte in place of the tensor to
+wake the receiver, then the layouts and the tensors.
 
-Gloo reports a completed send only to a blocking wait. So headers acknowledge how many messages of each channel of their
-lap have been received, and the sender releases the buffers of those.
+Gloo reports a completed send only to a blocking wait. So headers acknowledge how many messages have been received on
+each channel of their lap (see `NEIGHBOUR_CHANNELS`), and the sender releases the buffers of those messages.
 """
 
 from __future__ import annotations
@@ -48,10 +48,10 @@ from pipeline.transport.protocol import (
 
 SMALL_BYTES = 16 << 10
 BRIEF_BYTES = 256 << 10  # up to this size, the next receive is posted only after the next send, which is more urgent
-ACKNOWLEDGE_EVERY = 4  # messages from a peer
+ACKNOWLEDGE_EVERY = 4  # an acknowledgement is due after this many messages from a peer
 HEAVY_BYTES = 2 << 20  # from this size, the next header acknowledges a message, so that its sender can free it
-MAX_PENDING = 1024  # unacknowledged sends per channel; beyond it a send waits for the oldest
-# micro-batch + 1, length of the encoded layouts or -1, sequence number, messages received per channel
+MAX_PENDING = 1024  # most unacknowledged sends per channel; beyond that, a send waits for the oldest
+# Header fields: micro-batch + 1, length of the encoded layouts or -1, sequence number, messages received per channel
 _HEADER = struct.Struct(f"<{3 + len(CHANNELS)}q")
 _ALIGNED = 64
 _EMPTY = bytes(8)
@@ -101,7 +101,8 @@ class _DistEnd:
         self.kind = channel[0]
         chunk = channel[1:]
         self.lane: _Lane = peer, chunk
-        self.acknowledged = [f"{kind}{chunk}" for kind in CHANNELS]  # the channels that this one's headers acknowledge
+        # the channels that this channel's headers acknowledge
+        self.acknowledged = [f"{kind}{chunk}" for kind in CHANNELS]
         self.tag = 3 * (1 + _NUMBER_OF[self.kind] + len(CHANNELS) * int(chunk or 0))
         self.layouts: tuple[Layout, ...] | None = None
         self.small = self.brief = True
@@ -213,7 +214,7 @@ class TorchTransport(BaseTransport):
         self._send_tensors(outbox, tensors, _TAG_TENSOR)
 
     def _send_described(self, outbox: _DistOutbox, microbatch: int, tensors: Tensors) -> None:
-        """Send a message with new layouts. Its bare header fits the receive that was posted for the old ones."""
+        """Send a message with new layouts. Its bare header fits the receive that was posted for the old layouts."""
         wake = not outbox.small
         tensors = tuple(dense(tensor) for tensor in tensors)
         layouts = tuple(layout_of(tensor) for tensor in tensors)
@@ -260,7 +261,8 @@ class TorchTransport(BaseTransport):
         while pending and (pending[0][0] <= outbox.taken or len(pending) > most):
             number, work, retained = pending.popleft()
             self._wait_sent(work, outbox, number)
-            if isinstance(retained, _Envelope) and retained.layouts is outbox.layouts:  # they may have changed since
+            # the layouts may have changed since the send
+            if isinstance(retained, _Envelope) and retained.layouts is outbox.layouts:
                 outbox.envelopes.append(retained)
 
     def _wait_sent(self, work: Any, outbox: _DistOutbox, number: int) -> None:
@@ -341,7 +343,7 @@ class TorchTransport(BaseTransport):
         return number - 1, description
 
     def _has_header(self, inbox: _DistInbox, microbatch: int) -> bool:
-        """Whether a header has arrived and belongs to the next message; a later one is left in place."""
+        """Whether a header has arrived and belongs to the next message; a later message's header is left in place."""
         if not inbox.envelope.arrived:
             return False
         if inbox.header is not None:
@@ -385,7 +387,7 @@ class TorchTransport(BaseTransport):
         try:
             self._wait(work)
         except RuntimeError as error:
-            # at most the deadline: on a busy machine this thread may learn of it a little later
+            # capped at the timeout: on a busy machine this thread may notice the timeout a little late
             waited_s = min(time.monotonic() - start, self._timeout_s)
             why = first_line(error)
             late = waited_s >= self._timeout_s

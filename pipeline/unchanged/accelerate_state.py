@@ -1,8 +1,8 @@
 """Keep Accelerate from starting a process group of its own in a worker. Does not import torch.
 
-`TrainingArguments` builds an `accelerate.PartialState`, which takes RANK and LOCAL_RANK for a request to start data
+`TrainingArguments` builds an `accelerate.PartialState`, which reads RANK and LOCAL_RANK as a request to start data
 parallelism over all workers. A script builds its arguments before it calls heturun, and may read those variables
-itself. So in a worker, and nowhere else, the state is made that of a single process which knows its rank.
+itself. So in a worker, and nowhere else, the state is changed to describe a single process that knows its rank.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ _RANK_VARIABLES = ("LOCAL_RANK", "WORLD_SIZE", "PMI_SIZE", "OMPI_COMM_WORLD_SIZE
 
 @dataclass
 class _PreparedLoaders:
-    """The loaders that Accelerate has prepared for a group of its own; it keeps no list that outlives an `Accelerator`.
+    """The loaders that Accelerate has prepared for a group of its own; Accelerate's lists end with each `Accelerator`.
 
     Attributes:
-        may_have_existed: whether there has been one, or an `Accelerator` before heturun was imported.
+        may_have_existed: whether there has been such a loader, or an `Accelerator` before heturun was imported.
     """
 
     alive: WeakSet[Any] = field(default_factory=WeakSet)
@@ -65,7 +65,7 @@ def has_own_group() -> bool:
 
 @cache
 def note_prepared_loaders() -> None:
-    """Begin to note them, if Accelerate may start a group of its own."""
+    """Start recording the loaders that Accelerate prepares, if it may start a group of its own."""
     if "MASTER_PORT" in os.environ or STARTED_FOR not in os.environ:
         when_imported("accelerate.data_loader", _note_loaders)
 
@@ -86,12 +86,12 @@ def _note_loaders(module: ModuleType) -> None:
 
 
 def may_have_prepared_loader() -> bool:
-    """Return whether the script's batches may come from such a loader, even if `has_prepared_loader` knows of none."""
+    """Return whether the script's batches may come from a prepared loader, even if `has_prepared_loader` finds none."""
     return _prepared.may_have_existed
 
 
 def has_prepared_loader() -> bool:
-    """Return whether an `Accelerator` has prepared a loader, which then counts on its group for shards and order."""
+    """Return whether an `Accelerator` has prepared a loader, which then relies on its group for shards and order."""
     note_prepared_loaders()
     return bool(_prepared.alive)
 
@@ -100,7 +100,7 @@ def take_over(*, keeps_group: bool = False) -> None:
     """End the process group that Accelerate has started, as it does under torchrun, before heturun starts its own.
 
     Args:
-        keeps_group: whether Accelerate has only found the group of an earlier job, which still needs it to close.
+        keeps_group: whether Accelerate has only adopted an earlier job's group, which that job needs in order to close.
     """
     module = sys.modules.get(STATE_MODULE)
     if module is None or not module.PartialState._shared_state:
@@ -143,7 +143,7 @@ def _adapt(module: ModuleType) -> None:
 
 @cache
 def _adapt_main_first(kind: type) -> None:
-    """Call this once there is a state; transformers imports Accelerate also where nothing uses it."""
+    """Patch the main-first contexts. Call only once a state exists: transformers imports Accelerate even if unused."""
     patches.SCRIPT_BARRIERS.set(
         kind,
         main_process_first=lambda state: main_first(state, local=False),

@@ -1,4 +1,4 @@
-"""Find the Python program that a command of a running program would start, directly or through a launcher.
+"""Find the Python program that a running program's subprocess command would start, directly or through a launcher.
 
 python3 -u sft.py --lr 1                                  python3 -u | sft.py --lr 1
 swift sft                                                 python3    | /venv/bin/swift sft
@@ -32,7 +32,8 @@ _FOLLOWED_LAUNCHERS = (
     *("accelerate launch", "accelerate-launch", "accelerate.commands.launch"),
 )
 _MODULE_SWITCHES = ("-m", "--module")
-_SWITCHES = ("standalone", "use_env", "cpu", "multi_gpu", "quiet")  # so that a module's name may follow one
+# options without a value, so a module's name may follow them
+_SWITCHES = ("standalone", "use_env", "cpu", "multi_gpu", "quiet")
 _AS_VARIABLES = {"mixed_precision": "ACCELERATE_MIXED_PRECISION", "cpu": "ACCELERATE_USE_CPU"}
 # The options that only say where and how the processes start.
 _OF_PROCESSES = re.compile(
@@ -47,10 +48,10 @@ class ChildCommand(NamedTuple):
     """A program for this process's own interpreter.
 
     Attributes:
-        python: the interpreter with its options, behind `env` and variables if the command sets any.
+        python: the interpreter with its options, preceded by `env` and variables if the command sets any.
         program: a script, or -m and a module, with their arguments.
-        launcher: the one whose words were removed.
-        dropped: those of its options that might have changed the training.
+        launcher: the launcher that was removed from the command, if any.
+        dropped: the launcher's options that were dropped although they might have changed the training.
     """
 
     python: list[str]
@@ -60,7 +61,7 @@ class ChildCommand(NamedTuple):
 
 
 def child_command(command: Sequence[str], environment: Mapping[str, str], directory: Path) -> ChildCommand | None:
-    """Return what a command with these variables and this working directory runs; None if it is anything else."""
+    """Return the program that a command runs with this environment and directory; None if it cannot be followed."""
     words = list(command)
     variables = []
     while words and (words[0] in ("env", "/usr/bin/env", "exec") or _ASSIGNMENT.fullmatch(words[0])):
@@ -76,7 +77,7 @@ def child_command(command: Sequence[str], environment: Mapping[str, str], direct
     if launcher not in _FOLLOWED_LAUNCHERS:
         return None
     arguments_start = len(launcher.split())
-    if launcher in words[1:]:  # as a module
+    if launcher in words[1:]:  # the launcher runs as a module
         arguments_start = words.index(launcher) + 1
     return _of_launcher(launcher, words[arguments_start:], variables)
 
@@ -95,7 +96,7 @@ def _of_python(
         return ChildCommand(_with_variables(variables, interpreter), [path, *words[1:]])
     start = program_start(words) or len(words)
     program = words[start:]
-    is_isolated = bool({"-I", "-E", "-S"} & set(words[1:start]))  # it might not find heturun
+    is_isolated = bool({"-I", "-E", "-S"} & set(words[1:start]))  # an isolated Python might not find heturun
     is_module = len(program) > 1 and program[0] == "-m"
     if is_isolated or not (is_module or (program and (directory / program[0]).is_file())):
         return None
@@ -142,6 +143,6 @@ def split_shell_line(line: str) -> tuple[list[str], str]:
     for end in reversed(ends):
         try:
             return shlex.split(line[:end]), line[end:]
-        except ValueError:  # that is inside quotes
+        except ValueError:  # `end` is inside quotes
             continue
     return [], line

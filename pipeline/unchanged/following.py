@@ -4,9 +4,9 @@
     python3 sft.py                           python3 -m ENTRY --followed 1:MARKER sft.py
     torchrun --nproc-per-node 2 sft.py       the same: heturun has started the workers already
 
-Nobody knows in advance whether a child will train, so every child in this interpreter runs behind the entry module. One
-that begins to train creates the directory MARKER, and with it those of its ancestors. They then pass signals on to it,
-and end with its status. Does not import torch.
+Nobody knows in advance whether a child will train, so every child in this interpreter runs through the entry module. A
+child that begins to train creates the directory MARKER, whose parents are the markers of its ancestors. The ancestors
+then forward signals to that child, and exit with its status. Does not import torch.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from pipeline.unchanged.child_command import ChildCommand, child_command, split_
 logger = get_logger(__name__)
 
 FOLLOWED = "--followed"
-_MARKERS = "heturun.followed."  # the prefix of their directory
+_MARKERS = "heturun.followed."  # prefix of the temporary directory that holds the markers
 
 
 class _Child(NamedTuple):
@@ -49,20 +49,20 @@ class _Child(NamedTuple):
 
 
 class Follower:
-    """Puts an entry module in front of the programs that this process starts, until it or one of them trains.
+    """Runs the programs that this process starts through an entry module, until this process or a child trains.
 
-    An entry module takes its words from `from_words`, runs its program inside `reporting` and `following`, and calls
-    `begin_training` when that program first does what the entry is for.
+    An entry module parses its arguments with `from_words`, runs its program inside `reporting` and `following`, and
+    calls `begin_training` when that program first trains.
 
     Attributes:
-        depth: how many processes of this rank have led to this one.
+        depth: the number of this process's ancestors within its rank.
     """
 
     def __init__(self, entry: str, depth: int = 0, marker: Path | None = None) -> None:
         self.depth = depth
         self._entry = entry
         self._marker = marker
-        self._directory = marker  # of the children's markers
+        self._directory = marker  # directory that holds the children's markers
         self._pid = os.getpid()
         self._has_begun = False
         self._children: list[_Child] = []
@@ -70,7 +70,7 @@ class Follower:
 
     @classmethod
     def from_words(cls, entry: str, words: Sequence[str]) -> tuple[Follower, Sequence[str]]:
-        """Return the follower of a process that `entry` has got these words in, and those of the program."""
+        """Parse the arguments of the entry module `entry`; return this process's follower and the program's argv."""
         if len(words) < 2 or words[0] != FOLLOWED:
             return cls(entry), words
         depth, _, marker = words[1].partition(":")
@@ -83,7 +83,7 @@ class Follower:
 
     @property
     def lineage(self) -> str:
-        """Tells this process from the others of its rank: "2/0" is the first child of the program's third."""
+        """This process's name within its rank: "2/0" is the first child of the program's third child."""
         return str(self._marker or "").rpartition(_MARKERS)[2].partition("/")[2]
 
     @property
@@ -92,14 +92,14 @@ class Follower:
 
     @property
     def has_trained(self) -> bool:
-        """Whether this process or one that it has started has begun to train."""
+        """Whether this process or one of its children has begun to train."""
         return self._has_begun or any(child.marker.exists() for child in self._children)
 
     def begin_training(self) -> None:
         """Follow no further commands, and tell the ancestors.
 
         Raises:
-            UserError: a child has trained; the ranks' meeting points serve one process each.
+            UserError: a child has trained already; each rank can take part in the rendezvous with one process only.
         """
         if self._has_begun:
             return
@@ -116,7 +116,7 @@ class Follower:
 
     @contextmanager
     def reporting(self) -> Iterator[None]:
-        """As `report_failures`, but the error of a child that has not trained is its parent's affair."""
+        """Like `report_failures`, but leave the error of a child that has not trained for its parent to handle."""
         try:
             yield
         except BaseException as error:
@@ -143,7 +143,7 @@ class Follower:
     def _exit_if_child_failed(self) -> None:
         for child in self._children:
             status = child.process.wait() if child.marker.exists() else 0
-            if status:  # it has reported the cause
+            if status:  # the child has reported the cause
                 raise SystemExit(status if status > 0 else 128 - status)
 
     # --- the ways to start a program
@@ -178,10 +178,10 @@ class Follower:
         def system(command: Any) -> Any:
             words, _ = _words(command, in_shell=True)
             if self.has_trained or child_command(words, os.environ, Path()) is None:
-                self._to_follow(words, None, None)  # it may refuse
+                self._to_follow(words, None, None)  # raises for a launcher that cannot be followed
                 return stock_system(command)
             status = subprocess.call(command, shell=True)
-            return status << 8 if status >= 0 else -status  # as `wait` encodes it
+            return status << 8 if status >= 0 else -status  # the status encoding of `os.wait`
 
         def replacement(path: Any, argv: Any, env: Any) -> tuple[Any, Any]:
             if isinstance(path, int) or os.getpid() != self._pid:
@@ -222,7 +222,7 @@ class Follower:
         """Return the program of a command, or None to leave it alone.
 
         Raises:
-            UserError: it is a launcher that cannot be followed.
+            UserError: the command is a launcher that cannot be followed.
         """
         if self._has_begun or "--version" in words:
             return None
@@ -230,7 +230,7 @@ class Follower:
         if env is not None:
             environment = {os.fsdecode(name): os.fsdecode(value) for name, value in env.items()}
         child = None
-        if environment.get("RANK") == os.environ.get("RANK"):  # else it could not reach the other ranks
+        if environment.get("RANK") == os.environ.get("RANK"):  # else the child could not reach the other ranks
             child = child_command(words, environment, Path(os.fsdecode(cwd or ".")))
         if self.has_trained:
             if child is not None:
@@ -255,13 +255,13 @@ class Follower:
         return self._directory / (str(ordinal) if os.getpid() == self._pid else f"{os.getpid()}.{ordinal}")
 
     def _replace_handlers(self, old: Any, new: Any) -> None:
-        if current_thread() is main_thread():  # no other may set handlers
+        if current_thread() is main_thread():  # only the main thread may set handlers
             for number in PREEMPTION_SIGNALS:
                 if signal.getsignal(number) == old:
                     signal.signal(number, new)
 
     def _pass_on(self, number: int, _: FrameType | None) -> None:
-        """Stay while a child saves on a signal, since the end of this process would be that of the rank."""
+        """Forward a signal to training children and stay alive while they save: this process's exit ends the rank."""
         training = [child.process for child in self._children if child.marker.exists()]
         running = [process for process in training if process.returncode is None and os.getpid() == self._pid]
         for process in running:
@@ -281,7 +281,7 @@ def _words(command: Any, *, in_shell: bool) -> tuple[list[str], str | None]:
 
 
 def _shell_line(words: Sequence[str], rest: str) -> str:
-    is_alone = not set(rest) & set(";&|\n")  # the shell need not stay, and so is not in the way of signals
+    is_alone = not set(rest) & set(";&|\n")  # `exec` may then replace the shell, which would intercept signals
     return f"{'exec ' if is_alone else ''}{shlex.join(words)}{rest}"
 
 

@@ -4,10 +4,10 @@ Samplers, losses and callbacks ask torch.distributed whether there is a group, a
 reduce over it. The group's ranks are stages, though, and it exists only from the first step on.
 
                       is_initialized    get_rank, get_world_size
-    in such a call    False             true, for a callback that counts on torchrun
+    in such a call    False             the real values, for a callback that relies on torchrun
     loader and loss   False             raise as in one process, as they do before the first step
 
-At other times the group is torch's default one, so that the script's barriers work. A stream finds a group of one rank
+At other times the group is torch's default group, so that the script's barriers work. A stream sees a group of one rank
 instead (`core/hidden_rank.py`).
 """
 
@@ -23,12 +23,13 @@ from pipeline.core import patches
 from pipeline.core.hidden_rank import is_asked_by_stream, streams_as_one_process
 
 _USERS_OF_THE_GROUP = ("pipeline.", "heturun.", "torch.distributed.")
-_hidings: list[bool] = []  # for each, whether it covers the ranks too; a loader's threads and forks see them as well
+# `with_ranks` of each active `group_hidden`; global, so that a loader's threads and forks see it too
+_hidings: list[bool] = []
 
 
 @contextmanager
 def group_hidden(*, with_ranks: bool = False) -> Iterator[None]:
-    """Hide the rank from streams in the body, and after `adapt_queries` the default group from all the program."""
+    """In the body, hide the rank from streams, and (after `adapt_queries`) the default group from the whole program."""
     _hidings.append(with_ranks)
     try:
         with streams_as_one_process():

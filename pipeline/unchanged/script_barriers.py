@@ -1,10 +1,10 @@
 """A script's own barriers, such as `main_process_first`, while no process group exists. Does not import torch.
 
-Ranks leave marks for each other with the launcher or, under torchrun, srun and in pods, in the job's store.
+Ranks publish marks for each other through the launcher or, under torchrun, srun and in pods, in the job's store.
 
 Other collectives need the program's own `init_process_group`, and that group ends when the first Trainer is built. Once
 a job with local SGD has started, the default group holds only the rank's own pipeline, but `wait_for_everyone` still
-waits for all ranks; after `ELASTIC_WAIT_S` or a longer --timeout, it warns and goes on.
+waits for all ranks; after `ELASTIC_WAIT_S` or a longer --timeout, it warns and continues.
 """
 
 from __future__ import annotations
@@ -30,20 +30,20 @@ from pipeline.unchanged.trainer_program import is_trainer_program
 
 logger = get_logger(__name__)
 
-WAIT_S = 1800.0  # as under DDP
+WAIT_S = 1800.0  # the same timeout as under DDP
 ELASTIC_WAIT_S = 60.0  # an elastic job may have lost the rank that is waited for
 _POLL_S = 0.05
 
 _calls = count()  # all ranks make the same calls in the same order
-_scope = ""  # tells the processes of one rank apart
+_scope = ""  # distinguishes the processes of one rank in barrier keys
 _listeners: list[Callable[[], None]] = []
-_closers: list[Callable[[], None]] = []  # of the jobs that use the default process group
+_closers: list[Callable[[], None]] = []  # functions that close the jobs that use the default process group
 _group_stores: list[Any] = []  # torch keeps no reference to a store that is written in Python
-_store: list[SharedValues] = []  # at most one
+_store: list[SharedValues] = []  # holds the job's store, once connected
 
 
 def connect_to_store(me: RankInfo) -> None:
-    """Reach the store of a job that heturun has not launched, where Accelerate would have started its group."""
+    """Connect to the store of a job that heturun has not launched, when Accelerate would have started its group."""
     if _store or me.store_address is None or STARTED_FOR in os.environ:  # under --dry-run, rank 0 runs alone
         return
     from pipeline.cluster.rendezvous import open_early
@@ -113,7 +113,7 @@ def wait_for_everyone() -> None:
 
 
 def meet_at(key: str) -> None:
-    """Return when all ranks have called this with `key`, which serves only once."""
+    """Return when all ranks have called this function with `key`; a key may be used only once."""
     me = identify_quietly(os.environ)
     _mark(f"{key}/{me.rank}")
     _wait_for([f"{key}/{rank}" for rank in range(me.size)], "the other ranks")
@@ -131,7 +131,7 @@ def ending_with_the_group(close: Callable[[], None]) -> Iterator[None]:
 
 @contextmanager
 def closing_before_destruction(close: Callable[[], None]) -> Iterator[None]:
-    """As `ending_with_the_group`, in a process that `adapt_torch_distributed` need not have adapted."""
+    """Like `ending_with_the_group`, but also works in a process where `adapt_torch_distributed` has not run."""
     import torch.distributed as dist
 
     _adapt_destruction(dist)
@@ -171,7 +171,7 @@ def adapt_torch_distributed(dist: Any) -> None:
         me = identify_quietly(os.environ)
         is_from_variable = url == "env://" and world_size == -1
         if me.launcher != "nobody" and (is_from_variable or str(world_size) == os.environ.get("WORLD_SIZE")):
-            world_size = me.size  # the variable counts the pipelines
+            world_size = me.size  # WORLD_SIZE counts only the pipelines
         if url != "env://" or me.launcher == "nobody" or me.external_store:
             return stock_rendezvous(url, rank, world_size, **named)
         control = control_channel()
@@ -192,13 +192,13 @@ def adapt_torch_distributed(dist: Any) -> None:
 
 
 def restart_numbering() -> None:
-    """Forget the barriers so far, which only some ranks have passed. All call it, before any has left a mark."""
+    """Forget the barriers so far, which only some ranks have passed. All ranks call it before any publishes a mark."""
     global _calls
     _calls = count()
 
 
 def name_barriers(scope: str) -> None:
-    """Keep this process's barriers apart from those of the one that has started it."""
+    """Keep this process's barriers separate from its parent process's barriers."""
     global _scope
     _scope = f" of {scope}"
 
@@ -230,11 +230,11 @@ def _wait_for(keys: Sequence[str], who: str) -> None:
     wait_s = WAIT_S if is_static else ELASTIC_WAIT_S
     wait_s = max(wait_s, float(os.environ.get("HETURUN_TIMEOUT") or 0))
     deadline = time.monotonic() + wait_s
-    with suppress(RuntimeError):  # as in `_mark`
+    with suppress(RuntimeError):  # rank 0's store may be gone, as in `_mark`
         while not all(values.peek(keys)):
             if time.monotonic() > deadline:
                 waited = f"waited {wait_s:g} s for {who} at a barrier of the script"
-                if is_static and is_trainer_program():  # going on could read what another rank is still writing
+                if is_static and is_trainer_program():  # continuing could read what another rank is still writing
                     raise UserError(f"{waited}; call it on all ranks, or allow more time with heturun --timeout S")
                 logger.warning(f"warning: {waited}; going on")
                 return

@@ -17,7 +17,7 @@ def is_trainer_program() -> bool:
 
 
 def divided_by_rank(by: str) -> str:
-    """Return the refusal of training data that the function or class `by` has divided among the ranks."""
+    """Return the error message for training data that the function or class `by` has divided among the ranks."""
     return (
         f"the training data are divided by rank ({by}), so some would never be trained on; give every rank all of "
         "them, whatever RANK and WORLD_SIZE are: heturun.Trainer divides each batch among the pipelines"

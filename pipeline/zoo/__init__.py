@@ -27,7 +27,7 @@ def make_model(name: str, *, example: Tensors | None = None, init_seed: int = 0,
         options: keyword arguments of the model's factory function.
 
     Raises:
-        UserError: the name is unknown; `UncutModel` if it gives an ordinary module, as torchvision:NAME does.
+        UserError: the name is unknown; `UncutModel` if the name gives an ordinary module, as torchvision:NAME does.
     """
     if name.startswith(TORCHVISION):
         from pipeline.zoo.user_model import UncutModel, load_torchvision

@@ -8,7 +8,7 @@
     mask (batch, seq) bool, True for tokens to attend to; it costs one byte per token between stages
 
 With `predictions`, the head scores only that many positions of a sample. input_mask and mask then have the bit
-`PREDICTED` at those that are masked, and mask is uint8.
+`PREDICTED` set at the masked positions, and mask is uint8.
 
 Names are transformers': the gathered weights load `strict=True` into BertForPreTraining, and back.
 """
@@ -35,7 +35,7 @@ hf_bert: Any = modeling_bert  # only partly typed, and differently in each versi
 
 TIES = {"cls.predictions.decoder.weight": "bert.embeddings.word_embeddings.weight"}
 ATTENTION = ("sdpa", "eager")
-# may differ from the config of loaded weights
+# fields that may differ from the config of loaded weights
 TUNABLE_FIELDS = ("hidden_dropout_prob", "attention_probs_dropout_prob", "initializer_range", "pad_token_id")
 
 
@@ -165,7 +165,7 @@ class Head(nn.Module):
         self.predictions = predictions
         self.bert = Pooled(config)
         self.cls = hf_bert.BertPreTrainingHeads(config)
-        # One bias under transformers' two names for it; predictions.bias itself takes no part in its forward.
+        # One bias under transformers' two names for it; predictions.bias itself takes no part in the forward.
         self.cls.predictions.bias = self.cls.predictions.decoder.bias
 
     @override

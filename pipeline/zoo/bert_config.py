@@ -15,7 +15,7 @@ from pipeline.core.limits import quoted, shorten
 from pipeline.errors import UserError, attempt
 
 MAX_LAYERS = 1000
-MAX_SIZE = 10**7  # of the vocabulary, a layer's width, the positions, and so on
+MAX_SIZE = 10**7  # upper limit on the vocabulary, a layer's width, the positions, and so on
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -71,7 +71,7 @@ NAMED = {
     "bert-base": BertShape(),
     "bert-large": BertShape(hidden_size=1024, num_hidden_layers=24, num_attention_heads=16, intermediate_size=4096),
 }
-# Keys of published config.json files that change nothing here ...
+# Keys of published config.json files that change nothing here.
 IGNORED = {
     "_name_or_path",
     "architectures",
@@ -90,20 +90,20 @@ IGNORED = {
     "torch_dtype",
     "transformers_version",
     "use_cache",
-    # Written by save_pretrained: of fine-tuning heads, of what a call returns, and of the framework.
+    # Keys that save_pretrained writes about fine-tuning heads, a call's outputs and the framework.
     *("id2label", "label2id", "num_labels", "_num_labels", "finetuning_task", "problem_type", "task_specific_params"),
     *("output_attentions", "output_hidden_states", "output_past", "output_all_encoded_layers", "return_dict"),
     *("chunk_size_feed_forward", "tf_legacy_loss", "torchscript", "use_bfloat16", "xla_device", "tokenizer_class"),
     *("_attn_implementation_autoset", "_commit_hash", "attn_implementation", "name_or_path", "tie_encoder_decoder"),
     *("cross_attention_hidden_size", "decoder_start_token_id", "eos_token_ids", "sep_token_id", "prefix"),
-    # Of text generation, which older versions of transformers saved with every model.
+    # Keys for text generation, which older versions of transformers save with every model.
     *("bad_words_ids", "begin_suppress_tokens", "diversity_penalty", "do_sample", "early_stopping", "length_penalty"),
     *("encoder_no_repeat_ngram_size", "exponential_decay_length_penalty", "forced_bos_token_id", "forced_eos_token_id"),
     *("max_length", "min_length", "no_repeat_ngram_size", "num_beam_groups", "num_beams", "num_return_sequences"),
     *("output_scores", "remove_invalid_values", "repetition_penalty", "return_dict_in_generate", "suppress_tokens"),
     *("temperature", "top_k", "top_p", "typical_p"),
 }
-# ... and those that must have the one value that is built.
+# Keys that must have these values, since no other variant can be built.
 FIXED: dict[str, Any] = {
     "model_type": "bert",
     "position_embedding_type": "absolute",
@@ -145,7 +145,7 @@ def _read(path: str) -> str:
 
 
 def shape_of(model: str, config: str | None) -> BertShape:
-    """Return the shape from --bert-config, else that of --model; bert-base's if the model is not a BERT."""
+    """Return the shape from --bert-config, else the shape of --model; bert-base's if the model is not a BERT."""
     return read_shape(config or (model if model in NAMED else "bert-base"))
 
 

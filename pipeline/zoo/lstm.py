@@ -119,7 +119,7 @@ def lstm(
         places: the number of parallel text streams, over all pipelines.
         seq_length: tokens per segment (the BPTT length).
         tied: tie the decoder's weights to the encoder's.
-        config: unused; only BERT has one.
+        config: unused; only BERT has a config.
     """
     layers, width = numbers_of(name)
     layer = partial(LstmLayer, width, places=places, dropout=dropout)

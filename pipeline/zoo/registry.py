@@ -20,10 +20,10 @@ class Model(RegistryEntry):
     """A model; `entry_point` is called with the name, the properties of the data, and the model's `options`.
 
     Attributes:
-        task: the task whose --model offers it; "" for none.
-        depths: (a, b) for a family, whose names may have other numbers; the first must be a n + b for n = 1, 2, ...
-        options: the config fields that are passed to it.
-        is_stateful: it reads text in order and carries its hidden state from batch to batch.
+        task: the task whose --model offers this model; "" for none.
+        depths: (a, b) for a family, whose names may have other numbers; the first number must be a n + b, for n >= 1.
+        options: the config fields that are passed to `entry_point`.
+        is_stateful: whether the model reads text in order and carries its hidden state from batch to batch.
     """
 
     task: str = ""
@@ -244,7 +244,7 @@ def models_of(task: str) -> Collection[str]:
 
 
 def options_of(name: str) -> tuple[str, ...]:
-    """Return the options that are passed to a model; a plugin is offered those of all models."""
+    """Return the options that are passed to a model; a plugin is offered the options of all models."""
     if name.startswith(TORCHVISION):
         return ()
     model = find_model(name)

@@ -151,7 +151,7 @@ def _built(given: str, index: int, build: Callable[[], Any]) -> nn.Module:
 
 
 def _check_is_only_a_container(given: str, made: nn.Module) -> None:
-    """Stages call the children one by one, so whatever else the outermost module does would be lost."""
+    """Raise `UncutModel` if the outermost module does more than call its children, since stages would skip the rest."""
     plain = getattr(made.forward, "__func__", None) in (nn.Sequential.forward, nn.Module.forward)
     if not plain or type(made).__call__ is not nn.Module.__call__:
         what = "a forward of its own"
@@ -167,7 +167,7 @@ def _check_is_only_a_container(given: str, made: nn.Module) -> None:
 
 
 def _keep_eval_modes(made: nn.Module) -> None:
-    """Keeps in eval mode what the outermost module's own `train()` leaves so, since stages do not call it."""
+    """Keep in eval mode the parts that the outermost module's own `train()` leaves so; stages do not call it."""
     if type(made).train is nn.Module.train:
         return
     made.train()
@@ -183,7 +183,7 @@ def _stay_in_eval_mode(module: nn.Module, mode: bool = True) -> nn.Module:
 
 
 def _check_memory_is_not_shared(given: str, parts: Sequence[nn.Module]) -> None:
-    """Two Parameter objects over the same memory would silently become two independent weights."""
+    """Raise `UserError` for two Parameters over the same memory, which would silently become independent weights."""
     first: dict[int, tuple[str, nn.Parameter]] = {}
     for index, part in enumerate(parts):
         for name, parameter in part.named_parameters(prefix=str(index)):
@@ -272,6 +272,6 @@ class ModelFunction:
 
 @contextmanager
 def _real_tensors() -> Iterator[None]:
-    """Suspends the meta device and fake tensors, under which blocks are inspected."""
+    """Suspend the meta device and fake tensors, under which blocks are inspected."""
     with unset_fake_temporarily(), torch.device("cpu"):
         yield

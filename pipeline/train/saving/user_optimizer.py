@@ -45,7 +45,8 @@ logger = get_logger(__name__)
 VALUES = "values-json"
 BUILT = "built"  # key in the optimiser's values: the options that the run began with; absent up to release 0.9.0
 WRAPPERS = "tensor subclasses"  # key in a parameter's values-json: state key -> description of a quantised tensor
-RESETTABLE = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW, torch.optim.RMSprop)  # their state starts at zero
+# optimisers whose state starts at zero
+RESETTABLE = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW, torch.optim.RMSprop)
 
 
 def check_synchroniser(settings: Settings, user: UserOptimizer | None) -> None:

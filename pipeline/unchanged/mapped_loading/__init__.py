@@ -5,7 +5,7 @@
     moves.py         a move to a GPU waits until the model is called, and is dropped if a Trainer splits the model
     promised.py      under --split, the weights report that GPU meanwhile
 
-Parameters stay plain tensors with true values, so whatever else the script does with them needs no rule.
+Parameters stay plain tensors with their real values, so anything else that the script does with them works unpatched.
 """
 
 from __future__ import annotations

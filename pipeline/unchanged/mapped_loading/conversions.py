@@ -1,4 +1,4 @@
-"""Map each weight as soon as transformers, torch or peft has made it, so that one at a time is in a rank's memory."""
+"""Map each weight to a file once transformers, torch or peft has made it, so that a rank holds only one at a time."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ from pipeline.models.mapped.weights import map_again, map_in_place, map_weights
 from pipeline.models.quantised import quantised_layers
 from pipeline.models.tensor_subclasses import flattened, is_wrapper
 
-FOUR_BIT_BYTES = 0.5 + 4 / 64  # per element, with a float32 scale for each block
+FOUR_BIT_BYTES = 0.5 + 4 / 64  # bytes per element, including a float32 scale for each block
 
 
 def _is_training() -> bool:
-    """Whether a Trainer is making steps. What a script does to weights in each of them must not write files."""
+    """Whether a Trainer is running its steps. A script's changes to weights in every step must not write files."""
     return current_watch().is_training
 
 
@@ -41,8 +41,8 @@ def adapt_loading(modeling: ModuleType) -> None:
     patches.MAPPED_LOADING.check(modeling, "convert_and_load_state_dict_in_model")  # before anything is changed
     loading = sys.modules.get("transformers.core_model_loading", modeling)
     patches.MAPPED_LOADING.check(loading, "set_param_for_module")
-    host_store()  # sweeps
-    os.environ.setdefault("HF_DEACTIVATE_ASYNC_LOAD", "1")  # its threads convert faster than files are written
+    host_store()  # creating the store deletes leftover files
+    os.environ.setdefault("HF_DEACTIVATE_ASYNC_LOAD", "1")  # the loader's threads convert faster than files are written
     patches.LARGE_SAFETENSORS.set(modeling, safe_open=safe_open)
     patches.LARGE_SAFETENSORS.set(safetensors.torch, safe_open=safe_open)
     _map_loaded_weights(modeling, loading)
@@ -71,9 +71,9 @@ def _map_loaded_weights(modeling: ModuleType, loading: ModuleType) -> None:
 
 
 def converted_bytes(model: nn.Module, stored: Mapping[str, Any]) -> int:
-    """Estimate the files that a model on the meta device needs once it is loaded from these tensors.
+    """Estimate the bytes of files that a model on the meta device needs once it is loaded from these tensors.
 
-    Names may change in loading, so a weight counts as unconverted if a stored one has its dtype and shape.
+    Names may change in loading, so a weight counts as unconverted if a stored tensor has its dtype and shape.
     """
     unclaimed = Counter((value.dtype, tuple(value.shape)) for value in stored.values() if hasattr(value, "dtype"))
     quantised_ids = {id(layer.weight) for _, layer in quantised_layers(model)}
@@ -144,7 +144,7 @@ def adapt_sharded_resume(trainer: ModuleType) -> None:
 
 
 def adapt_tuners(tuners: ModuleType) -> None:
-    """Map a base layer after an adapter was added to it or merged into it. All kinds of adapter pass these places."""
+    """Map a base layer after an adapter is added to it or merged into it. All kinds of adapter call these functions."""
     merging = patches.MAPPED_ADAPTERS.original(tuners, "onload_layer")
     place_adapter = patches.MAPPED_ADAPTERS.original(tuners.BaseTunerLayer, "_move_adapter_to_device_of_base_layer")
 
@@ -181,5 +181,6 @@ def adapt_kbit_preparation(utilities: ModuleType) -> None:
             return prepare(model, *more, **named)
 
     for module in (utilities, sys.modules["peft.utils"], sys.modules["peft"]):
-        if hasattr(module, prepare.__name__):  # a package that is still being imported takes the new one
+        # a package that is still being imported picks up the patched function itself
+        if hasattr(module, prepare.__name__):
             patches.MAPPED_ADAPTERS.set(module, prepare_model_for_kbit_training=prepare_and_map)

@@ -4,7 +4,7 @@
 
     the model                                   when it is called with inputs on a GPU
     belongs to no Trainer with several stages   moves there, and stays
-    belongs to one, or fits on no GPU           copies each layer there for the length of its call
+    belongs to one, or fits on no GPU           copies each layer there for the duration of the layer's call
 
 Under --split, the weights themselves report the GPU too (`promised.py`).
 """
@@ -38,7 +38,7 @@ from pipeline.unchanged.mapped_loading import promised
 logger = get_logger(__name__)
 
 CPU = torch.device("cpu")
-LARGE_MODULE_BYTES = 64 << 20  # a smaller module that is not of transformers, such as a loss or a head, moves at once
+LARGE_MODULE_BYTES = 64 << 20  # a smaller module not from transformers, such as a loss or a head, moves at once
 USABLE_MEMORY = 0.9  # the part of a GPU's free memory that a whole model may take
 
 
@@ -47,8 +47,8 @@ class _State:
     """What this process has deferred.
 
     Attributes:
-        last_gpu: the one that a model was last to be loaded onto.
-        in_stages: has the modules of the models that Trainers divide as its keys.
+        last_gpu: the GPU that the script has most recently asked to load a model onto.
+        in_stages: a weak dict whose keys are the modules of the models that Trainers split.
         offloaded: module -> the GPU that it reports, for models that run layer by layer.
         pretrained_classes: transformers' base class of models, once it is imported.
         awaited: under --split, the modules that are split if they are called; otherwise None.
@@ -69,7 +69,7 @@ _state = _State()
 
 
 def quantising_device() -> torch.device:
-    """Return where the script would have had its weights quantised."""
+    """Return the device on which the script would have quantised its weights."""
     return _state.last_gpu or CPU
 
 
@@ -77,7 +77,7 @@ def quantising_device() -> torch.device:
 
 
 def take_model(model: nn.Module, device: torch.device, *, is_split: bool) -> None:
-    """Note a Trainer's model. Until its job starts, the script may call it on `device`, as under the stock class."""
+    """Register a Trainer's model. Until its job starts, the script may call it on `device`, as with a stock Trainer."""
     if not _state.is_deferring:
         return
     if is_split:
@@ -110,12 +110,12 @@ def defer_moves_for_split() -> None:
 
 
 def await_split(modules: Container[nn.Module]) -> None:
-    """Let a call of these modules, or of one that contains them, move nothing."""
+    """Make a call of these modules, or of a module that contains them, trigger no deferred move."""
     _state.awaited = modules
 
 
 def take_for_split(model: nn.Module) -> torch.device:
-    """Drop a model's move, and return the device on which the program means it to be."""
+    """Cancel a model's deferred move, and return the device on which the program expects the model."""
     pending = _pending_move(model)
     _cancel(model)
     if pending is not None:
@@ -124,7 +124,7 @@ def take_for_split(model: nn.Module) -> torch.device:
 
 
 def settle_for_split(modules: Iterable[nn.Module], waiting: Collection[nn.Module]) -> None:
-    """Make all moves, except those of the models that are `waiting` to be cut."""
+    """Carry out all deferred moves, except for the models that are `waiting` to be cut."""
     _state.is_cut = True
     kept = {id(tensor) for model in waiting for tensor in _tensors_of(model)}
     kept_parts = {id(part) for model in waiting for part in model.modules()}
@@ -136,7 +136,7 @@ def settle_for_split(modules: Iterable[nn.Module], waiting: Collection[nn.Module
 
 
 def keep_whole(model: nn.Module, device: torch.device | None = None) -> None:
-    """Make the move of a model that is not going to be cut; `device` is the result of `take_for_split`."""
+    """Carry out the move of a model that is not going to be cut; `device` is the result of `take_for_split`."""
     pending = _pending_move(model)
     if pending is not None:
         _move(model, pending.device)
@@ -148,7 +148,7 @@ def _tensors_of(model: nn.Module) -> list[Tensor]:
     tensors = [*model.parameters(), *model.buffers()]
     if all(type(weight).__name__ == "Parameter" for weight in model.parameters()):
         return tensors
-    with promised.revealed(promised.all_promised()):  # scales are known by their exact class
+    with promised.revealed(promised.all_promised()):  # scales are recognised by their exact class
         return [*tensors, *(scale.tensor for scale in attached_tensors(model))]
 
 
@@ -180,7 +180,7 @@ class _PendingMove:
         if _state.awaited is not None:
             device = self.device
             if not torch.is_grad_enabled() and self._is_too_large:
-                return  # its promised weights visit the GPU one by one
+                return  # the promised weights are copied to the GPU one at a time
         if device is None or _is_awaited(module):
             return
         if model is None or _is_awaited(model) or not any(part is module for part in model.modules()):
@@ -188,7 +188,7 @@ class _PendingMove:
         _move(model, device)
 
     def __deepcopy__(self, memo: dict[int, Any]) -> _PendingMove:
-        """Follow the model into its copy; a copy of one layer must not copy the model."""
+        """Refer to the model's copy if the whole model is copied; a copy of one layer must not copy the model."""
         return _PendingMove(memo.get(id(self.model), self.model), self.device)
 
     @override
@@ -210,7 +210,7 @@ def _defer(model: nn.Module, device: torch.device) -> None:
     stop_offloading(model)
     pending = _PendingMove(model, device)
     for module in model.modules():
-        if not isinstance(module, torch.jit.ScriptModule):  # it takes no hooks
+        if not isinstance(module, torch.jit.ScriptModule):  # a ScriptModule takes no hooks
             module.register_forward_pre_hook(pending, prepend=True, with_kwargs=True)
     if _state.awaited is not None:
         for tensor in _tensors_of(model):
@@ -237,7 +237,7 @@ def _remove_hooks(model: nn.Module) -> None:
 
 
 def _pending_move(model: nn.Module) -> _PendingMove | None:
-    """Return the move of a model, or of the one that it wraps."""
+    """Return the deferred move of a model, or of a model that it wraps."""
     hooks = (hook for module in model.modules() for hook in module._forward_pre_hooks.values())
     return next((hook for hook in hooks if isinstance(hook, _PendingMove)), None)
 
@@ -257,7 +257,7 @@ def _host_bytes(model: nn.Module) -> int:
 
 
 def _gpu_for(named: torch.device) -> torch.device:
-    """Return the GPU that a script means. It names this rank's by 0 if it is written for one GPU, else by a rank."""
+    """Return the GPU that a script means. A script calls this rank's GPU 0 if written for one GPU, else by its rank."""
     own_names = ("0", os.environ.get("RANK"), os.environ.get("LOCAL_RANK"))
     if named.index is None or str(named.index) in own_names:
         return torch.device("cuda", torch.cuda.current_device())
@@ -295,10 +295,10 @@ def defer_moves(modeling: ModuleType) -> None:
 def _defer_device_maps(modeling: ModuleType) -> None:
     resolve = patches.DEFERRED_MOVES.original(modeling, "_get_device_map")
     load = patches.DEFERRED_MOVES.original(modeling.PreTrainedModel, "from_pretrained").__func__
-    wanted_gpus: Any = WeakIdKeyDictionary()  # by the model that is being loaded
+    wanted_gpus: Any = WeakIdKeyDictionary()  # model that is being loaded -> the GPU that the script asked for
 
     def resolve_to_host(model: nn.Module, device_map: Any, max_memory: Any, quantiser: Any, *more: Any) -> Any:
-        """Here the quantiser has added its default map, and chosen its layers by the script's map."""
+        """Load onto the host. By now the quantiser has added its default map, and chosen layers by the script's map."""
         gpu = _gpu_of_map(device_map)
         if not _works_on_host(quantiser):
             if gpu is not None:
@@ -312,7 +312,7 @@ def _defer_device_maps(modeling: ModuleType) -> None:
             _state.last_gpu = gpu
         elif not isinstance(device_map, str):  # "auto" would offload what exceeds the host's memory
             return resolve(model, device_map, max_memory, quantiser, *more)
-        return None  # with {"": "cpu"}, transformers would select the kernels of a CPU for good
+        return None  # with {"": "cpu"}, transformers would select CPU kernels permanently
 
     @wraps(load)
     def from_pretrained(kind: type, /, *more: Any, **named: Any) -> Any:
@@ -329,7 +329,7 @@ def _defer_device_maps(modeling: ModuleType) -> None:
 
 
 def _gpu_of_map(device_map: str | dict[str, Any]) -> torch.device | None:
-    """Return the one GPU that stands for a map, if it uses any. The host's other GPUs have ranks of their own."""
+    """Return the one GPU that replaces a device map, if it uses any. The host's other GPUs belong to other ranks."""
     if not torch.cuda.is_available():
         return None
     own_gpu = torch.device("cuda")
@@ -359,18 +359,18 @@ def _defer_module_moves() -> None:
     def should_wait(module: nn.Module) -> bool:
         if not torch.cuda.is_available():  # torch raises the error
             return False
-        if any(isinstance(part, ReplayBlock) for part in module.modules()):  # a stage
+        if any(isinstance(part, ReplayBlock) for part in module.modules()):  # the module is a stage
             return False
         if _state.is_cut:
             return False
         if any(getattr(weight, "bnb_quantized", None) is False for weight in module.parameters()):
-            return False  # the move is what quantises it
+            return False  # the move itself quantises the weights
         if any(isinstance(part, _state.pretrained_classes) for part in module.modules()):
             return _host_bytes(module) > 0
         return _host_bytes(module) >= LARGE_MODULE_BYTES
 
     def convert(module: nn.Module, *more: Any, **named: Any) -> Any:
-        with promised.revealed(module.parameters()):  # the `to` of a quantised weight makes a new one
+        with promised.revealed(module.parameters()):  # `to` on a quantised weight creates a new weight
             return stock_to(module, *more, **named)
 
     @wraps(stock_to)

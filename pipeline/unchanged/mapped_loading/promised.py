@@ -45,15 +45,15 @@ _SAME_ON_HOST = frozenset(
     __getitem__ contiguous clone float double half bfloat16
     """.split()  # noqa: SIM905
 )
-# These see the host. An optimiser's state would fill the GPU; it follows its weights at the first step.
+# These modules see the real host tensors. Optimiser state would fill the GPU; it follows its weights at the first step.
 _INSIDERS = ("pipeline.", "torch.optim.optimizer", "torch.optim.adagrad", "bitsandbytes.optim.")
 _PASSING_ON = ("torch._tensor", "torch.overrides", "torch.utils._device", "pipeline.split.program")
 
-_bases: Any = WeakIdKeyDictionary()  # every promised tensor -> the one of which it is a view, or None
+_bases: Any = WeakIdKeyDictionary()  # every promised tensor -> the tensor of which it is a view, or None
 
 
 class Promised(Tensor):
-    """A tensor of the class `own_class` that is to be on `gpu`."""
+    """A host tensor of the class `own_class` that reports `gpu` as its device until it is moved there."""
 
     own_class: ClassVar[type[Tensor]]
     gpu: ClassVar[torch.device]
@@ -117,7 +117,7 @@ def withdraw(tensors: Iterable[Tensor]) -> None:
     for tensor in _with_views(tensors):
         _bases.pop(tensor, None)
         kind: Any = tensor.own_class
-        if kind is Tensor and vars(tensor).pop("_is_param", False):  # as nn.Parameter marks a subclass
+        if kind is Tensor and vars(tensor).pop("_is_param", False):  # nn.Parameter marks a subclass with this attribute
             kind = nn.Parameter
         tensor.__class__ = kind
 
@@ -136,7 +136,7 @@ def revealed(tensors: Iterable[Tensor]) -> Iterator[None]:
 
 
 def fulfil(tensors: Iterable[Tensor]) -> None:
-    """Move promised tensors to their GPUs, with all that share their memory."""
+    """Move promised tensors to their GPUs, together with all tensors that share their memory."""
     with DisableTorchFunction(), torch.inference_mode(False):
         moving = _with_views(_base_of(tensor) for tensor in tensors)
         views = [(view, _base_of(view)) for view in moving if _base_of(view) is not view]
@@ -149,7 +149,7 @@ def fulfil(tensors: Iterable[Tensor]) -> None:
 
 
 def fulfil_all_but(kept: Container[int]) -> None:
-    """Move all promised tensors, except those with these ids and their views."""
+    """Move all promised tensors, except the tensors whose ids are in `kept`, and their views."""
     with DisableTorchFunction():
         fulfil([tensor for tensor in _bases if id(_base_of(tensor)) not in kept])
 
@@ -193,7 +193,7 @@ def _call(function: Any, args: Any, kwargs: Any, gpu: torch.device) -> Any:
 
 
 def _assign(target: Tensor, value: Tensor) -> None:
-    """`target.data = value`."""
+    """Carry out `target.data = value` where either tensor is promised."""
     target.data = value
     if not isinstance(value, Promised):
         _bases.pop(target, None)
@@ -231,7 +231,7 @@ def _copy_on(gpu: torch.device, tensor: Tensor) -> Tensor:
 
 
 def _pass_gradient(weight: Tensor, twin: Tensor) -> None:
-    """Add a copy's gradient to that of its weight, which may have moved to another stage since."""
+    """Add a copy's gradient to its weight's gradient; the weight may have moved to another stage since."""
     fulfil([weight])
     if weight.grad is None:
         weight.grad = torch.zeros_like(weight)

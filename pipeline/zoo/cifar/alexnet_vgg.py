@@ -26,7 +26,8 @@ MakeLayer = Callable[[], nn.Module]
 RELU = partial(nn.ReLU, inplace=True)
 POOL = partial(nn.MaxPool2d, kernel_size=2, stride=2, ceil_mode=True)
 VGG_WIDTHS = (64, 128, 256, 512, 512)
-VGG_COUNTS = {11: (1, 1, 2, 2, 2), 13: (2, 2, 2, 2, 2), 16: (2, 2, 3, 3, 3), 19: (2, 2, 4, 4, 4)}  # before each pooling
+# convolutions before each pooling
+VGG_COUNTS = {11: (1, 1, 2, 2, 2), 13: (2, 2, 2, 2, 2), 16: (2, 2, 3, 3, 3), 19: (2, 2, 4, 4, 4)}
 
 
 def alexnet(name: str, *, num_classes: int = 10, **images: Any) -> LayeredModel:

@@ -28,7 +28,7 @@ from pipeline.zoo.registry import numbers_of
 from pipeline.zoo.resnet import initialise, sequence
 
 BOTTLENECK = 4  # channels between a layer's two convolutions, in multiples of the growth rate
-COMPRESSION = 2  # what a transition divides the channels by
+COMPRESSION = 2  # a transition divides the channels by this factor
 
 
 def densenet(

@@ -23,7 +23,7 @@ from pipeline.zoo.registry import numbers_of
 from pipeline.zoo.resnet import initialise, residual_layers, sequence
 
 WIDTHS = (16, 32, 64)
-EXPANSION = 4  # of bottlenecks
+EXPANSION = 4  # a bottleneck's output channels over its inner channels
 
 
 def basic(name: str, **options: Any) -> LayeredModel:

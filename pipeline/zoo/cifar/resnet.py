@@ -3,7 +3,7 @@
 stem 16 | layer1 16 16 .. | layer2 32 32 .. | layer3 64 64 .. | head        channels; layers 2 and 3 halve the image
 
 resnet56                6n + 2 = 56     n = 9  basic blocks, of two convolutions
-resnet164-bottleneck    9n + 2 = 164    n = 18 bottlenecks, of three, which end four times as wide
+resnet164-bottleneck    9n + 2 = 164    n = 18 bottlenecks, of three convolutions, which end four times as wide
 choco-resnet56          6n + 2 = 56     n = 9  bottlenecks, which ChocoSGD uses from depth 44 on
 """
 

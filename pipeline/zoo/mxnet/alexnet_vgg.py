@@ -18,10 +18,11 @@ from pipeline.zoo.mxnet.resnet import random_images
 from pipeline.zoo.registry import numbers_of
 from pipeline.zoo.resnet import sequence
 
-MakeLayers = Mapping[str, Callable[[], nn.Module]]  # by name, in order
+MakeLayers = Mapping[str, Callable[[], nn.Module]]  # layer name -> builder, in order
 RELU = partial(nn.ReLU, inplace=True)
 DROPOUT = partial(nn.Dropout, 0.5)
-VGG_COUNTS = {11: (1, 1, 2, 2, 2), 13: (2, 2, 2, 2, 2), 16: (2, 2, 3, 3, 3), 19: (2, 2, 4, 4, 4)}  # before a pooling
+# convolutions before each pooling
+VGG_COUNTS = {11: (1, 1, 2, 2, 2), 13: (2, 2, 2, 2, 2), 16: (2, 2, 3, 3, 3), 19: (2, 2, 4, 4, 4)}
 VGG_CHANNELS = (64, 128, 256, 512, 512)
 
 

@@ -21,7 +21,7 @@ from pipeline.zoo.mxnet.resnet import random_images
 from pipeline.zoo.resnet import sequence
 
 EPS = 1e-3
-FIRST = 32  # channels
+FIRST = 32  # output channels of the stem
 PAIRS = (  # output channels and stride of each depthwise separable convolution
     (64, 1), (128, 2), (128, 1), (256, 2), (256, 1), (512, 2), *[(512, 1)] * 5, (1024, 2), (1024, 1),
 )  # fmt: skip
@@ -29,7 +29,7 @@ PAIRS = (  # output channels and stride of each depthwise separable convolution
 UNITS = (  # MobileNet v2: expansion factor, output channels, repeats, stride of the first repeat
     (1, 16, 1, 1), (6, 24, 2, 2), (6, 32, 3, 2), (6, 64, 4, 2), (6, 96, 3, 1), (6, 160, 3, 2), (6, 320, 1, 1),
 )  # fmt: skip
-LAST = 1280  # channels
+LAST = 1280  # input channels of MobileNet v2's classifier
 
 
 def mobilenet(

@@ -7,7 +7,7 @@ unit    x ── bn1 relu ─┬─ conv1 ─ bn2 relu ─ conv2 ─ bn3 relu �
         └───────────────────────────────────────────────────────────────►│         in all others
 
 The input passes through a BatchNorm whose scale is frozen at 1. Images of up to 32 pixels get a stem without
-downsampling, and those of up to 28 pixels the narrow units of the paper's CIFAR networks.
+downsampling, and images of up to 28 pixels get the narrow units of the paper's CIFAR networks.
 """
 
 from __future__ import annotations
@@ -36,10 +36,10 @@ IMAGENET = {
     200: (3, 24, 36, 3),
     269: (3, 30, 48, 8),
 }
-# Pixels.
+# Largest image sides, in pixels, that get narrow units and a stem without downsampling.
 SMALL = 28
 SMALL_STEM = 32
-# Depths from which units are bottlenecks.
+# Depths from which units are bottlenecks, for large and for small images.
 DEEP = 50
 DEEP_SMALL = 164
 
@@ -103,7 +103,7 @@ def random_images(channels: int, side: int, batch: int) -> Tensors:
 
 
 def batch_norm(channels: int) -> nn.BatchNorm2d:
-    return nn.BatchNorm2d(channels, eps=EPS)  # torch's momentum of 0.1 is MXNet's of 0.9
+    return nn.BatchNorm2d(channels, eps=EPS)  # torch's momentum of 0.1 equals MXNet's momentum of 0.9
 
 
 def residual_stages(layout: UnitLayout, build: Callable[..., nn.Module]) -> Iterator[Block]:

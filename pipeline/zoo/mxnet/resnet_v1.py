@@ -80,7 +80,7 @@ class PostActivationUnit(nn.Module):
 
     Args:
         narrows: the factor by which the bottleneck reduces the channels; 1 for a basic unit.
-        groups: of the middle convolution, which has the stride if there are several.
+        groups: the number of groups in the middle convolution; with several, that convolution has the stride.
         shortcut: the names of the projection's convolution and norm.
     """
 
