@@ -1,10 +1,10 @@
 """--recompute: run each layer's forward again in its backward, instead of keeping its activations.
 
-A repetition must see the arguments, buffers, attributes and random numbers that the forward saw, such as a cache of
+A recomputation must see the arguments, buffers, attributes and random numbers that the forward saw, such as a cache of
 keys or a codebook, and must not change them a second time. `torch.utils.checkpoint` alone does neither.
 
 If a layer's own code may write its weights (`may_write_weights`), each micro-batch in flight keeps a copy of the frozen
-ones. The memory estimate does not count that.
+weights. The memory estimate does not count those copies.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from pipeline.stage.blocks import BlockModule
 from pipeline.stage.rng import generators_of
 from pipeline.torch_internals import are_functorch_transforms_active, tree_leaves, tree_map_only
 
-_KEPT_TABLES = (  # a forward may add to these
+_KEPT_TABLES = (  # a forward may add to these attributes of nn.Module
     *("_buffers", "_forward_hooks", "_forward_pre_hooks"),
     *("_forward_hooks_with_kwargs", "_forward_pre_hooks_with_kwargs"),
 )
@@ -42,7 +42,7 @@ class ForwardState:
     """The attributes of some modules, and the values of their buffers.
 
     Args:
-        layer: the only one of the modules whose tensors a forward writes to, if that is known.
+        layer: the only module whose tensors a forward writes to; None if unknown.
     """
 
     def __init__(self, reachable: Reachable, layer: nn.Module | None = None) -> None:
@@ -57,7 +57,7 @@ class ForwardState:
         """Return a function that restores the present state."""
         python_state = PythonState(self._holders)
         tensors = self._tensors()
-        live = [tensor.data for tensor in tensors]  # whose writes autograd does not see
+        live = [tensor.data for tensor in tensors]  # autograd does not see writes to `.data`
         copies = [tensor.clone() for tensor in live]
 
         def restore() -> None:
@@ -82,7 +82,7 @@ def _is_copyable(tensor: Tensor) -> bool:
 
 
 class Layer(NamedTuple):
-    """A layer to recompute: the state that it may read, and a function that makes the context of its repetition."""
+    """A layer to recompute: the state that it may read, and a function that makes its recomputation's context."""
 
     state: ForwardState
     context: Callable[[], AbstractContextManager[Any]] = nullcontext
@@ -91,7 +91,7 @@ class Layer(NamedTuple):
 def recomputed_units(segment: Segment) -> dict[Unit, Layer]:
     """Return the units of a segment that are worth recomputing, and can be.
 
-    A single module keeps little but its input, and one with gradient checkpointing recomputes itself.
+    A single module keeps little but its input, and a module with gradient checkpointing recomputes itself.
     """
     instance = segment.instance
     if instance.is_compiled or instance.recipe.conditions.keeps:
@@ -129,7 +129,7 @@ class LayerRecomputation:
         copies = tree_map_only(Tensor, self._copy, (args, kwargs))
         call = _Call(layer, function, (args, kwargs), copies, self._device)
         self._calls.add(call)
-        anchor = torch.empty(0, device=self._device)  # tells `checkpoint` whose autocast to restore
+        anchor = torch.empty(0, device=self._device)  # tells `checkpoint` which device's autocast to restore
         return checkpoint(call, anchor, use_reentrant=False, preserve_rng_state=False)
 
     def _copy(self, tensor: Tensor) -> Tensor:
@@ -142,17 +142,17 @@ class LayerRecomputation:
         return copy
 
     def end_forward(self) -> None:
-        """Leave each copy to the layers that need it."""
+        """Clear the cache of argument copies, so that each copy lives only as long as the calls that need it."""
         self._copies.clear()
 
     def close(self) -> None:
-        """After the backward, free the calls that it did not reach; their arguments may refer to their own graph."""
+        """Free the calls that the finished backward did not reach; their arguments may refer to their own graph."""
         for call in list(self._calls):
             vars(call).clear()
 
 
 class _Call:
-    """A layer's call on the arguments `given`; every further call repeats that one on their `copies`."""
+    """A layer's call: the first runs on the given arguments, and every later call repeats it on their `copies`."""
 
     def __init__(
         self, layer: Layer, function: Callable[..., Any], arguments: Any, copies: Any, device: torch.device
@@ -163,7 +163,8 @@ class _Call:
         self._copies = copies
         self._device = device
         objects = {str(n): leaf for n, leaf in enumerate(tree_leaves(arguments)) if not isinstance(leaf, nn.Module)}
-        self._objects = Reachable(None, objects, functions=False, libraries=True).holders  # such as a cache
+        # Mutable objects among the arguments, such as a cache.
+        self._objects = Reachable(None, objects, functions=False, libraries=True).holders
         generators = (*generators_of(device), random._inst, np.random.mtrand._rand)
         self._rewinds = [*self._save(), *map(_rewind_of, generators)]
         self._variables = copy_context()

@@ -48,7 +48,7 @@ class OwnedLock:
         self.release()
 
 
-GENERATOR_LOCK = OwnedLock()  # the global generators are per process, and stages may be its threads
+GENERATOR_LOCK = OwnedLock()  # the global generators are per process, and stages may be threads of one process
 
 
 def python_and_numpy_states() -> tuple[object, ...]:
@@ -76,8 +76,8 @@ class SeededCaller:
 
     A part that uses random numbers locks the process's generators while it runs. Which parts do is detected by
     comparing generator states around their first calls, since any forward may call `F.dropout` or `torch.rand`. The
-    other parts are still seeded, in case they start to, but take no lock, so stages that are threads of one process run
-    concurrently.
+    other parts are still seeded, in case they start to draw, but take no lock, so stages that are threads of one
+    process run concurrently.
     """
 
     def __init__(self, generators: Sequence[Generator]) -> None:
@@ -102,14 +102,14 @@ class SeededCaller:
             if part in self._drawing:
                 return function(*arguments)
             before = self._states()
-            others = python_and_numpy_states()  # data loading seeds these too
+            others = python_and_numpy_states()  # data loading seeds these generators too
             result = function(*arguments)
             unchanged = all(map(torch.equal, before, self._states())) and others == python_and_numpy_states()
             self._note(part, drew=not unchanged)
         return result
 
     def reseed(self, seed: int) -> None:
-        """Seed the generators; a function in `call` may use it when it goes on to its next part."""
+        """Seed the generators; a function in `call` may use this method when it continues with its next part."""
         for generator in self._generators:
             generator.manual_seed(seed)
 

@@ -18,7 +18,7 @@ from pipeline.transport.device_wait import DeviceWaiter
 
 
 class RunAheadLimit:
-    """Makes a forward wait until fewer than `limit` earlier ones are unfinished on the device.
+    """Makes a forward wait until fewer than `limit` earlier forwards are unfinished on the device.
 
     The host waits only just before a forward, where the schedule validator allows for a wait.
 

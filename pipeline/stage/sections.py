@@ -16,10 +16,10 @@ class StageSection:
     """What a worker holds of one section: the same names, in the same order, in every pipeline.
 
     Attributes:
-        modules: (prefix, module) of its blocks.
-        slots: its trained parameters, as consecutive numbers in `stage.weights.slots`. A tied parameter belongs to the
-            section of the first block that uses it.
-        statistics: the running means and variances of its norm layers.
+        modules: (prefix, module) of each of the section's blocks.
+        slots: the section's trained parameters, as consecutive numbers in `stage.weights.slots`. A tied parameter
+            belongs to the section of the first block that uses it.
+        statistics: the running means and variances of the section's norm layers.
         foreign: the names in `stage.homes()` that only the worker's other sections have.
     """
 
@@ -35,11 +35,11 @@ class StageSection:
         return tuple(self.stage.weights.slots[slot].name for slot in self.slots)
 
     def homes(self) -> dict[str, Home]:
-        """Return its part of `Stage.homes`. State outside all blocks, which every worker has, is in every section."""
+        """Return this section's part of `Stage.homes`. State outside all blocks is in every worker and section."""
         return {name: home for name, home in self.stage.homes().items() if name not in self.foreign}
 
     def select(self, names: Iterable[str]) -> list[str]:
-        """Return the names of a worker's state (`train/saving/stateful.py`) without those of other sections alone.
+        """Filter the names of a worker's state (`train/saving/stateful.py`): drop names that only other sections have.
 
         A frozen tied weight is in every section that uses it, since its copies are never sent within a pipeline.
         """
@@ -49,7 +49,7 @@ class StageSection:
         keeps |= {name: slot in self.slots for name, slot in slot_of.items()}
         keeps |= {name.removeprefix("model."): name not in self.foreign for name in self.stage.homes()}
 
-        def is_kept(path: str) -> bool:  # the state of a parameter has its name, followed by a key
+        def is_kept(path: str) -> bool:  # a parameter's state is named after the parameter, followed by a key
             return keeps[path] if path in keeps else not path or is_kept(path.rpartition(".")[0])
 
         return [name for name in names if is_kept(name.partition(".")[2])]

@@ -7,9 +7,9 @@
              weight           weight
 
 A node of the input path with an edge to the weight side is a *fork*. The first pass records the gradients that enter
-each fork. The second calls the fork with them again, now for its other edges only, and continues from those. Nothing is
-computed twice, and every hook fires once. Forks that share a part of the weight side, such as two uses of one weight,
-form a *group* and run together.
+each fork. The second pass calls the fork with those gradients again, now for its weight-side edges only, and continues
+from these edges. Nothing is computed twice, and every hook fires once. Forks that share a part of the weight side, such
+as two uses of one weight, form a *group* and run together.
 
 A group that cannot wait (`_can_wait`) runs in the first pass, so the result is always that of a plain backward.
 
@@ -39,14 +39,14 @@ from pipeline.torch_internals import engine_run_backward, saved_tensors_show_hoo
 
 logger = get_logger(__name__)
 
-Node = Any  # of the autograd graph; torch's class for it lacks the attributes of the concrete ones
+Node = Any  # a node of the autograd graph; torch's Node class lacks the attributes of the concrete node types
 Graph = Mapping[Node, Sequence[Node]]  # node -> the nodes that it passes gradients to
 Gradients = Sequence[Tensor | None]
 
-MAX_FORKS = 8  # per group; their weight gradients exist at the same time, as for each step of an unrolled RNN
+MAX_FORKS = 8  # limit per group: its forks' weight gradients exist at once, as for each step of an unrolled RNN
 _LEAF = "AccumulateGrad"
 _BUILT_IN = re.compile(r"\w+Backward\d+")  # torch's own derivatives, which compute only the gradients that are needed
-_NEEDS_PLAIN_BACKWARD = re.compile("Checkpoint|CompiledFunction")  # these refuse `inputs=` or `retain_graph=True`
+_NEEDS_PLAIN_BACKWARD = re.compile("Checkpoint|CompiledFunction")  # nodes that refuse `inputs=` or `retain_graph=True`
 
 
 @dataclass(eq=False)
@@ -54,8 +54,8 @@ class _Group:
     """Forks, and the part of the weight side that they share.
 
     Attributes:
-        forks: each with its edges to the weight side, by the position in its result.
-        has_output: whether an output of the stage lies on the weight side, not depending on any input.
+        forks: fork -> its edges to the weight side, keyed by their position in the fork's result.
+        has_output: whether an output of the stage is on the weight side, not depending on any input.
         calls: (fork, the gradients that entered it, their version counters), in the order of the first pass.
     """
 
@@ -100,8 +100,8 @@ class WeightGradients:
     def accumulate(self) -> None:
         """Add the postponed gradients to the weights' `grad`, the last layer's first.
 
-        A node computes the results that the running backward needs, and all of them outside of one. So the forks are
-        called from within an otherwise empty backward, which asks for the weight side's edges.
+        A node computes the results that the running backward needs, and all results if no backward runs. So the forks
+        are called from within an otherwise empty backward, which asks for the weight side's edges.
 
         Raises:
             UserError: a recorded gradient was changed in place.
@@ -237,7 +237,8 @@ def _is_leaf(node: Node) -> bool:
 
 
 def _is_built_in(node: Node) -> bool:
-    return _BUILT_IN.fullmatch(type(node).__name__) is not None  # the name of a custom Function's ends in "Backward"
+    # The name of a custom Function's node ends in "Backward", without a number.
+    return _BUILT_IN.fullmatch(type(node).__name__) is not None
 
 
 @cache

@@ -55,7 +55,7 @@ from pipeline.transport.protocol import Tensors
 
 __all__ = ["BlockModule", "Chunk", "OptimizerFactory", "ParamGroups", "Stage", "StageOptions"]
 
-SAMPLED_UPDATES = 4  # by then the pipeline is full, and the optimiser has its state
+SAMPLED_UPDATES = 4  # updates after which the pipeline is full, and the optimiser has its state
 OPTIMIZER_PART = -1  # stands for a user's optimiser among the numbers of the blocks
 
 
@@ -100,9 +100,9 @@ class Stage:
         optimizer: builds a torch optimiser from one or two parameter groups, or binds the user's to the weights.
         borrowed: full name here -> the owner's full name, for parameters that another worker owns.
         aliases: secondary names of tied parameters; never part of `model_state()`.
-        owners: such a name -> the name under which the parameter is part of `model_state()`.
+        owners: secondary name -> the name under which the parameter is part of `model_state()`.
         ties: the tied parameters that the pipeline's workers share.
-        other_ties: those that the workers of other pipelines share, which all replicas must treat alike.
+        other_ties: the tied parameters that the workers of other pipelines share; all replicas must treat them alike.
     """
 
     def __init__(
@@ -137,7 +137,7 @@ class Stage:
         self.train(True)  # from_pretrained gives eval mode; and a module's own `train` may freeze parameters
         self.borrowed = borrow(self.modules, borrowed or {}, private=instance is None)
         self._aliases = aliases.union(borrowed or {}, owners or {})
-        fixed = {tie.owner_name for tie in self._all_ties if tie.frozen}  # their copies elsewhere are never refreshed
+        fixed = {tie.owner_name for tie in self._all_ties if tie.frozen}  # frozen ties' copies are never refreshed
         layers = [layer for block in self.modules for layer in layers_of(*block) if may_unfreeze(layer[1])]
         anywhere = getattr(instance, "may_unfreeze", False) or getattr(optimizer, "may_unfreeze", False)
         thawing = (ref for ref in parameter_refs(self.modules if anywhere else layers) if not is_packed(*ref[1]))
@@ -147,8 +147,8 @@ class Stage:
         )
         self._undo.callback(self.weights.close)
         lent = (tie.owner_name for tie in ties if not tie.frozen and tie.owner_name in self.weights.slot_of)
-        self._borrowers = Counter(lent)  # the gradients expected, by name
-        self._tied_gradients = Counter[str]()  # those received so far
+        self._borrowers = Counter(lent)  # name -> number of tied gradients expected per update
+        self._tied_gradients = Counter[str]()  # name -> number of tied gradients received so far
         self._tied = [self.weights.parameters[self.weights.slot_of[name]] for name in self._borrowers]
         self._tied += [loan.leaf for loan in self.borrowed]
         self._local_ties = LocalTies(self.weights, [chunk.modules for chunk in chunks], lent=self._borrowers)
@@ -163,10 +163,10 @@ class Stage:
         lent_slots = {self.weights.slot_of[name] for name in self._borrowers}
         self._last_step = LastStep(self.weights, lent=lent_slots)
         self._trial_step = self._make_trial_step(lent_slots)
-        self._backwards = 0  # since the last update
-        self._predict: Callable[[], None] | None = None  # makes the prediction that forwards now use, if they use one
+        self._backwards = 0  # backwards since the last update
+        self._predict: Callable[[], None] | None = None  # makes the prediction that forwards now use, if any
         self._is_prediction_outdated = False  # whether the weights have changed since the last prediction
-        self._clip_factor = 1.0  # of the last update
+        self._clip_factor = 1.0  # factor by which the last update's gradients were clipped
         self.held_memory = HeldMemory(device)
         self._sums = _RunningSums()
         scale = self.options.loss_scale if self.options.amp is torch.float16 else 1.0
@@ -176,15 +176,17 @@ class Stage:
         may_overflow = self.options.amp is torch.float16
         self._finite_statistics = FiniteStatistics(averaged_homes(self.modules) if may_overflow else ())
         self._statistics_lock = RLock()  # held while running statistics are written or copied
-        self.name_of: Callable[[int], int] = lambda microbatch: microbatch  # the number that seeds its forward
+        # micro-batch -> number that seeds its forward
+        self.name_of: Callable[[int], int] = lambda microbatch: microbatch
         self.updates = self.skipped_updates = 0
-        self.grad_norm: float | None = None  # of the whole model in the last update, if clipping or float16 needs it
-        self.on_gradients: Callable[[list[Tensor | None]], object] | None = None  # gets an update's, before they go
+        self.grad_norm: float | None = None  # last update's global gradient norm, if clipping or float16 needs it
+        # Called with an update's gradients before they are cleared.
+        self.on_gradients: Callable[[list[Tensor | None]], object] | None = None
         self.waited_s = 0.0  # time that the current forward has waited for weights
         self._seeded = SeededCaller(generators_of(device))
 
     def close(self) -> None:
-        """Leave the modules as ordinary ones, with the newest weights."""
+        """Restore the modules to ordinary PyTorch modules that hold the newest weights."""
         self._undo.close()
 
     def _build_optimizer(self, factory: OptimizerFactory) -> None:
@@ -216,7 +218,7 @@ class Stage:
         )
 
     def _groups_at(self, learning_rate: float) -> dict[int, dict[str, Any]]:
-        """Return, by slot, the options of its group in the built-in optimiser's step at this rate."""
+        """Return slot -> the options of that slot's group in the built-in optimiser's step at this learning rate."""
         by_slot: dict[int, dict[str, Any]] = {}
         for members, group in zip(self._groups, self.optimizer.param_groups, strict=True):
             by_slot |= dict.fromkeys(members["slots"], group | {"lr": learning_rate})
@@ -326,7 +328,7 @@ class Stage:
         self.weights.release(entry.version)
 
     def abandon(self, microbatch: int, *, chunk: int = 0) -> None:
-        """Forget a micro-batch in flight, in place of its backward or the rest of that."""
+        """Discard a micro-batch in flight, in place of its backward or of the rest of its backward."""
         entry = self.chunks[chunk].in_flight.pop(microbatch)
         self.weights.release(entry.version)
 
@@ -470,7 +472,7 @@ class Stage:
 
     @property
     def last_step_reason(self) -> str | None:
-        """Why the stage now predicts by its last step instead of a trial step, if it does. Hooks may come and go."""
+        """Why the stage now predicts by its last step, not by a trial step, or None. Optimiser hooks may change it."""
         if not self.options.predicts_weights:
             return None
         is_built_in = self.user_optimizer is None
@@ -479,8 +481,8 @@ class Stage:
     def predict_weights(self, learning_rate: Callable[[], float]) -> None:
         """Make forwards use a prediction of the pending update's result, until `drop_weights`.
 
-        If any gradient is back, the batches in flight must be the rest of that update. Only then is its rate asked for.
-        If the weights change before that update, the next forward predicts again.
+        If any backward has finished, the batches in flight must be the rest of that update. Only then is
+        `learning_rate` called. If the weights change before that update, the next forward predicts again.
         """
         if self.last_step_reason is not None:
             self._predict = self._last_step.predict
@@ -489,7 +491,7 @@ class Stage:
         self._renew_prediction()
 
     def _try_step(self, learning_rate: float, *, batches: int) -> None:
-        """Predict an update of so many batches by a trial step with the gradients that are back."""
+        """Predict an update of `batches` batches by a trial step with the gradients accumulated so far."""
         share_back = self._backwards / batches
         to_mean = 1 / (share_back * self.options.batch_share * self.scaler.scale)
         self._trial_step.predict(learning_rate, to_mean=to_mean, clip_factor=self._clip_factor)
@@ -509,7 +511,7 @@ class Stage:
     def gradient_squares(self) -> Tensor:
         """Return the squared norm of each owned parameter's accumulated gradient, unscaled: (slots,) float64.
 
-        Each depends on its parameter alone, so it has the same bits under any partition.
+        Each norm depends on its parameter alone, so it has the same bits under any partition.
         """
         self.complete_gradients()
         gradients = self.weights.all_gradients()
@@ -523,7 +525,7 @@ class Stage:
         return squares
 
     def apply_norm(self, squared: float) -> bool:
-        """Apply the exact rule, given this update's global squared norm: `unscale_and_clip`, `adapt_loss_scale`."""
+        """Apply the exact `--norm-rule` to this update's global squared norm: unscale, clip, adapt the loss scale."""
         applies = self.unscale_and_clip(squared)
         self.adapt_loss_scale(math.isfinite(squared), used=self.scaler.scale)
         return applies
@@ -560,7 +562,7 @@ class Stage:
     def update(self, learning_rate: float) -> None:
         """Step the optimiser on the newest weights, and clear the gradients.
 
-        A user's optimiser object keeps its own rates, whatever `learning_rate` is.
+        A user's optimiser object keeps its own learning rates, whatever `learning_rate` is.
         """
         self._check_still_frozen()
         self.complete_gradients()
@@ -568,7 +570,7 @@ class Stage:
         with nullcontext() if self.last_step_reason is None else self._last_step.recording():
             if self.user_optimizer is None:
                 self._step_built_in(learning_rate)
-            else:  # it may draw random numbers, which must be the same on all replicas
+            else:  # a user's optimiser may draw random numbers, which must be the same on all replicas
                 seed = draw(self.update_seed, self.chunks[0].blocks[0].index)
                 self._seeded.call(OPTIMIZER_PART, seed, self.user_optimizer.step, learning_rate)
         self.held_memory.sample(ends_update=True)
@@ -577,7 +579,7 @@ class Stage:
         self.updates += 1
 
     def abandon_update(self) -> None:
-        """Forget the gradients so far, in place of an update."""
+        """Discard the gradients so far, in place of an update."""
         self.weights.forget_gradients()
         with self._statistics_lock:
             self._finite_statistics.repair()
@@ -623,7 +625,8 @@ class Stage:
     def _check_still_frozen(self) -> None:
         """Reject a gradient for a parameter that was frozen at the start, and so is neither optimised nor synced."""
         with_gradient = [name for name, parameter in self.weights.frozen.items() if parameter.grad is not None]
-        with_gradient += [loan.name for loan in self.borrowed if loan.gradient is not None]  # no link has carried these
+        # gradients that no link has sent
+        with_gradient += [loan.name for loan in self.borrowed if loan.gradient is not None]
         if with_gradient:
             raise UserError(
                 f"{with_gradient[0]} was frozen when training began, and has a gradient now; build it with "
@@ -671,7 +674,7 @@ class Stage:
         return state_keys(self.optimizer) if self.user_optimizer is None else None
 
     def reset_momentum(self, slots: Sequence[int] | None = None) -> None:
-        """Zero the optimiser's momenta and step counts of these slots, or of all."""
+        """Zero the optimiser's momenta and step counts of these slots, or of all slots."""
         states = self._parameter_states()
         reset(states if slots is None else [states[slot] for slot in slots])
 
@@ -705,7 +708,7 @@ class Stage:
             module.train(training)
 
     def add_tied_gradient(self, name: str, gradient: Tensor) -> None:
-        """Add the gradient of a tied parameter's copy, which is empty if it has none; after the last, run its hooks."""
+        """Add the gradient of a tied parameter's copy (empty if it has none); after the last copy's, run the hooks."""
         weights = self.weights
         slot = self.weights.slot_of[name]
         if gradient.numel():
@@ -716,7 +719,7 @@ class Stage:
             run_hooks_of(weights, slot)
 
     def complete_gradients(self) -> None:
-        """After an update's last backward, complete the gradients of the parameters that its stages share."""
+        """After an update's last backward, complete the gradients of the parameters that this worker's stages share."""
         self._local_ties.complete()
 
     def value_of(self, name: str) -> Tensor:

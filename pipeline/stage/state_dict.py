@@ -2,7 +2,7 @@
 
 model.layer1.0.conv1.weight         a parameter: the optimiser updates it (`weights.py`)
 model.layer1.0.bn1.running_mean     a statistic of a norm layer: replicas average it
-model.quantiser.codes               any other buffer: replicas copy it from one of them (`replicas/buffers.py`)
+model.quantiser.codes               any other buffer: replicas copy it from one replica (`replicas/buffers.py`)
 model.quantiser._extra_state        likewise; what `get_extra_state` returns, as JSON in a tensor unless it is a tensor
 
 A forward may assign a buffer anew, with any shape, or set it to None. So no buffer is kept here, only its `Home`.
@@ -26,10 +26,10 @@ from pipeline.stage.json_state import decode, encode
 
 logger = get_logger(__name__)
 
-Modules = Sequence[tuple[str, nn.Module]]  # (prefix of its names, module)
+Modules = Sequence[tuple[str, nn.Module]]  # (prefix of the module's names, module)
 
 STATISTICS = ("running_mean", "running_var")
-PACKED = b'["heturun extra state", '  # how the tensor begins that holds any other value
+PACKED = b'["heturun extra state", '  # first bytes of a tensor that holds a non-tensor value as JSON
 _warn_once = cache(logger.warning)
 
 
@@ -49,7 +49,7 @@ class Home(NamedTuple):
 
     @property
     def is_statistic(self) -> bool:
-        """Whether it holds or counts running statistics, in any module that has both of `STATISTICS`."""
+        """Whether the buffer holds or counts running statistics, in any module that has both of `STATISTICS`."""
         is_norm = all(name in self.module._buffers for name in STATISTICS)
         return is_norm and (self.attribute in (*STATISTICS, "num_batches_tracked") or not self.is_persistent)
 
@@ -60,7 +60,7 @@ class Home(NamedTuple):
 
     @property
     def is_unset(self) -> bool:
-        """Whether it is a persistent buffer that is None now, but that a forward may fill."""
+        """Whether this is a persistent buffer that is None now, but that a forward may fill."""
         return self.buffer is None and self.is_persistent and not (self.is_extra or self.is_statistic)
 
     @property
@@ -70,7 +70,7 @@ class Home(NamedTuple):
         return self.buffer is None or resizes or (self.buffer.numel() <= 1 and not self.is_statistic)
 
     def write(self, value: Tensor | None, device: torch.device | None) -> None:
-        """Take a copy of `value`: in place if it fits, else on the device of the present value or on `device`."""
+        """Store a copy of `value`: in place if it fits, else on the device of the present value or on `device`."""
         present: Any = self.module.get_extra_state() if self.is_extra else self.buffer
         if isinstance(present, Tensor) and not present.is_meta:
             device = present.device
@@ -95,7 +95,7 @@ def _overrides(module: nn.Module, method: str) -> bool:
 
 
 def find_homes(modules: Modules) -> dict[str, Home]:
-    """Return the homes of all extra state and all dense buffers, also those that are None or not persistent."""
+    """Return the homes of all extra state and all dense buffers, including buffers that are None or not persistent."""
     homes = {}
     for prefix, module in modules:
         for path, part in module.named_modules(remove_duplicate=False):
@@ -134,7 +134,7 @@ def read_homes(homes: Mapping[str, Home], *, strict: bool = False) -> dict[str, 
 
 
 def packed(value: Any) -> Tensor:
-    """Return a tensor as it is, and any other value as JSON in a uint8 tensor; raises `TypeError` if it has none."""
+    """Return a tensor as it is, and any other value as JSON in a uint8 tensor; raises `TypeError` if not encodable."""
     if isinstance(value, Tensor):
         return value
     text = json.dumps(encode(value, strict=True, records=True)).encode()

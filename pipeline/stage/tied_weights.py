@@ -5,10 +5,10 @@ r"""Tied parameters that several workers use: the owner trains them, and the oth
     copy       F0 B0 gradient              F1         uses the version that the owner's forward used
 
 The owner is the worker of the first block that uses the parameter. All parameters that one worker shares with another
-are sent in one message, over a *link*. A frozen parameter never changes, so it is not sent. Nor is one that only
-the stages of one worker share, as in the V placement (`LocalTies`).
+are sent in one message, over a *link*. A frozen parameter never changes, so it is not sent. Nor is a parameter that
+only the stages of one worker share, as in the V placement (`LocalTies`).
 
-Since the copies follow the owner's versions, the split model equals the unsplit one under every schedule.
+Since the copies follow the owner's versions, the split model equals the unsplit model under every schedule.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from pipeline.models.replay.units import alias
 from pipeline.schedules.pipeline_spec import TieLink
 from pipeline.stage.weights import Weights, parameter_refs
 
-MAX_SEPARATE_BYTES = 32 << 20  # of a tied parameter whose gradient each stage of a worker adds up by itself
+MAX_SEPARATE_BYTES = 32 << 20  # largest tied parameter whose gradient each stage of a worker adds up separately
 
 
 @dataclass(frozen=True)
@@ -41,7 +41,7 @@ class Tie:
 
 
 def links_of(ties: Iterable[Tie]) -> tuple[TieLink, ...]:
-    """Return the sorted pairs of workers that exchange tied parameters: the owner, and one with copies."""
+    """Return the sorted pairs of workers that exchange tied parameters: (owner, worker with copies)."""
     return tuple(sorted({(tie.owner, tie.borrower) for tie in ties if not tie.frozen}))
 
 
@@ -61,7 +61,7 @@ class BorrowedParameter:
     gradient: Tensor | None = None
 
     def receive(self, value: Tensor) -> None:
-        """Use the owner's new version from the next forward on; micro-batches in flight keep theirs."""
+        """Use the owner's new version from the next forward on; micro-batches in flight keep their version."""
         self.value = value.detach()
         give_value(self.leaf, self.value)
 

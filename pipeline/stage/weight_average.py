@@ -24,11 +24,11 @@ from pipeline.stage.sections import StageSection
 from pipeline.stage.stage import Stage
 from pipeline.stage.state_dict import buffer_names
 
-AVERAGE = "ema."  # precedes the names of its tensors in a checkpoint, in place of "model."
+AVERAGE = "ema."  # prefix of the average's tensors in a checkpoint, in place of "model."
 
 
 def average_rate(decay: float, *, global_batch: int, every: int, epochs: int) -> float:
-    """Return the weight of the newest values in an update, which makes the span independent of the other options.
+    """Return the weight of the newest values in an update, scaled so that the span is independent of the other options.
 
     >>> round(average_rate(0.99998, global_batch=1024, every=32, epochs=600), 6)
     0.001092
@@ -39,13 +39,13 @@ def average_rate(decay: float, *, global_batch: int, every: int, epochs: int) ->
 class WeightAverage:
     """The average of a stage's trained parameters and floating-point buffers, in float32 or wider; a `Stateful`.
 
-    Until it has begun, the weights themselves stand for it. Buffers that are not finite, such as masks, are left out.
+    Until averaging begins, the weights stand in for the average. Non-finite buffers, such as masks, are left out.
 
     Args:
         rate: the weight of the newest values.
-        every: the updates between two of its own.
-        warmup: the updates before it may begin.
-        guard: held while it or the weights change.
+        every: the number of optimiser updates between two updates of the average.
+        warmup: the number of optimiser updates before averaging may begin.
+        guard: a lock that is held while the average or the weights change.
     """
 
     name = "weight average"
@@ -60,7 +60,7 @@ class WeightAverage:
         self._every = every
         self._warmup = warmup
         self._guard = guard
-        self._last_update: int | None = None  # up to which it has followed the weights; None before it begins
+        self._last_update: int | None = None  # last update that the average covers; None before averaging begins
         parameters = {f"model.{name}" for name in stage.weights.slot_of}
         buffers = buffer_names(stage.modules)
         self._averages: dict[str, Tensor] = {}
@@ -97,7 +97,7 @@ class WeightAverage:
             self._averages[name].copy_(tensor)
 
     def after_update(self, update: int) -> None:
-        """Follow the weights after the update with this number, from 0, if that is due."""
+        """Update the average, if that is due, after the optimiser update with this number (counted from 0)."""
         if self._last_update is None:
             if self._may_begin(update):
                 with self._guard:
@@ -116,13 +116,13 @@ class WeightAverage:
     # --- at a sync point
 
     def before_mean(self) -> None:
-        """Prepare for the mean over the replicas, of which others may have begun."""
+        """Prepare for the mean over the replicas; other replicas may have begun averaging before this one."""
         if not self.has_begun:
             with self._guard:
                 self._copy_weights()
 
     def after_mean(self, update: int) -> None:
-        """Continue from the mean, and as all replicas do from the job's last update."""
+        """Continue from the replicas' mean; all replicas then count from `update`, the job's last update."""
         if self.has_begun or self._may_begin(update):
             self._last_update = update
 
@@ -167,7 +167,7 @@ class WeightAverage:
         return {name: average for name, average in self._averages.items() if name in shapes}
 
     def load(self, tensors: Mapping[str, Tensor], values: Mapping[str, Any]) -> None:
-        """Continue from the filled `load_targets`; what was not offered starts from the weights, loaded before."""
+        """Continue from the filled `load_targets`; a missing average starts from the weights, loaded before."""
         for name, tensor in self._live().items():
             if name not in tensors:
                 self._averages[name].copy_(tensor)

@@ -3,13 +3,13 @@
 A batch that starts before the previous update has been made computes with an estimate of that update's result. A stage
 has one of two rules:
 
-    trial step    predicted = step(w(t), mean of the pending update's gradients that are back)
+    trial step    predicted = step(w(t), mean of the pending update's gradients so far)
     last step     predicted = w(t) + (w(t) - w(t - 1))
 
-The first is like SAPipe's (Chen et al., NeurIPS 2022). It takes the pipeline's own gradients, and sends nothing. The
-second is from Kosson et al. (MLSys 2021); its difference is the optimiser's step alone, without what a synchroniser has
-added since. It serves where no gradient is back in time, or where the optimiser's step cannot be tried, as under a
-step hook. A step is recorded only while that rule holds, so the first prediction after a late hook is w(t).
+The trial step is like SAPipe's (Chen et al., NeurIPS 2022). It takes the pipeline's own gradients, and sends nothing.
+The last-step rule is from Kosson et al. (MLSys 2021); its difference is the optimiser's step alone, without what a
+synchroniser has added since. It is used where no gradient is ready in time, or where the step cannot be tried, as under
+a step hook. Steps are recorded only under that rule, so the first prediction after a hook is added mid-run is w(t).
 
 Weights that two workers share are not predicted, so that they equal their copies.
 """
@@ -57,7 +57,7 @@ class LastStep:
         self._step = None
 
     def predict(self) -> None:
-        """Make forwards use the predicted weights, if there is a step to go by."""
+        """Make forwards use the predicted weights, or the present weights if no step is recorded."""
         if self._step is None:
             self._weights.keep()
             return
@@ -71,9 +71,9 @@ class TrialStep:
 
     Args:
         states: returns the optimiser's live state, by slot.
-        groups_at: learning rate -> by slot, its group's options in a step at that rate.
+        groups_at: learning rate -> (slot -> the options of the slot's group in a step at that learning rate).
         lent: the slots of tied parameters.
-        max_norm: the trial's gradient is clipped to it, by this stage's norm alone.
+        max_norm: the norm to which the trial's gradient is clipped, measured on this stage alone.
         may_overflow: whether a gradient that is not finite is to be expected, as under float16.
     """
 
@@ -98,11 +98,11 @@ class TrialStep:
 
     @torch.no_grad()
     def predict(self, learning_rate: float, *, to_mean: float, clip_factor: float) -> None:
-        """Make forwards use the predicted weights. If the trial is not finite, those are the newest.
+        """Make forwards use the predicted weights, or the newest weights if the trial is not finite.
 
         Args:
-            to_mean: the factor that makes the gradients so far an estimate of the whole update's, unscaled.
-            clip_factor: by which the last update was clipped. The norm of a few batches would overstate this one's.
+            to_mean: the factor that turns the gradients so far into an estimate of the update's unscaled gradient.
+            clip_factor: the last update's clip factor. The norm of a few batches would overstate this update's norm.
         """
         weights = self._weights
         newest = weights.newest
@@ -129,14 +129,14 @@ class TrialStep:
         trial_step(self._optimizer, parameters, factor)
 
         is_finite = _stays_finite(newest, predicted)
-        if norm is not None:  # an optimiser that takes signs makes finite weights of an overflow
+        if norm is not None:  # an optimiser that takes signs turns an overflow into finite weights
             is_finite &= norm < inf
         for dtype, flat in predicted.flats.items():
             torch.where(is_finite, flat, newest.flats[dtype], out=flat)
 
 
 def _stays_finite(before: Version, after: Version) -> Tensor:
-    """Return, on the device, whether a step has brought no NaN and no new infinity; a learnt mask has its own."""
+    """Return, on the device, whether a step has added no NaN and no new infinity; a learnt mask may have infinities."""
     extremes = _extremes(after)
     return ((extremes.abs() < inf) | (extremes == _extremes(before))).all()
 

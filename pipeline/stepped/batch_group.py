@@ -25,8 +25,8 @@ class BatchGroup:
     """The ranks that use one rank's batches. All of them call each method in the same order.
 
     Attributes:
-        group: None for this rank alone.
-        ranks: in the job, in the order of the group.
+        group: their process group; None if this rank is the only member.
+        ranks: their ranks in the job, in the order of the group.
         source: the rank in the job whose batches they use.
     """
 
@@ -41,7 +41,7 @@ class BatchGroup:
             return dict(zip(self.ranks, gather_values(value, self.group), strict=True))
 
     def share(self, batch: Any) -> Any:
-        """Return the source's batch. The classes of its objects are looked up in this rank's own."""
+        """Return the source's batch. The classes of its objects are looked up in this rank's own `batch`."""
         is_source = self.world.rank == self.source
         message = self._as_message(batch) if is_source else None
         with self.world.waiting("a batch", self.ranks), GlooWait(self.group, self.world.timeout_s):
@@ -49,7 +49,7 @@ class BatchGroup:
         return batch if is_source else self._from_message(message, like=batch)
 
     def scatter(self, batch_of: Callable[[int], Any]) -> Any:
-        """Return the batch that the source has for this rank's pipeline. Other ranks only make their own pipeline's."""
+        """Return the batch that the source has for this rank's pipeline. Other ranks make only their own batch."""
         world = self.world
         own_batch = batch_of(world.pipeline)
         if self.group is None:

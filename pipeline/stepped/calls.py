@@ -21,7 +21,7 @@ class JobCall(Enum):
     LOAD = auto()
     LOAD_WEIGHTS = auto()
     EXPORT = auto()
-    GENERATE = auto()  # of a rank that only takes part in an export, before it generates
+    GENERATE = auto()  # made by a rank that joins another rank's export before it generates
     SYNCHRONISE = auto()
     COMPARE_MODELS = auto()
     BEGIN_SNAPSHOTS = auto()
@@ -33,8 +33,8 @@ class Wording(NamedTuple):
     """How a front end tells its user that the ranks' calls differ.
 
     Attributes:
-        calls: each completes "2 of the ranks ...".
-        remedy: what to do so that all make the same calls.
+        calls: for each call, the phrase that completes "2 of the ranks ...".
+        remedy: what the user can do so that all ranks make the same calls.
     """
 
     calls: Mapping[JobCall, str]

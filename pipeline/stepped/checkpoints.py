@@ -1,4 +1,4 @@
-"""The checkpoints of `heturun.Pipeline`: those of `fit`, with the state of the user's scheduler added.
+"""The checkpoints of `heturun.Pipeline`: `fit`'s checkpoints, with the state of the user's scheduler added.
 
 The model may not be cut yet when a checkpoint is loaded. So what the user's code can see (the counters, the scheduler
 and the optimiser's groups) is restored at once, and the tensors follow when the stage exists.
@@ -48,8 +48,8 @@ class _LoadedBatch(NamedTuple):
     """The global batch of a checkpoint that was loaded.
 
     Attributes:
-        is_recorded: otherwise `size` follows from the stored options, which do not describe a loop's own batches.
-        has_schedule: whether a scheduler was restored that counts steps.
+        is_recorded: whether `size` was stored; else it follows from the options, which ignore a loop's own batches.
+        has_schedule: whether a scheduler that counts steps was restored.
     """
 
     folder: str
@@ -59,20 +59,21 @@ class _LoadedBatch(NamedTuple):
 
 
 class LoopCheckpoints:
-    """Saves and reads one loop's checkpoints, and keeps it from writing among those of another run."""
+    """Saves and reads one loop's checkpoints, and keeps the loop from writing among another run's checkpoints."""
 
     def __init__(self, optimizer: UserOptimizer, settings: Settings) -> None:
         self._optimizer = optimizer
         self._settings = settings
         self._own: set[Path] = set()  # the directories that this loop has saved to or loaded from
-        self._data: StoredFingerprint | None = None  # of the current training data; only first stages have it
-        self._stream: StreamReader | None = None  # of those data
-        self._loaded: tuple[str, StoredFingerprint | None] = "", None  # a checkpoint and its data, until compared
-        self._loaded_batch: _LoadedBatch | None = None  # until the next step
-        self._global_batch = 0  # the largest since the start or the last load, since an epoch's last may be short
+        self._data: StoredFingerprint | None = None  # training data's fingerprint; only first stages have it
+        self._stream: StreamReader | None = None  # reader of the training data, if they are a stream
+        # A loaded checkpoint's directory and data fingerprint, until they are compared with the training data.
+        self._loaded: tuple[str, StoredFingerprint | None] = "", None
+        self._loaded_batch: _LoadedBatch | None = None  # global batch of a loaded checkpoint, until the next step
+        self._global_batch = 0  # largest global batch since the start or last load; an epoch's last may be short
 
     def note_step(self, worker: SteppedWorker, global_batch: int) -> None:
-        """Record a step's global batch for checkpoints, and warn if one that was just loaded had another."""
+        """Record a step's global batch for checkpoints, and warn if a checkpoint just loaded had a different one."""
         if global_batch > self._global_batch:
             self._global_batch = global_batch
             worker.plan = replace(worker.plan, global_batch=global_batch)
@@ -91,7 +92,7 @@ class LoopCheckpoints:
                 )
 
     def note_data(self, worker: SteppedWorker, train: Split) -> None:
-        """Take the fingerprint of new training data, and warn if a checkpoint that was just loaded had others."""
+        """Take the fingerprint of new training data, and warn if a checkpoint just loaded had different data."""
         self._data = stored_fingerprint(train) if worker.world.stage == 0 else None
         self._stream = getattr(train, "reader", None)
         directory, stored = self._loaded
@@ -130,10 +131,10 @@ class LoopCheckpoints:
             )
 
     def read(self, directory: Path, scheduler: LRScheduler | None) -> ResumeState:
-        """Restore the scheduler and the optimiser's groups from the newest checkpoint, and return that.
+        """Restore the scheduler and the optimiser's groups from the newest checkpoint, and return its resume state.
 
         Raises:
-            UserError: there is none, or it is of another optimiser or scheduler.
+            UserError: there is no checkpoint, or it was saved with another optimiser or scheduler.
         """
         from pipeline.checkpointing import dcp  # slow to import
 
@@ -192,7 +193,7 @@ def stored_epoch_start(resume: ResumeState) -> EpochStart | None:
 
 
 def _is_resized(scheduler: LRScheduler, stored: Any) -> bool:
-    """Return whether a scheduler differs from an encoded state; only of torch's own is it known what is progress."""
+    """Return whether a scheduler's arguments differ from an encoded state's; known only for torch's own schedulers."""
     known = is_torch_scheduler(scheduler) and not isinstance(scheduler, ReduceLROnPlateau)
     return known and not same_schedule(stored, encode(scheduler.state_dict()))
 

@@ -23,7 +23,7 @@ from pipeline.transport.protocol import Tensors
 
 
 class DataPasses:
-    """One rank's passes in a job that has started. Unless noted, all ranks call each method, in a call of the job.
+    """One rank's passes in a job that has started. Unless noted, all ranks call each method, in `SteppedJob.call`.
 
     Args:
         is_main: whether this is the main rank now.
@@ -56,7 +56,7 @@ class DataPasses:
         return self._worker.plan_pass(split)
 
     def skip_epoch(self) -> None:
-        """Go on to the next epoch, if this one has no batch left."""
+        """Continue with the next epoch; for use when the current epoch has no batch left."""
         self._worker.position = DataPosition(self.epoch + 1)
 
     def begin(self, plan: PassPlan, order: SamplerOrder | None) -> SegmentBatches:
@@ -93,7 +93,7 @@ class DataPasses:
         ignore_keys: Collection[str] | None,
         keeps_outputs: bool,
     ) -> tuple[float | None, Any, Any]:
-        """Return (loss, outputs, labels) of weighed micro-batches, on all stages of this pipeline, which call it."""
+        """Return (loss, outputs, labels) of weighted micro-batches; all stages of this pipeline call this method."""
         worker = self._worker
         inputs, weights = zip(*microbatches, strict=True)
         recorder = make_recorder(

@@ -1,4 +1,4 @@
-"""One process's part in a job whose loop is the caller's: that of `heturun.Pipeline`, or of a Trainer.
+"""One process's part in a job whose loop is the caller's: a loop around `heturun.Pipeline`, or a Trainer's loop.
 
     the model is whole ── start ──► it is cut, and the ranks are connected (`SteppedRank`) ── close ──► it has ended
 
@@ -64,8 +64,8 @@ class SteppedJob:
     """Starts, steps, saves and ends the job. Unless noted, all ranks call each method, inside `call`.
 
     Args:
-        check: whether to compare the cut model with the whole one.
-        close: the caller's way to `close`, for the end of the script.
+        check: whether to compare the cut model with the whole model.
+        close: the caller's function that closes the job, for the end of the script.
         wording: the caller's words for the calls.
         compares_restarts: whether to compare a restarted worker with its first start; a Trainer does that itself.
 
@@ -73,8 +73,8 @@ class SteppedJob:
         given: the options of the user and the launcher.
         resume: the checkpoint that was loaded last.
         peers, data_passes: the other ranks, and the passes over data sets; both exist once the job has started.
-        has_failed: set it if the other ranks must not be waited for any more.
-        script_has_model: set it while the model is whole again; calls then leave its weights as they are.
+        has_failed: whether the other ranks must not be waited for any more; the caller may set it.
+        script_has_model: set by the caller while the model is whole again; calls then leave its weights as they are.
 
     Raises:
         UserError: the model or the launcher does not fit such a loop.
@@ -129,12 +129,12 @@ class SteppedJob:
 
     @property
     def is_split(self) -> bool:
-        """Whether it has started, and any pipeline has several stages."""
+        """Whether the job has started, and any pipeline has several stages."""
         return self.is_started and max(self.world.placement.depths) > 1
 
     @property
     def is_running(self) -> bool:
-        """Whether it has started, and has neither ended nor failed."""
+        """Whether the job has started, and has neither ended nor failed."""
         return self.is_started and not self.is_closed and not self.has_failed
 
     @property
@@ -155,17 +155,17 @@ class SteppedJob:
 
     @property
     def data(self) -> UserData:
-        """What the model was cut on, which gives the form of its batches."""
+        """The data that the model was cut on, which give the form of its batches."""
         return self._rank.data
 
     @property
     def num_ties(self) -> int:
-        """How many weights this rank's stage shares with others."""
+        """How many weights this rank's stage shares with other stages."""
         return len(self._worker.stage.ties)
 
     @property
     def skipped_steps(self) -> int:
-        """How many steps were left out after an overflow."""
+        """How many steps were skipped after an overflow."""
         return self._worker.stage.skipped_updates
 
     @property
@@ -189,7 +189,7 @@ class SteppedJob:
 
     @property
     def steps(self) -> int:
-        """The number of optimiser steps so far. Between two passes it is the same on all ranks."""
+        """The number of optimiser steps so far. Between two passes over the data it is the same on all ranks."""
         if self._started is not None:
             return self._worker.steps
         return 0 if self.resume is None else self.resume.updates
@@ -207,10 +207,10 @@ class SteppedJob:
 
     @contextmanager
     def call(self, *, runs_model: bool = True) -> Iterator[None]:
-        """Run a method of the caller; after an error other than the user's, no other rank is waited for.
+        """Context of a method of the caller; after any error but a `UserError`, no other rank is waited for.
 
         Args:
-            runs_model: whether the body needs the model in training mode, which takes a look at all of its modules.
+            runs_model: whether the body needs the model in training mode; setting the mode visits all modules.
         """
         if self.is_closed:
             raise UserError(
@@ -244,7 +244,7 @@ class SteppedJob:
         """Cut the model on the example of `prepared`, connect the ranks, and load the state to start from."""
         check_may_run_again(self.settings, self.world)
         end_earlier_jobs(self.world)
-        abandon(self.world)  # unless it starts
+        abandon(self.world)  # `keep_open` below undoes this if the start succeeds
 
         decisions = self.given
         if self.resume is not None:
@@ -279,7 +279,8 @@ class SteppedJob:
         self.has_failed = True
 
     def _load_state(self) -> None:
-        with kept_group_options(self._optimizer.optimizer):  # `load` has set them, and the user may have since
+        # `load` has set the options; the user may have changed them
+        with kept_group_options(self._optimizer.optimizer):
             self._worker.load(self.resume)
 
     def fill_whole_model(self) -> None:
@@ -305,7 +306,7 @@ class SteppedJob:
         """Agree on a step, which has `global_batch` samples on all pipelines if it is a full one.
 
         Returns:
-            The fold of `record`; see `SteppedRank.before_step`.
+            The ranks' `record`s, folded into one; see `SteppedRank.before_step`.
         """
         self._checkpoints.note_step(self._worker, global_batch)
         return self._rank.before_step(record)
@@ -325,9 +326,9 @@ class SteppedJob:
         """Tell --replan how the next step's batches were loaded; needs no other rank.
 
         Args:
-            waited_s: for how long the loop has waited for them.
+            waited_s: how long the loop has waited for the batches.
             reads: the seconds and the samples of each read of this pipeline's own rows.
-            processes: the loader's; 0 if it reads in this process.
+            processes: the number of loader processes; 0 if the loader reads in this process.
         """
         live_stats = self._worker.live_stats
         live_stats.prepared(waited_s)
@@ -346,13 +347,13 @@ class SteppedJob:
         return stage_weights(self._worker.stage, copy=False)
 
     def origins(self) -> dict[str, Origin]:
-        """Return where the weights of this rank's stage that came from --init lie in its files."""
+        """Return where in the --init files each weight is stored that this rank's stage has loaded from them."""
         return {name: loaded.origin for name, loaded in self._worker.stage.origins.loaded.items()}
 
     # --- calls of the model that a rank may make alone
 
     def serve_lone_calls(self, serve: Callable[[], object]) -> None:
-        """Say what this rank does when another stage calls the split model alone."""
+        """Set what this rank does when another stage calls the split model alone."""
         self.generation.serve_lone_call = serve
 
     def make_call_vote(self) -> CallVote:
@@ -379,9 +380,9 @@ class SteppedJob:
             self._rank.hide_borrowed_weights()
 
     def run_forwards(self, microbatches: Sequence[Any], recorder: FunctionRecorder, *, shares_ties: bool) -> None:
-        """Run the recorder's function through the stages of this pipeline, which all call it."""
+        """Run the recorder's function through the stages of this pipeline, which all call this method."""
         inputs = [self._rank.data.batches.flatten(part) for part in microbatches]
-        with torch.inference_mode(False):  # which a script may have entered; the stages' buffers outlive it
+        with torch.inference_mode(False):  # a script may be in inference mode; the stages' buffers outlive that mode
             if shares_ties:
                 self._worker.share_tied_weights()
             self._worker.run_forwards(inputs, (torch.ones(1),) * len(inputs), recorder)
@@ -399,7 +400,7 @@ class SteppedJob:
         self._rank.agree(call)
 
     def vote(self, wishes: Iterable[str], record: Any = None, call: JobCall = JobCall.STEP) -> Vote:
-        """Return what any rank wishes between two steps, with the job's signals and clocks; also a barrier."""
+        """Return what any rank requests between two steps, with the job's signals and clocks; also a barrier."""
         vote = self._rank.agree(call, Vote(wishes=frozenset(wishes), record=record))
         self.peers.check_connected()  # else the vote is this rank's alone
         return vote
@@ -410,17 +411,17 @@ class SteppedJob:
         self._worker.end_own_batches()
 
     def stop_if_signalled(self, vote: Vote, *, live: int, step: int) -> None:
-        """Leave the job if a signal has asked this pipeline to, of the `live` ones; not inside `call`.
+        """Leave the job if a signal has asked this pipeline to; `live` counts the live pipelines. Not inside `call`.
 
         Raises:
-            Preempted: it has.
+            Preempted: a signal has asked this pipeline to leave.
         """
         try:
             with logging_rank(self.world.rank):
                 self._worker.session.stop_if_signalled(vote, live=live, progress=f"{step} steps")
         except Preempted as stop:
             if stop.whole_job:
-                with suppress(PeerLost, TooFewReplicas):  # the checkpoint is complete, whoever goes away now
+                with suppress(PeerLost, TooFewReplicas):  # the checkpoint is complete, whichever rank is lost now
                     self._close_caller()
             self.has_failed = True
             raise
@@ -442,7 +443,7 @@ class SteppedJob:
         self._checkpoints.save(self._worker, Path(directory).expanduser(), scheduler)
 
     def load(self, directory: str | os.PathLike[str], scheduler: LRScheduler | None = None) -> ResumeState:
-        """Continue from the newest checkpoint in a directory, and return that."""
+        """Continue from the newest checkpoint in a directory, and return its resume state."""
         if self.is_started:
             self.agree(JobCall.LOAD)
         self.resume = self._checkpoints.read(Path(directory).expanduser(), scheduler)
@@ -459,7 +460,7 @@ class SteppedJob:
         load_exported(self.model, Path(path).expanduser())
 
     def export(self, path: str | os.PathLike[str], processing_class: Any = None, *, merge: bool = False) -> None:
-        """Write the weights. Ranks that do not call it take part at their next call."""
+        """Write the weights. Ranks that do not call `export` take part at their next call."""
         if checked_processing_class(processing_class) is not None:
             self.files.processing_class = processing_class
         if not self.is_started and self.resume is not None:

@@ -1,17 +1,17 @@
-"""Find out whether other ranks come too, for a call that any rank may make alone.
+"""Find out whether other ranks make the same call, for a call that any rank may make alone.
 
-A collective cannot ask that, since it is unusable once it has timed out. So a rank posts what it is about to do on a
-`Board`, and waits for a limited time. If the board cannot be reached, nobody has come.
+A collective cannot find that out, since it is unusable once it has timed out. So a rank posts what it is about to do on
+a `Board`, and waits for a limited time. If the board cannot be reached, the rank assumes that it is alone.
 
 `CallVote` asks whether all stages of a pipeline make the same call of the model:
 
     PERIOD/ROUND/STAGE      the fingerprint of that stage's call
-    PERIOD/ROUND/verdict    "together", or the fingerprint of a call that runs alone; the first to be set binds all
-    PERIOD/ended            a stage has gone on to something that all ranks do, such as an evaluation or their exit
+    PERIOD/ROUND/verdict    "together", or the fingerprint of a call that runs alone; the first value set is final
+    PERIOD/ended            a stage has continued to something that all ranks do, such as an evaluation or their exit
 
 `MainRankCalls` asks whether the main rank makes the same save or upload:
 
-    PERIOD/CALL/NUMBER/begun, .../done      the second has the call's result
+    PERIOD/CALL/NUMBER/begun, .../done      `done` holds the call's result
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class Board:
     """Texts that ranks post for each other.
 
     Args:
-        reach: returns where they are kept, if anywhere. That is not held on to, since it must not outlive the job.
+        reach: returns the store of the texts, if any. The store is not cached, since it must not outlive the job.
     """
 
     def __init__(self, reach: Callable[[], SharedValues | None]) -> None:
@@ -47,7 +47,7 @@ class Board:
 
     @classmethod
     def of_job(cls, world: World) -> Board:
-        """Return the board of all ranks. The launcher's outlasts any of them."""
+        """Return the board of all ranks. If the launcher keeps the board, it outlasts every rank."""
 
         def reach() -> SharedValues | None:
             if isinstance(world.control, SharedValues):
@@ -58,7 +58,7 @@ class Board:
 
     @classmethod
     def of_pipeline(cls, world: World) -> Board:
-        """Return the board of this pipeline's stages, if it has several. Only this one can `settle`."""
+        """Return the board of this pipeline's stages, if it has several. Only such a board can `settle`."""
         return cls(lambda: StoreValues(world.store_of_pipeline("calls")))
 
     def post(self, key: str, text: str) -> None:
@@ -67,7 +67,7 @@ class Board:
                 values.publish(key, text)
 
     def settle(self, key: str, proposal: str) -> str | None:
-        """Post a text unless another rank was first, and return the one that stands."""
+        """Post a text unless another rank was first, and return the text that was posted first."""
         with suppress(*_UNREACHABLE):
             values = self._reach()
             assert isinstance(values, StoreValues)
@@ -75,7 +75,7 @@ class Board:
         return None
 
     def wait_for(self, keys: Sequence[str], timeout_s: float, *, unless: Sequence[str] = ()) -> list[str] | None:
-        """Return the texts of all `keys`; None if the time is over before, or a key of `unless` is posted."""
+        """Return the texts of all `keys`; None after the timeout, or if a key of `unless` is posted first."""
         deadline = time.monotonic() + timeout_s
         pause_s = _FIRST_PAUSE_S
         with suppress(*_UNREACHABLE):
@@ -94,8 +94,8 @@ class CallVote:
     """One stage's part in the votes of its pipeline.
 
     Args:
-        patience_s: how long this stage waits for the others' call.
-        later_patience_s: the same after a call that has run alone.
+        patience_s: how long this stage waits for the other stages' call.
+        later_patience_s: how long it waits after a call that has run alone.
     """
 
     def __init__(self, board: Board, stage: int, stages: int, *, patience_s: float, later_patience_s: float) -> None:
@@ -110,7 +110,7 @@ class CallVote:
         self._missed = Counter[str]()  # the calls that other stages have made without this one
 
     def all_call(self, fingerprint: str) -> bool:
-        """Return whether all stages make a call with this fingerprint now. If so, all of them get True."""
+        """Return whether all stages make a call with this fingerprint now. If so, all stages get True."""
         if self._stages == 1:
             return True
         while earlier_verdict := self._board.wait_for([self._key("verdict")], 0.0):
@@ -134,7 +134,7 @@ class CallVote:
         return False
 
     def end_period(self) -> None:
-        """End the wait of any stage for this one, which goes on to a call that all stages make."""
+        """Stop other stages from waiting for this stage, which continues to a call that all stages make."""
         if self._stages > 1:
             self._board.post(f"{self._period}/ended", "yes")
         self._period += 1
@@ -152,7 +152,7 @@ class CallVote:
 
 
 class NumberedCall(NamedTuple):
-    """The name that all ranks have for one call: what it does, and for which time."""
+    """The name that all ranks have for one call: what the call does, and the number of its occurrence."""
 
     name: str
     number: int
@@ -169,7 +169,7 @@ class MainRankCalls:
     """One rank's calls whose work the main rank does for all, if it makes them too.
 
     Attributes:
-        is_main: whether this is that rank.
+        is_main: whether this is the main rank.
     """
 
     def __init__(self, board: Board) -> None:
@@ -180,7 +180,7 @@ class MainRankCalls:
         self._counts = Counter[str]()  # how often this rank has made each call
 
     def begin_period(self, job_token: str, *, is_main: bool) -> None:
-        """Forget the earlier calls; all ranks call it at the same point."""
+        """Forget the earlier calls; all ranks call this method at the same point."""
         self.is_main = is_main
         self._job_token = job_token
         self._period += 1
@@ -205,6 +205,6 @@ class MainRankCalls:
         return self._board.wait_for([call.key("begun")], timeout_s) is not None
 
     def result_of_main(self, call: NumberedCall, timeout_s: float) -> Any:
-        """Return the main rank's result; None if it has failed, or is not done within this time."""
+        """Return the main rank's result; None if its call has failed, or is not done within this time."""
         posted = self._board.wait_for([call.key("done")], timeout_s)
         return None if posted is None else json.loads(posted[0])

@@ -35,7 +35,7 @@ def check_loop_options(options: Options) -> None:
             continue
         if name in options.given:
             raise UserError(f"{option(name)} has no effect in a loop of your own; {remedy}, or use heturun.fit")
-    has_one_stage = settings.pipeline == "dp"  # so nothing is in flight after a step
+    has_one_stage = settings.pipeline == "dp"  # with one stage, nothing is in flight after a step
     if not has_one_stage and not schedule_of(settings.pipeline).flushes:
         raise UserError(
             f"--pipeline {settings.pipeline} does not flush after a batch, so a step could not return its loss; "

@@ -1,4 +1,4 @@
-"""The other ranks of a stepped job, with which this one compares and shares values."""
+"""The other ranks of a stepped job, with which this rank compares and shares values."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ logger = get_logger(__name__, rank_zero_only=True)
 
 
 class _Compared(NamedTuple):
-    value: Annotated[tuple[Any] | None, Fold.SAME]  # in a tuple, since the value itself may be None
+    value: Annotated[tuple[Any] | None, Fold.SAME]  # wrapped in a tuple, since the value itself may be None
 
 
 class _OnAnyRank(NamedTuple):
@@ -34,7 +34,7 @@ class _OnAnyRank(NamedTuple):
 
 
 class _Shared(NamedTuple):
-    """A rank's value, in a tuple likewise."""
+    """A rank's value, wrapped in a tuple since the value itself may be None."""
 
     of_chosen: Annotated[tuple[Any] | None, Fold.FIRST]
     of_lowest: Annotated[tuple[Any], Fold.FIRST] = (None,)
@@ -89,23 +89,23 @@ class Peers:
                 logger.warning(f"warning: {text}")
 
     def inform_once(self, text: str) -> None:
-        """Likewise for a line that is no warning."""
+        """Print an informational line on the main rank, unless it has been printed."""
         if text not in self._printed:
             self._printed.add(text)
             with logging_rank(0 if self._is_main() else -1):
                 logger.info(text)
 
     def agree(self, record: Record) -> Record:
-        """Return the fold of the live ranks' records."""
+        """Return the live ranks' records, folded into one."""
         with self._failing_if_cut_off():
             return self._collectives.agree(record)
 
     def agree_patiently(self, record: Record) -> Record:
-        """Like `agree`, but wait for as long as any rank makes progress, as it does while it reads weights."""
+        """Like `agree`, but wait for as long as any rank makes progress, as a rank does while it reads weights."""
         return self._collectives.agree(record, patient=True)
 
     def first_problem(self, text: str | None) -> str | None:
-        """Return the lowest rank's problem, patiently; this rank's own if it is cut off."""
+        """Return the lowest rank's problem, waiting as `agree_patiently` does; this rank's own if it is cut off."""
         problem = Problem(text)
         return self._collectives.agree(problem, patient=True, if_cut_off=problem).text
 
@@ -114,16 +114,16 @@ class Peers:
         return self._collectives.from_last_stage(value)
 
     def from_stage(self, stage: int, value: Any) -> Any:
-        """Return the value of one of this pipeline's workers. Tensors on its device come to this rank's."""
+        """Return the value of one of this pipeline's workers. Tensors on its device arrive on this rank's device."""
         world = self._world
         ranks = tuple(world.placement.ranks_of(world.pipeline))
         stages = BatchGroup(world, world.pipeline_group(), ranks, source=ranks[stage])
         return stages.share(value)
 
     def decide_on_lowest(self, value: Any, decide: Callable[[list[Any]], Any]) -> Any:
-        """Return what the lowest live rank decides from all ranks' JSON values, for what no fold can express."""
+        """Return what the lowest live rank decides from all ranks' JSON values, for decisions that no fold can make."""
         decision = None
-        while decision is None:  # again if that rank is lost meanwhile
+        while decision is None:  # repeat if the deciding rank is lost meanwhile
             with self._failing_if_cut_off():
                 # As text, since long lists would be downsampled.
                 texts = self._collectives.gather_to_zero(json.dumps(value))
@@ -142,7 +142,7 @@ class Peers:
             raise
 
     def check_connected(self) -> None:
-        """Raise the reason if this rank is cut off from an elastic job; needs no other rank."""
+        """Raise the error that has cut this rank off from an elastic job, if any; needs no other rank."""
         collectives = self._collectives
         if isinstance(collectives, ElasticCollectives):
             client = collectives.elastic_group.client
@@ -172,14 +172,14 @@ class Peers:
         return self.agree(_OnAnyRank(holds)).holds
 
     def of_main(self, value: Any) -> Any:
-        """Return the main rank's JSON value; the lowest rank's, if that one has just been lost."""
+        """Return the main rank's JSON value; the lowest rank's value if the main rank has just been lost."""
         of_main = (value,) if self._is_main() else None
         shared = self.agree(_Shared(of_main, of_lowest=(value,)))
         (value,) = shared.of_chosen or shared.of_lowest
         return value
 
     def from_all_pipelines(self, data: Tensor, lengths: Mapping[int, int]) -> list[Tensor]:
-        """Return the bytes of each pipeline of a static job, given the length of every rank's.
+        """Return the bytes of each pipeline of a static job, given the length of every rank's `data`.
 
         All stages of a pipeline give the same values.
         """
@@ -202,6 +202,6 @@ class Peers:
         """Return the nested host tensors that this stage has in one pipeline of a static job."""
         collectives = self._collectives
         assert isinstance(collectives, StaticCollectives)
-        if not self._world.placement.is_rectangle:  # all stages of a pipeline have the same
+        if not self._world.placement.is_rectangle:  # all stages of a pipeline have the same value
             return transfer(value, self._world.job_group, source=self._world.rank_of(source, 0))
         return transfer(value, collectives.column(), source=source)

@@ -86,7 +86,7 @@ class SteppedRank:
     ) -> None:
         settings = decisions.settings
         self.data = data
-        self.keeps_borrowed_weights = False  # set while no weight changes, so that they need not be sent again
+        self.keeps_borrowed_weights = False  # set while no weight changes, so that tied weights are not sent again
         self._model = model
         self._world = world
         self._wording = wording
@@ -98,7 +98,7 @@ class SteppedRank:
         self._cut = partial(cut_for_run, model, data.batches, settings, world, loss=loss, evaluates=True, check=check)
         self.cut = self._cut(stored=stored)
         self._cleanup.enter_context(self.cut.recipe.cleanup)
-        if self._on_meta:  # its blocks read the weights themselves
+        if self._on_meta:  # the blocks of a meta-device model read the weights themselves
             decisions = decisions.add(init=None, init_partial=False)
         criterion = WeightedMean(self.cut.recipe.plan.metrics)
         task = Task(model=self.cut, criterion=criterion, train=None, val=None, optimizer=optimizer)
@@ -112,7 +112,7 @@ class SteppedRank:
             raise _cannot_rejoin(world)
         if compares_restarts:
             identify_loop(settings, self.cut, optimizer.optimizer, world)
-        decisions = decisions.add(snapshot_every=None)  # the caller says when
+        decisions = decisions.add(snapshot_every=None)  # the caller decides when to take snapshots
         decisions, task = prepare_run(decisions, task, world)
         decisions, collectives = join_replicas(decisions, world)
         self.worker, machine = open_worker(SteppedWorker, decisions, task, collectives, hooks=_ShareWeights(task))
@@ -130,13 +130,13 @@ class SteppedRank:
         return sum(len(group["params"]) for group in self._optimizer.optimizer.param_groups)
 
     def before_step(self, record: Any = None) -> Any:
-        """Agree on a step, and follow the loop if it has unfrozen, added or replaced parameters since the last one.
+        """Agree on a step, and rebuild if the loop has unfrozen, added or replaced parameters since the last step.
 
         Returns:
-            The fold of the ranks' `Vote.record`; in an elastic job, which does not vote here, this rank's own.
+            The ranks' `Vote.record`s, folded into one; in an elastic job, which does not vote here, this rank's own.
 
         Raises:
-            UserError: it has done so where the stages cannot be built again.
+            UserError: the loop has changed parameters where the stages cannot be built again.
         """
         if self._optimised != self._count_optimised():
             self._optimizer.find_parameters()
@@ -171,7 +171,7 @@ class SteppedRank:
         if vote.rebuild:
             self.worker.rebuild(self._new_task)
             self._note_parameters()
-        # As late as in DDP, so that the caller has seen this replica's own.
+        # Buffers are shared as late as in DDP, so that the caller has seen this replica's own buffers.
         self.worker.static_replicas.share_buffers(are_alike=not (vote.buffers_changed or vote.rebuild))
         return vote.record
 
@@ -208,7 +208,7 @@ class SteppedRank:
     def agree(self, call: JobCall, details: Vote = NO_DETAILS) -> Vote:
         """Wait until all live ranks are about to make this call, and return their vote.
 
-        Ranks that do not call `export` take part in another rank's here, at their next call.
+        Ranks that do not call `export` take part in another rank's export here, at their next call.
 
         Args:
             details: the rest of this rank's vote, such as the path of its export.
@@ -228,7 +228,7 @@ class SteppedRank:
             if not vote.exports:
                 return vote
             (path,) = vote.exports
-            with training_mode(self._model):  # also in a call that does not run the model
+            with training_mode(self._model):  # needed even in a call that does not run the model
                 self._export(Path(path), merge=vote.merge)
             if call in (JobCall.EXPORT, JobCall.GENERATE):
                 return vote

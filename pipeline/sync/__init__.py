@@ -1,8 +1,8 @@
 """Synchronisers: the algorithms that keep the replicas of a stage consistent; `registry.py` lists them.
 
 `allreduce`, `dist_sync`, plain `local_sgd`, `d_psgd`, `sgp` and `deep_squeeze` have the update rules of DDP, MXNet,
-torch and the authors' code. The other modules name their differences from the authors' code. One that names none
-follows its paper, and was not compared with that code.
+torch and the authors' code. The other modules name their differences from the authors' code. A module that names no
+difference follows its paper, and was not compared with that code.
 """
 
 from __future__ import annotations

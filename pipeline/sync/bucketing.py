@@ -1,4 +1,4 @@
-"""Compression per bucket: a synchroniser that compresses each parameter is given fewer, larger ones.
+"""Compression per bucket: a synchroniser that compresses each parameter is given fewer, larger parameters.
 
     x        | conv.weight  |0| bn.weight |0 0| bn.bias |0 0| fc.weight      |
     buckets  | conv.weight, bn.weight, bn.bias          |   | fc.weight      |

@@ -30,7 +30,7 @@ class ReplicaContext(NamedTuple):
 
     Attributes:
         live: the live pipelines in ascending order, including this one.
-        stage, stages: the number of this replica's section, and of sections: in equal pipelines, one per worker.
+        stage, stages: this replica's section number, and the number of sections; equal pipelines have one per worker.
         shares: the fraction of this stage that each parameter server stores.
         generations: how often each pipeline has been lost, as far as this replica knows.
         workers: [section][pipeline] -> the position of the worker that holds it; empty if the pipelines are equal.
@@ -50,7 +50,7 @@ class Locate(NamedTuple):
 
 
 class Average(NamedTuple):
-    """Request for the mean of the members' x, bit-identical on all; `part` numbers several averages in one round.
+    """Request for the mean of the members' x, bit-identical on all members; `part` numbers the averages of one round.
 
     Only for a registered synchroniser with `codecs`, under --compressor, do the hosts' results differ by a rounding.
     """
@@ -73,7 +73,7 @@ class Exchange(NamedTuple):
 
     Without a `number`, the peers serve the stream (with `answer`): each replies at once, whatever it is doing, or
     declines with None. With a `number`, the peers make the same request under that number; a stream's numbers must
-    ascend. Within a group, pass its round as the number, and its `generations`.
+    ascend. Within a group, pass the group's round as the number, and the group's `generations`.
     """
 
     payloads: Mapping[Peer, Payload]
@@ -83,10 +83,10 @@ class Exchange(NamedTuple):
 
 
 class AskServers(NamedTuple):
-    """Requests to parameter servers; each server handles its own in order, and the replies come in request order.
+    """Requests to parameter servers; each server handles its requests in order, and replies come in request order.
 
-    Each names its slice's primary server, even if a replica of the slice answers. Requests are retried until they are
-    answered, so they must be idempotent.
+    Each request names its slice's primary server, even if a replica of the slice answers. Requests are retried until
+    they are answered, so they must be idempotent.
 
     Attributes:
         like: if given, the replies are slices of a vector like this one, (n,), and are returned as that vector.
@@ -235,7 +235,7 @@ SWAP = "swap"  # the stream of `swap`
 def run_all(operations: Sequence[CommGenerator[T]]) -> CommGenerator[list[T]]:
     """Run the operations in order and return their results; a lost peer in one does not skip the later ones.
 
-    A peer that has not noticed the loss goes on to the later operations, and would wait there until its deadline.
+    A peer that has not noticed the loss continues to the later operations, and would wait there until its deadline.
 
     Raises:
         GroupBroken: the first such error, after all operations have run.

@@ -51,9 +51,9 @@ from pipeline.sync.registry import (
     takes_codecs,
 )
 
-MAX_REMEDIES = 3  # in one refusal
-SPARSELOCO_DENSITY = 1 / 64  # the fraction of each parameter that it sends, as in the paper
-SPARSELOCO_QUANTISERS = ("none", "fp16", "bf16", "int8")  # of the values that it sends
+MAX_REMEDIES = 3  # most synchronisers that one error message suggests
+SPARSELOCO_DENSITY = 1 / 64  # the fraction of each parameter that SparseLoCo sends, as in the paper
+SPARSELOCO_QUANTISERS = ("none", "fp16", "bf16", "int8")  # compressors for the values that SparseLoCo sends
 NOT_WITH_STREAMING = ("team", "initial_steps", "host_steps", "sync_momentum", "sync_buffers")
 _TWO_BIT = Need.one_of("gc_type", ["2bit"], "--gc-threshold needs --gc-type 2bit")
 _TAKES_GC_TYPE = Need(
@@ -148,7 +148,7 @@ class ReplicaConfig(OptimizerConfig, ScheduleConfig):
     def elastic(self) -> bool:
         """Whether the job can survive the loss of a pipeline, which holds for every synchroniser but all-reduce.
 
-        One that opts out (`pipeline.sync.registry.is_elastic`) still counts here, since it needs the coordinator.
+        A synchroniser that opts out (`pipeline.sync.registry.is_elastic`) still counts, since it needs the coordinator.
         """
         return self.synchroniser != ALLREDUCE
 
@@ -161,7 +161,7 @@ class ReplicaConfig(OptimizerConfig, ScheduleConfig):
         return entry is not None and entry.skips_updates and self.team == 1
 
     def is_elastic_on(self, pipelines: int) -> bool:
-        """Return whether a job of that many pipelines has a coordinator: if it may lose one, or has servers."""
+        """Return whether a job of that many pipelines has a coordinator: if it may lose a pipeline, or has servers."""
         return self.elastic and (pipelines > 1 or self.synchroniser in SERVED)
 
     def ignored_options(self) -> dict[str, tuple[Any, str]]:
@@ -173,7 +173,7 @@ class ReplicaConfig(OptimizerConfig, ScheduleConfig):
         return {}
 
     def _unsuited(self, declared: Flag) -> str:
-        """Return the refusal of an option that the synchroniser does not read, with the nearest ones that do."""
+        """Return the error for an option that the synchroniser does not read, with the nearest that do read it."""
         readers = nearest(self.synchroniser, declared.requires_sync)
         if declared.field == "compressor" and getattr(self, "compressor", None) not in CODECS:
             readers = [name for name in readers if not SYNCHRONISERS[name].codecs]
@@ -658,7 +658,7 @@ class SyncConfig(ServerConfig, CompressionConfig, GossipConfig, AveragingConfig)
                 )
 
     def _check_rounded_weights(self) -> None:
-        """Refuse the carrier that cannot round, and the options whose replicas must end a round with equal bits."""
+        """Refuse the transport that cannot round, and the options whose replicas must end a round with equal bits."""
         given = f"--compressor {self.codec} with {self.given_synchroniser}"
         if self.replica_transport == "nccl":
             raise UserError(
@@ -717,7 +717,7 @@ def selecting_option(synchroniser: str) -> str:
 
 
 def synchroniser_name(synchroniser: str) -> str:
-    """Return what a message calls a synchroniser: its usual option, or "all-reduce", which needs none."""
+    """Return what a message calls a synchroniser: its usual option, or "all-reduce", which needs no option."""
     return "all-reduce" if synchroniser == ALLREDUCE else selecting_option(synchroniser)
 
 

@@ -1,4 +1,4 @@
-"""Factory functions that build synchronisers from a `SyncConfig`; other algorithms keep theirs in their own files."""
+"""Factory functions that build synchronisers from a `SyncConfig`; other factories are in their algorithms' files."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ def momentum_before_compression(settings: SyncConfig) -> bool:
 
 
 def staleness_bound(settings: SyncConfig) -> float:
-    """Return HetPipe's D. `--wave reference` follows SDPipe: it is infinite for ResNets and 0 for BERT."""
+    """Return HetPipe's staleness bound D. `--wave reference` follows SDPipe: D is infinite for ResNets, 0 for BERT."""
     if settings.staleness is not None:
         return settings.staleness
     if settings.wave == "reference":

@@ -6,7 +6,7 @@
                      1 ─── 3 ─── 5
 
 All rows exchange the same values, so team mates stay bit-identical without broadcasting the result. A team computes
-what one replica would with the union of its batches. Its mean is taken in `combine` below, which
+what one replica would with the union of its batches. The team's mean is taken in `combine` below, which
 `replicas/synchroniser_reducer.py` runs before each update.
 
 A team is lost and rejoins as a whole. In the step of a failure, one row may notice it while another completes. So
@@ -102,10 +102,10 @@ class HierarchicalSynchroniser(OldSynchroniserNames):
         return mine, range(first, first + self._size)
 
     def _exchange(self, payloads: Mapping[int, Payload], what: str) -> CommGenerator[Mapping[int, Payload]]:
-        """Send each mate its payload, and return theirs together with this replica's own; raises as `exchange`.
+        """Send each mate its payload; return the mates' payloads and this replica's own. Raises as `exchange`.
 
         Only completed exchanges are counted, per generation, so a rejoining mate starts from the same number as a new
-        one.
+        mate.
         """
         context = yield from locate()
         mine = context.pipeline

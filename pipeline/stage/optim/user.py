@@ -33,12 +33,12 @@ class UserOptimizer:
 
     Args:
         model: the module on whose parameters the optimiser was built.
-        optimizer: by default, the scheduler's.
+        optimizer: the user's optimiser; by default, the scheduler's optimiser.
         scheduler: stepped once per update, or once per validation if it is a `ReduceLROnPlateau`.
         unclipped: the names of the parameters that gradient clipping leaves out.
 
     Raises:
-        UserError: the three do not belong together, or stages cannot use the optimiser or the scheduler.
+        UserError: model, optimiser and scheduler do not belong together, or stages cannot use the last two.
     """
 
     def __init__(
@@ -85,7 +85,7 @@ class UserOptimizer:
         """Note the model's present parameters.
 
         Raises:
-            UserError: the optimiser has one that the model does not have, and did not have before.
+            UserError: the optimiser has a parameter that the model does not have, and did not have before.
         """
         self._parameters = dict(self._model.named_parameters(remove_duplicate=False))
         known = self._known = self._known | set(self._parameters.values())
@@ -119,7 +119,7 @@ class UserOptimizer:
                 )
 
     def bind(self, weights: Weights) -> BoundOptimizer:
-        """Match a stage's weights with the optimiser's parameters by name, and free the state of other stages'."""
+        """Match a stage's weights with the optimiser's parameters by name; free the other stages' optimiser state."""
         trained_parameters = [self._parameters[slot.name] for slot in weights.slots]
         stage_parameters = {*trained_parameters, *(self._parameters[name] for name in weights.frozen)}
         for parameter in set(self._parameters.values()) - stage_parameters:
@@ -153,7 +153,7 @@ def describe(optimizer: Optimizer, scheduler: LRScheduler | None) -> str:
 
 
 def check_no_optimizer_options(option_names: Collection[str]) -> None:
-    """Raise `UserError` if one of these `Settings` fields, given beside an optimiser object, would be ignored."""
+    """Raise `UserError` if one of these `Settings` fields, given along with an optimiser object, would be ignored."""
     for name in REPLACED_OPTIONS:
         if name in option_names:
             raise UserError(

@@ -28,10 +28,10 @@ from pipeline.sync.compression.cast import BFloat16
 from pipeline.sync.compression.int8 import BLOCK, Int8, UnbiasedInt8
 from pipeline.sync.compression.protocol import Compressor
 
-MAX_MAGNITUDE = 1e37  # beyond it, rounding may overflow
+MAX_MAGNITUDE = 1e37  # above this magnitude, rounding may overflow
 MASK_MAGNITUDE = 8192.0  # additive masks are at least -10,000; in int8 they would erase the rest of their block
 ALIGNMENT = 8  # bytes; enough for every dtype
-# A marker's kind is one of the first two, plus maybe the third.
+# A marker's kind is _EXACT or _COMPRESSED, plus _CHANNELS_LAST for a tensor in that memory format.
 _EXACT = 1
 _COMPRESSED = 2
 _CHANNELS_LAST = 2
@@ -47,8 +47,8 @@ class _Direction(NamedTuple):
 class ActivationCodec:
     """Encodes activations with rounding to nearest, and int8 gradients with stochastic rounding.
 
-    These are sent exactly: tensors that are small or not floating-point, that have a huge or non-finite value, or that
-    hold only whole numbers, as masks and positions do.
+    A tensor is sent exactly if it is small or not floating-point, has a huge or non-finite value, or holds only whole
+    numbers, as masks and positions do.
 
     Args:
         compression: "bf16" or "int8".
@@ -137,7 +137,7 @@ def _compressed(x: Tensor, direction: _Direction) -> Payload:
     The rounding noise is seeded by x's own range, so a run repeats, also after a resume, and no state is kept.
     """
     low, high = map(float, torch.stack(torch.aminmax(x)).tolist())
-    if not -direction.limit < low <= high < direction.limit:  # also true of NaN
+    if not -direction.limit < low <= high < direction.limit:  # a NaN is sent exactly too
         return ()
     if low.is_integer() and high.is_integer() and not bool(x.frac().any()):
         return ()
@@ -150,7 +150,7 @@ def _is_channels_last(tensor: Tensor) -> bool:
 
 
 def _flat(tensor: Tensor) -> Tensor:
-    """Return a tensor's values as a contiguous vector; those of a channels-last tensor in the order of its memory."""
+    """Return a tensor's values as a contiguous vector; for a channels-last tensor, in the order of its memory."""
     tensor = tensor.detach()
     return (tensor.permute(0, 2, 3, 1) if _is_channels_last(tensor) else tensor).contiguous().view(-1)
 

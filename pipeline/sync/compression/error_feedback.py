@@ -26,7 +26,7 @@ from pipeline.sync.protocol import Part
 
 @dataclass(frozen=True)
 class ErrorFeedback:
-    """EF14. Its state is the residual e, (n,); a spare buffer for the next e, so e stays intact; and the compressor's.
+    """EF14. State: the residual e, (n,); a spare buffer for the next e, so e stays intact; the compressor's state.
 
     A stateless compressor may offer a fused `encode_with_error(x, e, spare)`, which writes the next e and returns the
     payload, or None for vectors that it does not support.
@@ -55,7 +55,7 @@ class ErrorFeedback:
 
 @dataclass(frozen=True)
 class Ef21Feedback:
-    """EF21. Its state is h, (n,), and the compressor's. A receiver gets h by summing what `decode` returns."""
+    """EF21. State: h, (n,), and the compressor's state. A receiver gets h by summing what `decode` returns."""
 
     compressor: Compressor
 

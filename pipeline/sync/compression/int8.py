@@ -59,7 +59,7 @@ def _empty_payload(x: Tensor) -> Payload:
 
 
 def encode_blocks(x: Tensor, random_bits: Iterable[Tensor | None]) -> Payload:
-    """Return the payload of x. `random_bits` has those of each chunk, or None to round it to nearest."""
+    """Return the payload of x. `random_bits` yields each chunk's random bits, or None to round a chunk to nearest."""
     levels, units = _empty_payload(x)
     for piece, level, unit, bits in zip(pieces(x), pieces(levels), _units_of(units, x), random_bits, strict=False):
         blocks = _blocks(piece)

@@ -3,7 +3,7 @@
     | 256 levels, int8 | scale, float32 |        level = round(x / u)      u = max |x| / 127 of the block
 
 Any range of rows is a message too, so a bucket can be divided between ranks without changing a result. Unlike `Int8`,
-this does not saturate: an infinity or a NaN enters its block's scale, and so reaches every replica.
+this format does not saturate: an infinity or a NaN enters its block's scale, and so reaches every replica.
 
 The caller provides all large tensors. `scratch` is float32, with at least as many blocks as are encoded or decoded.
 """
@@ -25,8 +25,8 @@ LARGEST_SUM = 3.4e38  # a little below float32's limit, so that 127 times its sc
 def is_quantised(shape: Sequence[int], dtype: torch.dtype, exact_limit: int = 0) -> bool:
     """Return whether a parameter's gradient travels as int8.
 
-    Vectors do not. They are small, and their elements differ so much in size that many would always round to zero.
-    Nor do matrices of up to `exact_limit` elements.
+    Vectors are sent exactly: they are small, and their elements differ so much in magnitude that many would always
+    round to zero. Matrices of up to `exact_limit` elements are sent exactly too.
 
     >>> [is_quantised(shape, torch.float32) for shape in [(8, 4), (8, 4, 1, 1), (8,), (1, 1, 8), ()]]
     [True, True, False, False, False]
@@ -35,7 +35,7 @@ def is_quantised(shape: Sequence[int], dtype: torch.dtype, exact_limit: int = 0)
 
 
 def trained_matrices(parameters: Iterable[Tensor]) -> list[tuple[int, int]]:
-    """Return the elements and the bytes per element of those parameters that int8 may round."""
+    """Return (number of elements, bytes per element) of each parameter that int8 may round."""
     matrices = []
     for parameter in parameters:
         if parameter.requires_grad and is_quantised(parameter.shape, parameter.dtype):
@@ -70,9 +70,9 @@ def decode_sum(messages: Sequence[Tensor], blocks: Tensor, scratch: Tensor) -> N
 
 
 def saturate(sums: Tensor) -> None:
-    """Keep sums of decoded messages finite, which rounding may have lifted past their type's limit.
+    """Clamp sums of decoded messages, since rounding may have lifted them past their type's limit.
 
-    A gradient that was not finite stays so: its scale has made NaN of its block.
+    A non-finite gradient stays non-finite: its scale has turned its block into NaN.
     """
     limit = min(LARGEST_SUM, torch.finfo(sums.dtype).max)
     sums.clamp_(-limit, limit)

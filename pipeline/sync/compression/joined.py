@@ -32,7 +32,7 @@ class Padding:
     """Pads each of several concatenated vectors to a multiple of `block` elements."""
 
     def __init__(self, lengths: Sequence[int], block: int) -> None:
-        self._runs = [0]  # the elements between two gaps
+        self._runs = [0]  # number of elements in each run between two gaps
         self._gaps: list[int] = []
         for length in lengths:
             self._runs[-1] += length
@@ -132,7 +132,7 @@ class JoinedSign(StatelessCompressor):
         return self._padding.remove(decoded)
 
 
-# The exact class of a compressor, since a subclass may compute otherwise -> its joined form for lengths on a device.
+# A compressor's exact class (a subclass may compute differently) -> the factory of its joined form.
 JOINED: Mapping[type, Callable[[Any, Sequence[int], torch.device], Compressor]] = {
     Uncompressed: lambda compressor, lengths, device: compressor,
     BFloat16: lambda compressor, lengths, device: compressor,

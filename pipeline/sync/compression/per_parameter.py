@@ -1,6 +1,6 @@
 """Apply a compressor to each parameter of a flat vector, and join the results into one payload.
 
-x         | conv1.weight      | bn1.weight | ...       `Part` gives each place; zero padding lies between them
+x         | conv1.weight      | bn1.weight | ...       `Part` gives each position; zero padding separates them
 payload   (bits bits bits ..., scale scale ...)        concatenated: few tensors, however many parameters
 
 On a GPU, the compressors of `joined.py` take many parameters at a time, with the same results.
@@ -23,7 +23,7 @@ from pipeline.sync.compression.protocol import Compressor
 from pipeline.sync.protocol import Part
 
 MAX_BUCKET = 1 << 19  # elements per bucket, at most
-MAX_JOINED = 1 << 25  # elements that a GPU compresses at a time; its scratch memory is about four copies of them
+MAX_JOINED = 1 << 25  # elements that a GPU compresses at a time; the scratch memory is about four copies of them
 
 
 class _Piece(NamedTuple):
@@ -45,7 +45,7 @@ class PerParameterCodec:
         feedback: wraps the compressor, as the classes of `error_feedback.py` do.
 
     Attributes:
-        parts: the places of what is compressed in one call.
+        parts: the positions of the pieces, each of which is compressed in one call.
         memories: each part's compressor state. Restoring the previous list undoes the last `encode`.
     """
 
@@ -183,7 +183,7 @@ def _groups(parts: Sequence[Part], most: int) -> list[list[Part]]:
 
 
 def _joined_part(parts: Sequence[Part]) -> Part:
-    """Return the place of the parts' concatenation, with one member for each run of elements without padding."""
+    """Return the `Part` of the parts' concatenation, with one member for each run of elements without padding."""
     runs: list[Part] = []
     for part in parts:
         for member in part.members if isinstance(part, ParameterBucket) else (part,):

@@ -38,7 +38,7 @@ class Compressor(Protocol):
     def encode(self, x: Tensor, memory: Payload) -> tuple[Payload, Payload]:
         """Return the payload of x, (n,) and finite, and the next state.
 
-        It must not modify x, and the payload must not alias it.
+        The method must not modify x, and the payload must not alias x.
         """
 
     def decode(self, payload: Payload, like: Tensor) -> Tensor:
@@ -57,7 +57,7 @@ class StatelessCompressor:
 
 
 class RandomCompressor:
-    """Base class of unbiased random compressors, whose state is that of `ops/rng.py`: () int64."""
+    """Base class of unbiased random compressors, whose state is the generator state of `ops/rng.py`: () int64."""
 
     @property
     def biased(self) -> bool:

@@ -1,6 +1,6 @@
-"""Registry of compressors. A new one is one file with a class, and one entry here.
+"""Registry of compressors. A new compressor is one file with a class, and one entry here.
 
-The settings read this module without importing torch; `pipeline.sync.compression.make_compressor` builds them.
+The settings read this module without importing torch; `pipeline.sync.compression.make_compressor` builds a compressor.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ class CompressorEntry(RegistryEntry):
     """What is known of a compressor without importing it; `entry_point` names its class or factory function.
 
     Attributes:
-        number: the default of NUMBER in NAME:NUMBER; None if it takes no argument.
-        needs_shapes: it needs the shapes of parameters, which parameter servers do not keep.
-        coarse: a message drops much of its input, which error feedback then delivers several updates late.
+        number: the default of NUMBER in NAME:NUMBER; None if the compressor takes no argument.
+        needs_shapes: whether the compressor needs the shapes of parameters, which parameter servers do not keep.
+        coarse: whether a message drops much of its input, which error feedback then delivers several updates late.
     """
 
     number: float | None = None

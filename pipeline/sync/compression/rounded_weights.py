@@ -11,7 +11,7 @@ A rounded mean must never replace the weights, since its error would add up from
 A matrix that is stored in 16 bits travels in its own type under either codec. Its correction is rounded stochastically
 when it is written, so replicas that stayed a codec's step apart would add new noise to it in every round.
 
-A group's round is `replicas/p2p/rounded_average.py`, and a pair's swap `sync/model_averaging/adpsgd.py`.
+A group's round is in `replicas/p2p/rounded_average.py`, and a pair's swap in `sync/model_averaging/adpsgd.py`.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ from pipeline.sync.compression.ops.dispatch import LEAST, numba_kernels_for
 from pipeline.sync.compression.protocol import StatelessCompressor
 from pipeline.sync.protocol import Part
 
-LARGEST_VALUE = 1e36  # that int8 rounds; beyond it, as in a learnt mask, levels and their differences could overflow
-LEFT_OUT = -128  # the level of a larger value; where one of two hosts sends it, neither corrects that weight
+LARGEST_VALUE = 1e36  # largest value that int8 rounds; above it, as in a learnt mask, level differences could overflow
+LEFT_OUT = -128  # level that marks a larger value; if either of two hosts sends it, neither corrects that weight
 MODELS_DIFFER = "another replica has sent rounded weights of other sizes: the replicas' models differ"
 COMPRESSORS: dict[torch.dtype, StatelessCompressor] = {
     torch.int8: Int8(),
@@ -44,7 +44,7 @@ COMPRESSORS: dict[torch.dtype, StatelessCompressor] = {
 
 
 class Run(NamedTuple):
-    """Adjacent elements that travel alike: all exactly, or rounded as a part of one matrix."""
+    """Adjacent elements that are sent in the same way: all exactly, or rounded as a part of one matrix."""
 
     span: slice
     is_rounded: bool
@@ -55,8 +55,8 @@ class WeightRounding:
     """The table of a vector's spans that are rounded, and their types. It has no state, so any thread may use it.
 
     Args:
-        spans: in ascending order. No block of int8 reaches from one into the next.
-        own_types: by its first element, the type of each span that is stored in 16 bits.
+        spans: the rounded spans, in ascending order. No int8 block reaches from one span into the next.
+        own_types: first element of a span -> the span's type, for each span that is stored in 16 bits.
     """
 
     def __init__(self, codec: str, spans: Sequence[slice], own_types: Mapping[int, torch.dtype] | None = None) -> None:
@@ -73,10 +73,10 @@ class WeightRounding:
         exact_limit: int,
         stored: Mapping[str, torch.dtype] | None = None,
     ) -> WeightRounding | None:
-        """Return the rounding of 16-bit matrices, and of others above `exact_limit` elements; None if there is none.
+        """Return the rounding of 16-bit matrices and of matrices above `exact_limit` elements; None if there are none.
 
         Args:
-            dtype: the vector's.
+            dtype: the type of the vector.
             stored: each parameter's own type, by name.
         """
         spans = []
@@ -124,7 +124,7 @@ class WeightRounding:
         """Return what is sent of x, (n,), which begins at element `start` of the vector.
 
         Args:
-            exact: (n,), takes the place of x in the spans that are not rounded. What is sent of them is a view.
+            exact: (n,), takes the place of x in the spans that are not rounded. Those spans are sent as views.
         """
         exact = x if exact is None else exact
         runs = []
@@ -163,7 +163,7 @@ class WeightRounding:
     def correct_for_all(
         self, mean: Tensor, sent: Sequence[Payload], members: Sequence[int], own: int
     ) -> dict[int, Payload]:
-        """Like `correct`, but also return the other hosts' corrections, rounded; the own one cancels those."""
+        """Like `correct`, but return the other hosts' corrections, rounded; this host's correction cancels them."""
         own_correction = torch.zeros_like(mean)
         self.correct(own_correction, sent, members, own)
         corrections = {}
@@ -177,15 +177,15 @@ class WeightRounding:
 
 
 def _encode(values: Tensor, dtype: torch.dtype) -> Payload:
-    """Round values, of which some may be huge or infinite, as in a learnt mask. Those stay where they are."""
+    """Round values. Huge or infinite values, as in a learnt mask, are encoded so that no correction moves them."""
     compressor = COMPRESSORS[dtype]
     if dtype is not torch.int8:  # a cast saturates
         return compressor.encode(values, ())[0]
-    if values.is_cpu:  # the scales show such a value, without a further pass over all
+    if values.is_cpu:  # the scales reveal a huge value, without a further pass over all values
         (levels, units), _ = compressor.encode(values, ())
         if units.max() < LARGEST_VALUE / MAX_LEVEL:
             return levels, units
-    is_left_out = values.abs() > LARGEST_VALUE  # a NaN is not, and reaches the others as in an exact round
+    is_left_out = values.abs() > LARGEST_VALUE  # a NaN is kept, and reaches the other hosts as in an exact round
     (levels, units), _ = compressor.encode(values.masked_fill(is_left_out, 0.0), ())
     return levels.masked_fill_(is_left_out, LEFT_OUT), units
 
@@ -199,7 +199,7 @@ def split_runs(payload: Payload, like: Sequence[Run]) -> list[Payload]:
     """Divide another replica's payload into its part for each of the runs `like`.
 
     Raises:
-        ValueError: it has other sizes or types.
+        ValueError: the payload has different sizes or types.
     """
     expected = [(tensor.dtype, tensor.shape) for tensor in join_runs(like)]
     if [(tensor.dtype, tensor.shape) for tensor in payload] != expected:
@@ -218,7 +218,7 @@ def runs_as_bytes(runs: Sequence[Run]) -> Tensor:
 
 
 def split_bytes(data: Tensor, like: Sequence[Run]) -> list[Payload]:
-    """Return views of another replica's `runs_as_bytes`, as `split_runs` does; raises likewise."""
+    """Divide another replica's `runs_as_bytes` into views, as `split_runs` does; raises `ValueError` on other sizes."""
     tensors = list(join_runs(like))
     order = sorted(range(len(tensors)), key=lambda number: -tensors[number].itemsize)
     sizes = [tensors[number].nbytes for number in order]

@@ -66,7 +66,7 @@ def largest(x: Tensor, k: int) -> Tensor:
     """Return the indices of the k largest |x|, (k,) int64, in any order.
 
     On a CPU, `topk` takes about 100 times as long as reading x. So a sample gives a threshold that slightly more than k
-    elements reach, and `topk` runs on those; if they are too few, it runs on all.
+    elements reach, and `topk` runs on those elements; if they are too few, it runs on all of x.
     """
     if x.device.type == "cpu" and x.numel() > 4 * SAMPLE and k < x.numel() // 8:
         candidates = _indices_at_least(x, _threshold(x, k))
@@ -84,7 +84,7 @@ def _threshold(x: Tensor, k: int) -> float:
 
 
 def _indices_at_least(x: Tensor, bound: float) -> Tensor:
-    """Return the indices of all |x| >= bound, (m,) int64; it scans eight flags at a time, since most are 0."""
+    """Return the indices of all |x| >= bound, (m,) int64; scans eight flags at a time, since most are 0."""
     groups = []
     nonempty_words = []
     for number, piece in enumerate(pieces(x)):

@@ -4,7 +4,7 @@ Li, Zhang, Liu, "Ternary Weight Networks", 2016, equations 5 and 6, applied to g
 
     C(x) = a sign(x) where |x| >= D, else 0      D = 0.7 mean |x|,  a = mean of all |x_i| >= D
 
-On Gaussian inputs the squared error is a fifth of |x|^2; the scaled sign's is more than a third.
+On Gaussian inputs the squared error is a fifth of |x|^2; the scaled sign's error is more than a third.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from pipeline.sync.compression.two_bit import decode_signs, encode_signs
 
 
 class Ternary(StatelessCompressor):
-    """Payload: the words of `TwoBit`, and a as a float32."""
+    """Payload: the words of `TwoBit`, and the scale a as a float32."""
 
     def encode(self, x: Tensor, memory: Payload) -> tuple[Payload, Payload]:
         threshold = 0.7 * float(l1_norm(x)) / max(1, x.numel())

@@ -2,8 +2,8 @@
 
     C(x) = T where x >= T, -T where x <= -T, else 0        codes 11, 10 and 00
 
-It needs error feedback, which sends a large value over several steps. 16 codes form a 32-bit word: code i is in byte i
-// 4, and the first code of a byte is in its highest bits.
+The compressor needs error feedback, which sends a large value over several steps. 16 codes form a 32-bit word: code i
+is in byte i // 4, and the first code of a byte is in its highest bits.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ def encode_signs(x: Tensor, threshold: float) -> Tensor:
 
 
 def decode_signs(words: Tensor, scale: Tensor, like: Tensor) -> Tensor:
-    """Decode those words to plus or minus `scale`, (), and 0."""
+    """Decode the words of `encode_signs` to plus or minus `scale`, (), and 0."""
     scale = scale.to(like)
     byte_values = table(torch.stack([0 * scale, 0 * scale, -scale, scale]), torch.arange(6, -1, -2, device=like.device))
     return decode_bytes(words.to(like.device).view(torch.uint8), byte_values, like)

@@ -9,8 +9,8 @@ membership changes (a replica leaves, or rejoins in a new generation), W is rebu
     W        ring   ring   ring   ring   ring         mixing until the restart, but keeps sending what others need
     age      0      1      2      0      1
 
-Before a sync point, replicas with batches left may gossip without the others. Only they know this, and report it in
-`final_average`. Neighbour state is saved in each replica's own checkpoint; if all restore theirs, there is no restart.
+Before a sync point, replicas with batches left may gossip without the others. Only those replicas know, and report it
+in `final_average`. Each replica checkpoints its own neighbour state; if all restore that state, there is no restart.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class Neighbours(OldNeighboursNames):
     """One replica's view of the gossip graph in one step.
 
     Attributes:
-        place: its row of the matrix.
+        place: this replica's row of the matrix.
         age: steps since the last restart.
         step: the step of the whole run.
     """
@@ -113,7 +113,7 @@ class Neighbours(OldNeighboursNames):
         return self.weighted(x, lambda peer: theirs[peer][0])
 
     def weighted(self, x: Tensor, theirs: Callable[[Peer], Tensor]) -> Tensor:
-        """Return w_ii x + sum_j w_ij theirs(j) as a new tensor, summed one at a time in at least float32."""
+        """Return w_ii x + sum_j w_ij theirs(j) as a new tensor, summed one peer at a time in at least float32."""
         total = x.to(torch.promote_types(x.dtype, torch.float32)) * self.own
         for peer, weight in self.takes.items():
             total.add_(theirs(peer).to(total), alpha=weight)
@@ -146,9 +146,9 @@ class Gossip(BaseSynchroniser, ABC):
         self._matrices: Matrices = ()
         self._pipeline: int | None = None
         self._resumed = 0  # number of replicas in the loaded state; 0: none was loaded
-        self._steps = 0  # since the last restart
+        self._steps = 0  # steps since the last restart
         self._shrunk = False  # whether the group has shrunk since the last sync point
-        self._whole = True  # no message was missed since the last restart
+        self._whole = True  # whether no message was missed since the last restart
 
     @abstractmethod
     def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> CommGenerator[Tensor]:

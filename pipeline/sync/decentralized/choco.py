@@ -8,7 +8,7 @@ ICML 2019; Koloskova, Lin, Stich, Jaggi, "Decentralized Deep Learning with Arbit
 
 With no compression and gamma 1 this is D-PSGD with gradients that are one step stale: x_i <- sum_j w_ij x_j - lr d_i.
 
-Unlike ChocoSGD, this sends the first message uncompressed, and applies pending gossip at the end of an epoch.
+Unlike ChocoSGD, this module sends the first message uncompressed, and applies pending gossip at the end of an epoch.
 
 Where it runs: `Mixer` (`replicas/mixers.py`) drives this file's arithmetic, through the `mix` of `base.py`.
 """

@@ -10,7 +10,7 @@ updated weights u_i = x_i - lr d_i, this is D-PSGD with a correction c_i, the su
     v_i <- u_i + c_i ;  c_i <- c_i + sum_j w_ij (v_j - v_i) / 2 ;  x_i <- u_i + c_i
 
 In the paper's form a rounding error in x acts as a step and is repeated forever; this form only sums small differences.
-D-PSGD stalls at a distance from the optimum that grows with the heterogeneity of the data; D2 converges to it.
+D-PSGD stalls at a distance from the optimum that grows with the data's heterogeneity; D2 converges to the optimum.
 
 Mixing with V is a difference from the D2 in RelaySGD's code.
 

@@ -6,7 +6,7 @@ Tang, Gan, Zhang, Zhang, Liu, "Communication Compression for Decentralized Train
 
 Without compression this is D-PSGD with the mixing first: x_i <- sum_j w_ij x_j - lr d_i.
 
-Unlike ChocoSGD, this sends the first message uncompressed.
+Unlike ChocoSGD, this module sends the first message uncompressed.
 
 Where it runs: `Mixer` (`replicas/mixers.py`) drives this file's arithmetic, through the `mix` of `base.py`.
 """

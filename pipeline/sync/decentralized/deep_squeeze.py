@@ -30,11 +30,11 @@ from pipeline.sync.decentralized.base import Gossip, Neighbours, topology_of
 from pipeline.sync.decentralized.neighbor_estimates import default_stepsize, fixed_stepsize
 from pipeline.sync.protocol import ERROR
 
-MAX_PERTURBATION = 1 / 64  # the fraction of their norm by which residuals may move the weights
+MAX_PERTURBATION = 1 / 64  # the fraction of the weights' norm by which residuals may move the weights
 
 
 class DeepSqueeze(Gossip):
-    """Sends its compressed weights.
+    """Sends this replica's compressed weights to its neighbours.
 
     Args:
         stepsize: gamma; None derives it from the compressor.

@@ -37,7 +37,7 @@ BEFORE = "weights_before"
 
 
 class EcdPsgd(Gossip):
-    """Sends its weights extrapolated along the last step."""
+    """Sends this replica's weights, extrapolated along the last step, to its neighbours."""
 
     needs: ClassVar[frozenset[Trait]] = frozenset({"balanced", "symmetric", "static"})
     paper: ClassVar[str] = "ECD-PSGD"

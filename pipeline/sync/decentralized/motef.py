@@ -3,14 +3,14 @@
 Islamov, Gao, Stich, "Towards Faster Decentralized Stochastic Optimization with Communication Compression", ICLR 2025;
 BEER (Zhao et al., NeurIPS 2022) is the case lambda = 1. With y and s as in CHOCO-SGD, kept for both x and v:
 
-    m' <- (1 - lambda) m + lambda g ;  v <- v + gamma (s_v - y_v) + m' - m ;  m <- m'        the mean of v is that of m
+    m' <- (1 - lambda) m + lambda g ;  v <- v + gamma (s_v - y_v) + m' - m ;  m <- m'        v and m have the same mean
     x  <- x - lr v + gamma (s_x - y_x) ;  y_x and y_v follow x and v by C(x - y_x) and C(v - y_v), in one message
 
 m starts at 0; starting at the first gradient would weight one batch like the next 1 / lambda together. After a restart,
 and for a single replica, v = m.
 
-Unlike the authors' code, this scales `sign` by the mean magnitude, starts the tracked gradient at 0, and sends the
-first messages uncompressed. A parameter without a gradient is skipped only while its tracked gradient is zero.
+Unlike the authors' code, this module scales `sign` by the mean magnitude, starts the tracked gradient at 0, and sends
+the first messages uncompressed. A parameter without a gradient is skipped only while its tracked gradient is zero.
 
 Where it runs: `Mixer` (`replicas/mixers.py`) drives this file's gossip, and `replicas/synchroniser_reducer.py` gives it
 the gradients.
@@ -78,7 +78,7 @@ class Motef(Gossip):
         self._stepsize = default_stepsize(compressor) if stepsize is None else stepsize
         self._x_estimates = NeighbourEstimates(compressor)
         self._v_estimates = NeighbourEstimates(compressor)
-        self._m: Tensor | None = None  # (weights,), as v
+        self._m: Tensor | None = None  # m, (weights,); v has the same shape
         self._v: Tensor
 
     @override

@@ -27,17 +27,17 @@ from pipeline.sync.config import GossipConfig, SyncConfig
 from pipeline.sync.decentralized.base import Gossip, Neighbours
 from pipeline.sync.protocol import Part
 
-FULL_EVERY = 1000  # steps
-OWN = "public_copy"  # y_i in checkpoints
-HEARD = "heard_copies"  # s_i
+FULL_EVERY = 1000  # steps between two uncompressed messages
+OWN = "public_copy"  # checkpoint key of y_i
+HEARD = "heard_copies"  # checkpoint key of s_i
 
 
 class NeighbourEstimates(OldEstimatesNames):
     """The estimates of one vector, (n,), on one replica. Call `advance` before every exchange and `receive` after it.
 
     Attributes:
-        own: y_i.
-        heard: s_i.
+        own: y_i, the neighbours' estimate of this replica's vector.
+        heard: s_i, the weighted sum of the estimates of this replica and its in-neighbours.
     """
 
     own: Tensor
@@ -113,8 +113,8 @@ class EstimatingGossip(Gossip):
 def default_stepsize(compressor: Compressor) -> float:
     """Return the consensus step size w / (2 - w) for a compressor with contraction factor w.
 
-    That is 1 without compression, 0.46 for the sign, and 0.05 at 1 % density: near the optimum for rings of 4 to 16
-    replicas, and far from divergence.
+    The result is 1 without compression, 0.46 for the sign, and 0.05 at 1 % density: near the optimum for rings of 4 to
+    16 replicas, and far from divergence.
     """
     contraction = contraction_factor(compressor)
     return float(f"{contraction / (2 - contraction) or 0.01:.2g}")
@@ -133,7 +133,7 @@ def contractive_compressor(settings: SyncConfig) -> Compressor:
     """Return the configured compressor, the scaled sign by default.
 
     Raises:
-        UserError: it is not contractive, so |x - y|^2 would grow at any step size.
+        UserError: the compressor is not contractive, so |x - y|^2 would grow at any step size.
     """
     name = settings.compressor or "sign"
     compressor = make_compressor(name, settings)

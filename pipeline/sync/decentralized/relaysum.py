@@ -10,7 +10,7 @@ NeurIPS 2021, algorithm 1, with n replicas, and m_ki as received in the previous
 After as many steps as the tree's diameter, x_i is a mean over all replicas, each delayed by its distance. With several
 trees (their section 5), each carries an equal part of the weights.
 
-For replicas that it has not heard from, a replica uses its own weights; the authors' code uses the initial ones.
+For replicas that it has not heard from, a replica uses its own weights; the authors' code uses the initial weights.
 
 Where it runs: `Mixer` (`replicas/mixers.py`) drives this file's arithmetic, through the `mix` of `base.py`.
 """
@@ -53,7 +53,7 @@ class RelaySum(Gossip):
     def __init__(self, topology: Topology) -> None:
         super().__init__(topology)
         self._received: Sequence[Mapping[Peer, Relayed]] = ()  # last messages, per tree
-        self._sums: Sequence[Tensor] = ()  # between `load_state` and `load_values`
+        self._sums: Sequence[Tensor] = ()  # loaded sums, kept between `load_state` and `load_values`
 
     @override
     def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> CommGenerator[Tensor]:
@@ -110,7 +110,7 @@ class RelaySum(Gossip):
 def _relay(
     x: Tensor, last: Mapping[Peer, Relayed], tree: Neighbours, stream: str
 ) -> CommGenerator[Mapping[Peer, Relayed]]:
-    """Send each neighbour the sum without its own contribution, and return the neighbours' messages."""
+    """Send each neighbour the sum without that neighbour's contribution, and return the neighbours' messages."""
     total, count = _sum(x, 1, last)
     outgoing = {peer: _without(total, count, last.get(peer)) for peer in tree.gives}
     theirs = yield from tree.exchange_each({peer: (m, torch.tensor(c)) for peer, (m, c) in outgoing.items()}, stream)

@@ -18,7 +18,7 @@ OSGP (algorithm 2) overlaps the push with the next tau updates, and adds those u
                   '-----'-----'
 
 The paper applies messages on arrival. Here all replicas apply them after the same update, so runs are reproducible.
-The sequence of peers is one step ahead of that of the authors' `GossipDataParallel`.
+The sequence of peers is one step ahead of the sequence in the authors' `GossipDataParallel`.
 
 Where it runs: `Mixer` (`replicas/mixers.py`) drives this file's arithmetic, through the `mix` of `base.py`.
 """
@@ -64,7 +64,7 @@ class Sgp(Gossip):
 
     def _restart(self) -> None:
         self._w = 1.0
-        self._z: Tensor | None = None  # (weights,), after the last round; None: w is 1 and x is z
+        self._z: Tensor | None = None  # z after the last round, (weights,); None: w is 1 and x is z
 
     @override
     def begin(self, x: Tensor, parts: Sequence[Part] = (), context: ReplicaContext | None = None) -> None:

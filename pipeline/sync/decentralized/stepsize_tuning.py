@@ -27,8 +27,8 @@ from pipeline.sync.protocol import BaseSynchroniser, Part
 
 GRID = (1.0, 0.7, 0.5, 0.35, 0.25, 0.15, 0.1, 0.05, 0.02, 0.01)
 ROUNDS = 100
-SHAPE = Size((32, 32))  # of the replicas' only parameter; low-rank compressors need a matrix
-AGREED = 1e-6  # relative to the initial distance: the limit of float32
+SHAPE = Size((32, 32))  # shape of the replicas' only parameter; low-rank compressors need a matrix
+AGREED = 1e-6  # consensus threshold, relative to the initial distance: the limit of float32
 DIVERGED = 1e3
 R = TypeVar("R")
 
@@ -131,7 +131,7 @@ def _requests_of(kind: type[R], requests: Mapping[int, Request], replicas: Seque
 
 
 def proven_stepsize(matrix: Matrix, contraction: float) -> float:
-    """Return the gamma at which CHOCO-Gossip provably converges; it is far below the best one in practice.
+    """Return the gamma at which CHOCO-Gossip provably converges; it is far below the best gamma in practice.
 
     Koloskova, Stich, Jaggi, ICML 2019, theorem 2, with the spectral gap d of W, b = |I - W|_2, and the compressor's
     contraction factor w:
@@ -140,7 +140,7 @@ def proven_stepsize(matrix: Matrix, contraction: float) -> float:
 
     Args:
         matrix: W, symmetric.
-        kept: w.
+        contraction: w.
     """
     d, b = spectrum(matrix)
     return d**2 * contraction / (16 * d + d**2 + 4 * b**2 + 2 * d * b**2 - 8 * d * contraction)

@@ -8,14 +8,14 @@ ICLR 2018, section 3, with u_i and v_i on each of N replicas:
     d <- mean(C(v_i)) ;  u_i, v_i <- 0 at the entries that C sent
     x <- x - lr d
 
-The optimiser has its own momentum, b <- m b + g, which must not be applied on top. So it is given d - m b, which makes
+The optimiser's own momentum, b <- m b + g, must not be applied on top. So the optimiser is given d - m b, which makes
 b = d; with Nesterov momentum it is given (d - m^2 b) / (1 + m), which makes its step d. Weight decay stays in the
 optimiser, and passes through its momentum. If a member is lost during a step, d = 0 and v_i is sent later.
 
 The warm-up's sparsities are 75 %, 93.75 %, 98.4 % and 99.6 %, as far as they are below the final sparsity. The paper
-spends one epoch on each.
+spends one epoch on each sparsity.
 
-Unlike ChocoSGD's DGC, this applies weight decay outside the compression, and masks momentum as the paper does.
+Unlike ChocoSGD's DGC, this module applies weight decay outside the compression, and masks momentum as the paper does.
 
 Where it runs: `replicas/synchroniser_reducer.py` drives `combine`. Every replica gathers all payloads, and combines
 them here.
@@ -56,7 +56,7 @@ class Dgc(GradientSynchroniser):
         seed: seeds a random sparsifier.
         warm_up: updates until the final density is reached.
         at_first: the densities during the warm-up.
-        clip: c, for this stage's gradient; None disables clipping.
+        clip: the norm c, for this stage's gradient; None disables clipping.
         masks: whether u_i is zeroed together with v_i (momentum factor masking).
     """
 
@@ -83,7 +83,7 @@ class Dgc(GradientSynchroniser):
         self._density = chosen.part  # the codec's density
         self._parts: Sequence[Part] = ()
         self._codec: PerParameterCodec | None = None
-        self._vectors: Mapping[str, Tensor] = {}  # (weights,) each; a missing one is 0
+        self._vectors: Mapping[str, Tensor] = {}  # u, v and b, (weights,) each; a missing vector is 0
 
     @property
     @override
@@ -131,9 +131,7 @@ class Dgc(GradientSynchroniser):
         return for_optimizer.to(gradient.dtype)
 
     def _mean(self, v: Tensor, step: int, group: Group) -> CommGenerator[tuple[Tensor, Tensor]]:
-        """Return the members' mean of C(v), summed in the same order on all, and the mask of the entries sent from
-        here.
-        """
+        """Return the members' mean of C(v), summed in member order, and a mask of the entries this replica sent."""
         mine = (yield from locate()).pipeline
         part = density_after(step - 1, self._sparsifier.part, warm_up=self._warm_up, at_first=self._warm_up_densities)
         if self._codec is None or part != self._density:

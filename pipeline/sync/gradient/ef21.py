@@ -4,8 +4,8 @@ Fatkhullin, Tyurin, Richtárik, "Momentum Provably Improves Error Feedback!", Ne
 
     v_i <- (1 - a) v_i + a g_i ;  c_i = C(v_i - h_i) ;  h_i <- h_i + c_i ;  x <- x - lr mean(h_i)
 
-The residual v_i - h_i vanishes as v_i converges, even on non-IID data, where that of `ef_sgd` does not. With a = 1 this
-is the original EF21, for full gradients (Richtárik, Sokolov, Fatkhullin, NeurIPS 2021).
+The residual v_i - h_i vanishes as v_i converges, even on non-IID data, where `ef_sgd`'s residual does not. With a = 1
+this is the original EF21, for full gradients (Richtárik, Sokolov, Fatkhullin, NeurIPS 2021).
 
 Replicas restart from h_i = v_i, sent uncompressed: at the start, after a sync point, and when membership changes.
 
@@ -58,7 +58,7 @@ class Ef21(GradientSynchroniser):
         self._v: Tensor | None = None  # (weights,)
         self._membership: tuple[Sequence[int], Mapping[int, int]] | None = None  # members and generations
         self._codec: PerParameterCodec  # holds h_i
-        self._mean: Tensor  # of all h_i, (weights,)
+        self._mean: Tensor  # mean of all h_i, (weights,)
 
     @override
     def describe(self, stages: int, pipelines: int) -> str:

@@ -5,9 +5,9 @@ algorithm 2, with a residual e_i per replica:
 
     p_i <- g_i + e_i ;  x <- x - lr mean(C(p_i)) ;  e_i <- p_i - C(p_i)
 
-The paper's residual is lr e_i; the two differ only when the learning rate changes. If a member is lost during an
-exchange, a replica uses g_i and keeps e_i; all then heal (`pipeline.replicas.healing`). Unbiased compressors need no
-residual: x <- x - lr mean(C(g_i)), as in QSGD.
+The paper's residual is lr e_i; the two forms differ only when the learning rate changes. If a member is lost during an
+exchange, a replica uses g_i and keeps e_i; all replicas then heal (`pipeline.replicas.healing`). Unbiased compressors
+need no residual: x <- x - lr mean(C(g_i)), as in QSGD.
 
 With `--momentum-order after` the optimiser applies weight decay and momentum to that mean, as in PowerSGD's code. With
 `before`, as in ChocoSGD's ef_sign_sgd, the optimiser applies neither, and each replica compresses its own SGD step:

@@ -8,12 +8,12 @@ Vogels, Karimireddy, Jaggi, "PowerSGD: Practical Low-Rank Gradient Compression f
     Q_i <- M_i^T P ;  Q <- mean(Q_i)            (m, r), the warm start of the next step
     x <- x - lr P Q^T ;  e_i <- M_i - P Q_i^T
 
-The authors' code keeps M_i - P Q^T as the residual. That has the same mean, which is all that x depends on, but its
-per-replica values drift apart without bound. Vectors, and matrices that would not shrink, are averaged uncompressed. If
-a member is lost during a step, a replica uses g_i and keeps e_i.
+The authors' code keeps M_i - P Q^T as the residual. That residual has the same mean, which is all that x depends on,
+but its per-replica values drift apart without bound. Vectors, and matrices that would not shrink, are averaged
+uncompressed. If a member is lost during a step, a replica uses g_i and keeps e_i.
 
-A GPU multiplies matrices of one shape as a batch, to save launches. The products with M_i and Q_i may round as the
-device likes, since they are averaged or stay local. P and P Q^T have the same bits on any device and in any batch.
+A GPU multiplies matrices of one shape as a batch, to save launches. The products with M_i and Q_i may round differently
+on each device, since they are averaged or stay local. P and P Q^T have the same bits on any device and in any batch.
 
 Where it runs: `replicas/synchroniser_reducer.py` drives `combine` before each update, and `replicas/p2p/allreduce.py`
 averages the factors.
@@ -56,7 +56,7 @@ class PowerSgdState:
 
 
 class PowerSgd(GradientSynchroniser):
-    """PowerSGD's `combine`. The residuals are per replica; P, Q and the resulting gradient are bit-identical on all.
+    """PowerSGD's `combine`. Residuals are per replica; P, Q and the resulting gradient are bit-identical everywhere.
 
     Args:
         factors: holds the rank r, and decides which parameters are compressed.
@@ -124,7 +124,7 @@ class PowerSgd(GradientSynchroniser):
         for batch in batches:
             matrices[batch].sub_(p[batch] @ local_q[batch].mT)
         _write(m, _unstack({batch: residuals for batch, residuals in matrices.items() if len(batch) > 1}))
-        matrices.clear()  # the stacked copies make room for the result
+        matrices.clear()  # free the stacked copies, to make room for the result
 
         used = torch.zeros_like(m)
         next_q = {}
@@ -170,7 +170,7 @@ def refill_zero_columns(q: Tensor, start: Tensor) -> Tensor:
 
 
 def _batches(starts: Mapping[Part, Tensor], *, max_elements: int) -> list[Batch]:
-    """Group the compressed parameters by their shape as matrices. One that exceeds `max_elements` stays alone."""
+    """Group the compressed parameters by their shape as matrices. A matrix above `max_elements` stays alone."""
     by_shape: defaultdict[tuple[int, int], list[Part]] = defaultdict(list)
     for part, q in starts.items():
         if len(q):

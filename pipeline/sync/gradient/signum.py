@@ -9,7 +9,7 @@ Tolerant", ICLR 2019, algorithm 1, with a momentum m_i per replica:
 ChocoSGD's sign_sgd uses the mean of the votes by default: x <- x - lr mean_i(sign(m_i)).
 
 One bit cannot encode 0, so where m is 0 a replica alternates its vote, and weights without a gradient barely move. If a
-member is lost during a vote, a replica uses its own sign; all then heal (`pipeline.replicas.healing`).
+member is lost during a vote, a replica uses its own sign; all replicas then heal (`pipeline.replicas.healing`).
 
 Where it runs: `replicas/synchroniser_reducer.py` drives `combine`. Every replica gathers all payloads, and combines
 them here.

@@ -1,7 +1,7 @@
 r"""AD-PSGD: replicas average their weights in random pairs, asynchronously, while they keep computing.
 
 Lian, Zhang, Zhang, Liu, "Asynchronous Decentralized Parallel Stochastic Gradient Descent", ICML 2018, algorithm 1: an
-active replica swaps weights with a random passive one, and each adds half of the difference as a correction.
+active replica swaps weights with a random passive replica, and each adds half of the difference as a correction.
 
     active    0     2     4        x_i <- x_i + (x_j - x_i) / 2
               | \ / | \ / |        x_j <- x_j + (x_i - x_j) / 2     with the x that were swapped: the corrections
@@ -37,7 +37,7 @@ ROUNDED_SWAP = "rounded swap"  # the stream of a pair on two hosts, under --comp
 
 
 def passive_neighbours(live: Sequence[int], pipeline: int) -> tuple[int, ...]:
-    """Return the peers that this pipeline may swap with: every second live one, or none if it is passive or lost."""
+    """Return the peers that this pipeline may swap with: every second live pipeline; none if it is passive or lost."""
     active, passive = sides(live)
     return passive if pipeline in active else ()
 

@@ -1,4 +1,4 @@
-"""The fragments of Streaming DiLoCo: which weights belong to each, and after which updates it is sent.
+"""The fragments of Streaming DiLoCo: which weights belong to each fragment, and after which updates it is sent.
 
     trained weights   | embedding             | layer 0 | layer 1 | head |
     fragments, F = 4  |     0     |     1     |    2    |       3        |      equal sizes, whatever the blocks
@@ -43,7 +43,7 @@ class FragmentSchedule:
 
 
 class WeightOrder(NamedTuple):
-    """All trained weights of a model in a row: where each parameter starts, under each of its names."""
+    """All trained weights of a model, concatenated: where each parameter starts, under each of its names."""
 
     starts: Mapping[str, int]
     total: int
@@ -67,7 +67,7 @@ class WeightOrder(NamedTuple):
 
 
 def split_into_fragments(parts: Sequence[Part], order: WeightOrder, count: int) -> list[list[Part]]:
-    """Return what each fragment has of these parameters. A parameter or a row belongs where its middle lies.
+    """Return each fragment's share of these parameters. A parameter or row belongs to the fragment of its middle.
 
     >>> parts = Part("a", Size((6, 2)), 0), Part("b", Size((3,)), 16)
     >>> found = split_into_fragments(parts, WeightOrder({"a": 0, "b": 12}, 15), 3)

@@ -11,7 +11,7 @@ from pipeline.sync.protocol import BaseSynchroniser
 
 
 class GroupMean(BaseSynchroniser):
-    """Averages the weights over the group; if a member is lost, the others keep their own."""
+    """Averages the weights over the group; if a member is lost, the others keep their own weights."""
 
     @override
     def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:

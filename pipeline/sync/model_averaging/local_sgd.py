@@ -10,7 +10,7 @@ for the first S steps (post-local) and for averages inside a host (hierarchical)
 With H = 1 on plain SGD this is gradient averaging: the mean of x - lr g_i is x - lr mean(g_i).
 
 In the first S steps, `multiple_processes` averages weights where torch's `PostLocalSGDOptimizer` averages gradients;
-the two are equal without momentum. A pipeline that rejoins takes part in its host's averages after its first with all.
+the two are equal without momentum. A pipeline that rejoins enters its host's averages after its first global average.
 
 Where it runs: `DirectMixer` (`replicas/mixers.py`) drives `mix`, and groups come from
 `coordination/groups/all_replicas.py`. The mean is computed in `replicas/p2p/allreduce.py`, and under --compressor in
@@ -134,7 +134,7 @@ class LocalSgd(BaseSynchroniser):
 
 
 class WeightedLocalSgd(LocalSgd):
-    """Local SGD of pipelines with different `batch_sizes`, by which every average weights them."""
+    """Local SGD of pipelines with different `batch_sizes`; every average weights each pipeline by its batch size."""
 
     borrows_weights: bool = True
     state_on_host: bool = True

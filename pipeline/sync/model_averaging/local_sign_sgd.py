@@ -6,8 +6,8 @@ in the authors' code. The anchor a holds the common weights after the last excha
     p_i <- a - x_i  (+ e_i) ;  a <- a - mean(C(p_i)) ;  x_i <- a  (;  e_i <- p_i - C(p_i))
                                                         C(p) = |p|_1 / n  sign(p), per parameter
 
-All replicas must have the same anchor, but one that missed an exchange because of a failure has a stale one. So each
-message carries a fingerprint of the anchor; if these differ, all replicas average their uncompressed weights.
+All replicas must have the same anchor, but a replica that missed an exchange because of a failure has a stale anchor.
+So each message carries a fingerprint of the anchor; if fingerprints differ, all average their uncompressed weights.
 
 Where it runs: `Mixer` (`replicas/mixers.py`) drives `mix`. Every replica gathers all payloads, and averages them here.
 """
@@ -33,7 +33,7 @@ from pipeline.sync.model_averaging.outer_optimizers import ANCHOR
 from pipeline.sync.protocol import ERROR, BaseSynchroniser, Part, Partners
 
 STREAM = "directions"
-INT_OF_SIZE = {2: torch.int16, 4: torch.int32, 8: torch.int64}  # by element size
+INT_OF_SIZE = {2: torch.int16, 4: torch.int32, 8: torch.int64}  # element size in bytes -> integer dtype
 
 
 class SignWithoutFeedback(ScaledSign):
@@ -87,7 +87,7 @@ class LocalSign(BaseSynchroniser):
             self._codec = self._make_codec(anchor)
         codec = self._codec
         before = codec.memories
-        rest = x[len(anchor) :]  # is averaged uncompressed
+        rest = x[len(anchor) :]  # the rest of x is averaged uncompressed
         try:
             next_anchor = yield from self._next_anchor(codec, anchor, anchor - x[: len(anchor)], group)
             if next_anchor is None:

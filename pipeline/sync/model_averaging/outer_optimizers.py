@@ -4,8 +4,8 @@
        |                                                |
        '--- outer step, with its own momentum ----------'--> x, the next anchor
 
-Anchor and momentum depend only on means, so they are equal on all replicas. With no momentum and a rate of 1, x = m.
-They stay in host memory, and visit the weights' device a slice at a time.
+Anchor and momentum depend only on means, so they are equal on all replicas. They stay in host memory, and are copied to
+the weights' device a slice at a time. With no momentum and an outer learning rate of 1, x = m.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ import torch
 from torch import Tensor
 
 ANCHOR = "anchor"
-# The most elements of an outer step at a time.
+# The most elements that an outer step processes at a time.
 CPU_SLICE = 1 << 16
 GPU_SLICE = 1 << 22
-MIN_SLICES = 32  # of a vector on a GPU, since a rule makes several temporaries
+MIN_SLICES = 32  # fewest slices of a vector on a GPU, since a rule makes several temporaries
 
 
 class OuterRule(Protocol):
@@ -60,7 +60,7 @@ class SlowMo:
 class DiLoCo:
     """Nesterov momentum on the averaged step (Douillard et al., "DiLoCo", 2023, algorithm 1; Sutskever et al., 2013).
 
-    b <- mu b + (a - m) ;  x <- a - lr (a - m + mu b)       lr: of the outer steps, as torch.optim.SGD(nesterov=True)
+    b <- mu b + (a - m) ;  x <- a - lr (a - m + mu b)       lr: outer learning rate; as torch.optim.SGD(nesterov=True)
     """
 
     momentum: float = 0.9
@@ -90,7 +90,7 @@ class OuterOptimiser:
         skipped.
         """
         self._weights = x.numel() if weights is None else weights
-        self._anchor = self._momentum = None  # first, so that two sets are never held
+        self._anchor = self._momentum = None  # freed first, so that two sets are never held
         self._anchor = x[: self._weights].to("cpu", copy=True)
         self._momentum = torch.zeros_like(self._anchor)
 
@@ -130,7 +130,7 @@ class OuterOptimiser:
             return
         anchor = tensors[ANCHOR]
         momentum = tensors.get(self._rule.momentum_name)
-        if anchor is not self._anchor:  # else it was loaded in place
+        if anchor is not self._anchor:  # else the anchor was loaded in place
             self._anchor = anchor.to("cpu", copy=True)
         if momentum is None:
             self._momentum = torch.zeros_like(self._anchor)

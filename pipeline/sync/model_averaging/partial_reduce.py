@@ -8,7 +8,7 @@ with pipelines: "SDPipe", VLDB 2023.
 
 This class only declares that a round is the group's mean, so most jobs never call its `mix`. The work is done in:
 
-    the choice of the groups        `coordination/groups/partial_reduce.py`; this is the algorithm's heart
+    the choice of the groups        `coordination/groups/partial_reduce.py`; this is the core of the algorithm
     an overlapped round (default)   `replicas/background_mixer.py`: on a thread, part by part
     a blocking round                `replicas/group_mean_mixer.py` on CPUs; `DirectMixer` (`replicas/mixers.py`) on GPUs
     the mean                        `replicas/p2p/allreduce.py`, and `replicas/shm/carrier.py` inside a host

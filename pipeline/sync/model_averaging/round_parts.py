@@ -4,7 +4,7 @@
     parts        0 1 2 3 4 5 6 7 8 9 ...       each is read when its turn comes, and two or three travel at once
     corrections            0-3       4-8 ...   added after the first update that follows their return
 
-A part that is travelling during an update becomes two updates old, and any other one. So a round gets many parts for
+A part that is in transit during an update becomes two updates stale, any other part one. So a round gets many parts for
 each update that it spans. Every replica proposes a number from its last round, and the group takes the largest.
 """
 
@@ -14,11 +14,11 @@ from math import ceil, log2
 
 PARTS_PER_UPDATE = 16
 MAX_PARTS = 64
-MIN_PART_S = 0.005  # shorter parts would cost more in messages and Python's time than their age does
+MIN_PART_S = 0.005  # shorter parts would cost more in messages and Python's time than their staleness does
 
 
 def propose_parts(round_s: float, update_s: float) -> int:
-    """Return the parts for a round that takes `round_s`. It is a power of two, so that buffers can be reused.
+    """Return the number of parts for a round that takes `round_s`: a power of two, so that buffers can be reused.
 
     >>> propose_parts(0.25, 1.0), propose_parts(1.0, 1.0), propose_parts(3.0, 1.0), propose_parts(0.003, 0.001)
     (4, 16, 64, 1)

@@ -1,4 +1,4 @@
-"""Streaming DiLoCo and SparseLoCo: outer steps on one compressed fragment at a time, while training goes on.
+"""Streaming DiLoCo and SparseLoCo: outer steps on one compressed fragment at a time, while training continues.
 
 Douillard et al., "Streaming DiLoCo with overlapping communication", 2025 (arXiv:2501.18512); Sarfi et al.,
 "Communication Efficient LLM Pre-training with SparseLoCo", 2025 (arXiv:2508.15706). For the fragment that is due, with
@@ -13,13 +13,13 @@ A segment ends with a round of every fragment, and x_i <- a. A fragment that nob
 Every section of every pipeline attends every round, even if it holds nothing of the fragment. So groups form as under
 plain local SGD, and a pipeline that joins cannot wait at one section for a round that the others hold at another.
 
-A replica that has missed a round has another anchor, and compressed differences would never bring it back. So each
-message has a fingerprint of a and b. If these differ, the member that has seen the most rounds sends its own to those
-that differ, whose c_i are left out.
+A replica that has missed a round has a different anchor, and compressed differences would never correct it. So each
+message has a fingerprint of a and b. If the fingerprints differ, the member that has seen the most rounds sends its a
+and b to the members that differ, whose c_i are left out.
 
 The last assignment to x_i keeps what was learnt during a round, where the paper mixes x_i and a half and half. The
-anchor, the momentum or residual, and about five copies of a fragment lie in host memory. A replica that joins needs
-five times the weights' bytes: weights, AdamW's two moments, anchor, and momentum or residual.
+anchor, the momentum or residual, and about five copies of a fragment are stored in host memory. A replica that joins
+needs five times the weights' bytes: weights, AdamW's two moments, anchor, and momentum or residual.
 
 Where it runs: `replicas/delayed_mixer.py` drives `round` on a thread. Every replica gathers all payloads, and averages
 them here.
@@ -52,7 +52,7 @@ from pipeline.sync.protocol import ERROR, BaseSynchroniser, Part, Partners
 from pipeline.sync.timing import Timing
 
 MOMENTUM = DiLoCo.momentum_name
-RESIDUAL_DECAY = 0.95  # SparseLoCo's
+RESIDUAL_DECAY = 0.95  # SparseLoCo's decay of the residual per round
 
 
 @dataclass(eq=False)
@@ -60,10 +60,10 @@ class Fragment:
     """What a section holds of one fragment.
 
     Attributes:
-        parts: its places in the section's vector; they are compressed separately.
-        updates: this replica's updates that no outer step has taken in yet.
-        rounds: the rounds behind its anchor, as far as this process has seen them.
-        codec: None if it has no parts.
+        parts: the fragment's positions in the section's vector; they are compressed separately.
+        updates: the number of this replica's updates that no outer step has included yet.
+        rounds: the number of rounds that led to the fragment's anchor, as far as this process has seen them.
+        codec: compresses the fragment; None if the fragment has no parts.
         is_seeded: whether the codec's state has been reset in this segment, as it is after a resume.
     """
 
@@ -75,7 +75,7 @@ class Fragment:
     is_seeded: bool = False
 
     def take(self, vector: Tensor) -> Tensor:
-        """Return a copy of its elements of a section's vector, side by side in host memory."""
+        """Return a copy of the fragment's elements of a section's vector, concatenated in host memory."""
         taken = torch.empty(sum(self._sizes), dtype=vector.dtype, device="cpu")
         for part, values in zip(self.parts, torch.split(taken, self._sizes), strict=False):
             values.copy_(part_view(vector, part))
@@ -88,7 +88,7 @@ class Fragment:
 
     @property
     def packed(self) -> list[Part]:
-        """The places of its parts in the result of `take`."""
+        """The positions of the fragment's parts in the result of `take`."""
         starts = accumulate(self._sizes, initial=0)
         return [part._replace(start=start) for part, start in zip(self.parts, starts, strict=False)]
 
@@ -98,11 +98,11 @@ class Fragment:
 
 
 class Header(NamedTuple):
-    """What a member of a round says of itself.
+    """The header of a member's message in a round: the state of its fragment, and the weight of its payload.
 
     Attributes:
         rounds, all_rounds: `Fragment.rounds` of this fragment, and their sum over all fragments.
-        samples: the weight of its payload; 0 without one, and -1 if it knows of a live replica outside the group.
+        samples: the payload's weight; 0 without a payload; -1 if the member knows of a live replica outside the group.
     """
 
     fragment: int
@@ -118,8 +118,8 @@ class Outcome(NamedTuple):
     Attributes:
         state: the fragment's new elements of the state's vectors.
         correction: what to add to the fragment's weights, if anything.
-        updates: how many of `Fragment.updates` it has taken in.
-        lag: by how many fragments this replica's schedule is behind that of the others, after it has joined them.
+        updates: how many of `Fragment.updates` the round has included.
+        lag: by how many fragments this replica's schedule is behind the other replicas', after it has joined them.
     """
 
     state: Mapping[str, Tensor]
@@ -133,7 +133,7 @@ class StreamingDiLoCo(BaseSynchroniser):
     """Holds the outer state of one section in host memory; `replicas/delayed_mixer.py` runs its rounds.
 
     Args:
-        decay: that of the residual e_i; None keeps none.
+        decay: the decay factor of the residual e_i; None keeps no residual.
     """
 
     partners: Partners = "all"
@@ -175,7 +175,7 @@ class StreamingDiLoCo(BaseSynchroniser):
         self._samples = samples
 
     def lay_out(self, parts: Sequence[Part]) -> None:
-        """Divide the section's parameters into fragments; without `place`, they are the whole model."""
+        """Divide the section's parameters into fragments; without `place`, the parameters are the whole model."""
         order = self._order or WeightOrder.of((part.name, part.name, part.shape.numel()) for part in parts)
         groups = split_into_fragments(parts, order, self.schedule.fragments)
         self._fragments = [Fragment(number, buckets(members)) for number, members in enumerate(groups)]
@@ -260,7 +260,7 @@ class StreamingDiLoCo(BaseSynchroniser):
                 target.copy_(value)
 
     def commit(self, fragment: Fragment, outcome: Outcome, *, step: int | None = None) -> None:
-        """Take over the state of a round that began after update `step`; the caller adds its correction."""
+        """Adopt the state of a round that began after update `step`; the caller adds the round's correction."""
         for key, values in outcome.state.items():
             fragment.put(values, self._state[key])
         fragment.updates = fragment.updates - outcome.updates
@@ -272,7 +272,7 @@ class StreamingDiLoCo(BaseSynchroniser):
     def final_average(self, x: Tensor, group: Group) -> CommGenerator[Tensor]:
         """Hold a round of every fragment, and return x with the anchor in place of its weights.
 
-        Repeating this after a fault takes no second outer step, since the updates have been taken in.
+        Repeating this call after a fault takes no second outer step, since the updates have already been included.
         """
         self._shift = 0
         rounds = [self._last_round(fragment, x, group) for fragment in self._fragments if fragment.parts]
@@ -281,7 +281,7 @@ class StreamingDiLoCo(BaseSynchroniser):
 
     def _last_round(self, fragment: Fragment, x: Tensor, group: Group) -> CommGenerator[None]:
         sent = fragment.take(x).to(self._state[ANCHOR].dtype)
-        step = int(fingerprint(sent)) % (1 << 31)  # a seed that a resumed run finds too
+        step = int(fingerprint(sent)) % (1 << 31)  # a seed that a resumed run reproduces
         outcome = yield from self.round(fragment, sent, group, updates=fragment.updates, step=step, is_last=True)
         self.commit(fragment, outcome)
         fragment.put(outcome.state[ANCHOR], x)
@@ -319,13 +319,13 @@ class StreamingDiLoCo(BaseSynchroniser):
             loaded = tensors.get(key)
             if loaded is None:
                 self._state[key] = torch.zeros_like(tensors[ANCHOR], device="cpu")
-            else:  # it may have been loaded in place
+            else:  # the tensor may have been loaded in place
                 self._state[key] = loaded if loaded is live.get(key) else loaded.to("cpu", copy=True)
         for fragment in self._fragments:
             fragment.updates = 0
             fragment.rounds = 0
             fragment.is_seeded = False
-            if fragment.codec is None and fragment.parts and self._state:  # before training, since it loads kernels
+            if fragment.codec is None and fragment.parts and self._state:  # built early, since it loads kernels
                 like = fragment.take(self._state[ANCHOR])
                 fragment.codec = PerParameterCodec(self._compressor, like, fragment.packed)
 
@@ -367,5 +367,5 @@ def _repair(
     if [(tensor.shape, tensor.dtype) for tensor in theirs] != [
         (tensor.shape, tensor.dtype) for tensor in state.values()
     ]:
-        raise GroupBroken(leader)  # the round has broken there
+        raise GroupBroken(leader)  # the round has failed on the leader
     return {key: tensor.clone() for key, tensor in zip(state, theirs, strict=True)}

@@ -17,7 +17,7 @@ from pipeline.sync.protocol import BaseSynchroniser, Part, Slice
 
 
 class ParameterServerSynchroniser(BaseSynchroniser):
-    """A synchroniser whose only persistent state is that of its `ParameterServerClient`."""
+    """A synchroniser whose only persistent state is the state of its `ParameterServerClient`."""
 
     uses_servers: bool = True
 
@@ -47,7 +47,7 @@ class ParameterServerSynchroniser(BaseSynchroniser):
         self._served.begin(parts)
 
     def _start(self, like: Tensor) -> CommGenerator[None]:
-        """On the first call, offer the servers initial values, (weights,); they keep any that they already have."""
+        """On the first call, offer the servers initial values, (weights,); they keep any values that they have."""
         if not self._begun:
             yield from self._served.start(like)
             self._begun = True

@@ -115,7 +115,7 @@ def align_to_parameters(slices: Sequence[Slice], parts: Sequence[Part], count: i
 
 
 def fan_out(requests: Sequence[tuple[Peer, Payload]], ring: ServerRing) -> tuple[list[tuple[Peer, Payload]], list[int]]:
-    """Address each request to all copies of its slice; also return the indices of those that get the replies.
+    """Address each request to all copies of its slice; also return the indices of the requests that get replies.
 
     Reads go to all copies too: they carry which pipelines were lost, and what this pipeline has seen.
     """
@@ -136,8 +136,8 @@ def _without_reply(request: Payload) -> Payload:
 class ParameterServerClient:
     """One replica's client for one stage's vector on the servers; methods that communicate are `CommGenerator`s.
 
-    Every push carries its update number, which seeds a random compressor. Pulled vectors are new, and the caller's to
-    change.
+    Every push carries its update number, which seeds a random compressor. Pulled vectors are new tensors, which the
+    caller may change.
 
     Args:
         compressor: compresses pushes, with error feedback if it is biased.
@@ -145,7 +145,7 @@ class ParameterServerClient:
         slice_bytes: the largest slice; by default 1/16 of a server's share, between 128 KiB and 4 MiB.
         rules: the servers' configuration, as JSON values.
         keys: the per-weight state keys of the servers' optimiser.
-        whole: that optimiser needs whole parameters (layer-wise norms), so none may span two slices.
+        whole: whether the servers' optimiser needs whole parameters (layer-wise norms), so none may span two slices.
 
     Attributes:
         slices: the slices of the whole vector; empty before the first request.
@@ -170,7 +170,7 @@ class ParameterServerClient:
         self._parts: Sequence[Part] = ()
         self.slices: tuple[Slice, ...] = ()
         self._sliced_for: object = None
-        self._largest_bytes = 0  # of the slices
+        self._largest_bytes = 0  # size of the largest slice
         self._number = 0
         self._pushed_from: float = inf  # the current gradient has been pushed from this element on
         self._codecs: dict[Slice, ErrorFeedbackCodec] = {}
@@ -205,7 +205,7 @@ class ParameterServerClient:
         return weights
 
     def note(self, like: Tensor, segment: int, wave: int) -> CommGenerator[None]:
-        """Record that the servers have this pipeline's waves up to this one; `waves` reads it."""
+        """Record that the servers have this pipeline's waves up to `wave`; `waves` reads the record."""
         numbers = torch.tensor([segment, wave])
         yield from self._request_all("note", like, lambda piece: (numbers,))
 
@@ -262,7 +262,7 @@ class ParameterServerClient:
         """Push the part of the gradient that has not been pushed yet, for `mean`.
 
         Args:
-            start: the gradient is final from this element on; None: all of it is, and the next call starts a new one.
+            start: the gradient is final from this element on; None: all is final, and the next call has a new gradient.
             unused: the parameters that have no gradient, for `unused_by_all`.
         """
         left = yield from self._take_unpushed(gradient, start)
@@ -285,7 +285,7 @@ class ParameterServerClient:
         return (yield from ask_for_vector(requests, "mean", like, slice_bytes=self._largest_bytes))
 
     def unused_by_all(self, group: Group, like: Tensor, unused: Sequence[Part]) -> CommGenerator[list[Part]]:
-        """Return those of this replica's `unused` parameters that no member of the group used; call it after `mean`."""
+        """Return this replica's `unused` parameters that no member of the group used; call this after `mean`."""
         members = torch.tensor([group.round, *group.members], dtype=torch.int64)
         answers = yield from ask((yield from self._requests(like, lambda piece: (members,))), "unused")
         starts = {start for (answer,) in answers for start in answer.tolist()}
@@ -345,8 +345,8 @@ class ParameterServerClient:
     def _slices(self, context: ReplicaContext, x: Tensor) -> tuple[Slice, ...]:
         """Return the slices of x, which are cached.
 
-        The first ones are small, so that replies start before pushes saturate the link that carries their
-        acknowledgements. The last ones are small, since no push overlaps with their replies.
+        The first slices are small, so that replies start before pushes saturate the link that carries their
+        acknowledgements. The last slices are small, since no push overlaps with their replies.
         """
         if self._sliced_for == (x.nbytes, context.shares):
             return self.slices

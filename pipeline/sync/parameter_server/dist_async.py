@@ -6,12 +6,12 @@ MXNet's kvstore `dist_async`; Dean et al., "Large Scale Distributed Deep Network
     servers   w <- update(w, g, lr)          the optimiser runs there, with one state for all replicas
 
 The learning rate is sent with the gradient. The last layers' gradients are pushed, and their weights pulled, while the
-backward still runs; the weights are used once it is over. Staleness compensation is done by the servers
+backward still runs; the weights are used once the backward is over. Staleness compensation is done by the servers
 (`pipeline.replicas.parameter_server.optimizer`).
 So a replica that is lost during a backward may have updated only the last layers.
 
 Where it runs: `replicas/mixers.py` drives the pushes and pulls of `client.py`. The servers apply each gradient, in
-`replicas/parameter_server/shard_store.py` and `optimizer.py` beside it.
+`replicas/parameter_server/shard_store.py` and `optimizer.py` next to it.
 """
 
 from __future__ import annotations
@@ -79,5 +79,5 @@ class DistAsync(ParameterServerSynchroniser):
     @override
     def final_average(self, x: Tensor, group: Group) -> CommGenerator[Tensor]:
         """Return the servers' weights, and the group's mean of the rest of x."""
-        yield from self._start(x[: self._count])  # it may have made no update
+        yield from self._start(x[: self._count])  # this replica may have made no update
         return cat((yield from self._settled(x, group)))

@@ -10,17 +10,17 @@ batches are in flight, and the clock c counts the waves that every pipeline has 
 Batch p (from 1) may start when  p <= A N (c + D + 1) + F - 1.  So its weights lack at most the last
 
     s_local  = ceil((F - 1) / A)             updates of its own pipeline, and
-    s_global = (D + 1) N + s_local - 1       updates of any other.
+    s_global = (D + 1) N + s_local - 1       updates of any other pipeline.
 
 `factor` is 1 in the paper, and 1 / P for the mean over P pipelines. Unequal pipelines share N, and each has its own F.
 Waves are counted anew in every segment, which is the part of a run between two sync points.
 
 When a wave arrives, the servers lack that wave of half the other pipelines on average, so their reply sets the pipeline
-back. The look-ahead, which is not in the paper, lets the pipeline's own wave stand in for the missing ones:
+back. The look-ahead, which is not in the paper, lets the pipeline's own wave stand in for the missing waves:
 
     x <- w + (P - 1) / 2P (the wave just pushed)        at the reply to a push
 
-It never reaches the servers, and the next pull removes it.
+The look-ahead never reaches the servers, and the next pull removes it.
 
 The coordinator keeps the clock (`coordination/state/wave_clock.py`), and `replicas/parameter_server/` has the servers.
 
@@ -57,7 +57,7 @@ class HetPipe(ParameterServerSynchroniser):
         length: updates per wave; by default `default_wave_length` of the deepest pipeline.
         staleness: D.
         accumulate: batches per update.
-        in_flight: a pipeline's stages -> the batches in flight on the first.
+        in_flight: a pipeline's number of stages -> the batches in flight on its first stage.
         mean: whether the servers scale each wave by 1 / P instead of summing.
         looks_ahead: whether the reply to a push gets the look-ahead, which is meant for the mean of whole waves.
         push_every: updates between pushes, if not one wave (SDPipe pushes every update).
@@ -100,7 +100,7 @@ class HetPipe(ParameterServerSynchroniser):
         self._is_first_stage = True
         self.waves = self._waves_of(1, deepest=1)
         self._max_staleness = 0  # the largest staleness of any forward, in updates
-        self._learning_rate = 0.0  # of the last push
+        self._learning_rate = 0.0  # learning rate of the last push
         self._pushed: Tensor | None = None  # the weights without unpushed updates; None before the first pull
         self._begin_segment(has_server_weights=False)
 
@@ -146,14 +146,14 @@ class HetPipe(ParameterServerSynchroniser):
         """Reset the counters. Without the servers' weights, the first forward pulls them and reads the clock."""
         self._has_server_weights = has_server_weights
         self._base_clock = 0  # the clock when this pipeline began; above 0 if it joined within the segment
-        self._clock = 0  # the latest that is known here
+        self._clock = 0  # the latest clock value that this replica knows
         self._contained_clock = 0  # the waves that the weights contain
-        self._incoming_clock = 0  # those that they will contain once the last pull is adopted
-        self._needed_clock: float = -inf  # those that the last forward needs
+        self._incoming_clock = 0  # the waves that the weights will contain once the last pull is adopted
+        self._needed_clock: float = -inf  # the waves that the last forward needs
         self._first_microbatch: int | None = None
         self._segment_start: int | None = None  # the step before the segment; None until its first update
-        self._forwards = 0  # in this segment
-        self._pushed_updates = 0  # of this segment
+        self._forwards = 0  # forwards in this segment
+        self._pushed_updates = 0  # updates pushed in this segment
         self._forward_awaits_pull = False
 
     def _updates_after(self, step: int) -> int:
@@ -188,12 +188,12 @@ class HetPipe(ParameterServerSynchroniser):
         updates = self._updates_after(step)
         segment_start = step - updates
 
-        # A wave that ended during a round in the background is still here, and the clock would wait for it for ever.
+        # A wave that ended during a background round is still unpushed, and the clock would wait for it for ever.
         if self._waves_after(updates) > self._waves_after(self._pushed_updates):
             yield from self._push(x, step, self._learning_rate, reply=False)
             yield from self._end_wave(x, step)
 
-        # Only the first stage has to wait: no other gets the batch before it has.
+        # Only the first stage has to wait: no other stage gets the batch before the first has it.
         needed_clock = int(self._needed_clock)
         waits = self._is_first_stage or self._checks
         if waits and needed_clock > self._clock:
@@ -206,7 +206,7 @@ class HetPipe(ParameterServerSynchroniser):
         return self._pulled(x, server_weights, clock=self._clock)
 
     def _first_pull(self, x: Tensor, step: int) -> CommGenerator[Tensor]:
-        """Begin at the present clock, with the servers' weights; servers that have none take x."""
+        """Begin at the present clock, with the servers' weights; servers that have no weights take x."""
         self._clock = yield from read_clock()
         self._base_clock = self._clock
         server_weights = yield from self._served.start(x[: self._count])
@@ -238,7 +238,7 @@ class HetPipe(ParameterServerSynchroniser):
 
     @override
     def notes(self) -> Mapping[str, float]:
-        """Add the waves pushed by this stage, and those that its last forward needed and contained."""
+        """Add the waves pushed by this stage, and the waves that its last forward needed and contained."""
         notes = dict(super().notes())
         if not self._has_server_weights:
             return notes
@@ -292,7 +292,7 @@ class HetPipe(ParameterServerSynchroniser):
     def _push(self, x: Tensor, step: int, learning_rate: float, *, reply: bool) -> CommGenerator[Tensor | None]:
         """Push the unpushed updates up to `step`; with `reply`, return the servers' weights and any look-ahead.
 
-        Their sum is computed in the memory of `_pushed`, since new memory costs more than the arithmetic.
+        The updates' sum is computed in the memory of `_pushed`, since new memory costs more than the arithmetic.
         """
         local_weights = x[: self._count]
         assert self._pushed is not None
@@ -332,7 +332,7 @@ class HetPipe(ParameterServerSynchroniser):
         """Check the staleness of the weights that a forward starts with.
 
         Raises:
-            RuntimeError: it exceeds the bound.
+            RuntimeError: the staleness exceeds the bound.
         """
         if not self._checks:
             return
@@ -352,7 +352,7 @@ class HetPipe(ParameterServerSynchroniser):
         """Check that the servers have `clock` waves of every live pipeline that has work.
 
         Raises:
-            RuntimeError: they do not, so forwards would exceed the staleness bound.
+            RuntimeError: the servers lack a wave, so forwards would exceed the staleness bound.
         """
         if not self._checks or not self._count:
             return

@@ -22,7 +22,7 @@ from torch.nn.functional import pad
 
 from pipeline.sync.compression.ops.chunking import PIECE, chunk_size, pieces
 
-_WORDS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}  # by size in bytes
+_WORDS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}  # size in bytes -> integer dtype
 
 
 def fields(bits: int) -> tuple[int, ...]:

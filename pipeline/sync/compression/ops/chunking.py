@@ -10,7 +10,7 @@ from torch import Tensor
 
 from pipeline.sync.compression.ops.dispatch import LEAST, numba_kernels_for
 
-PIECE = 1 << 19  # elements; a multiple of every packing unit
+PIECE = 1 << 19  # elements per chunk; a multiple of every packing unit
 
 
 def chunk_size(x: Tensor) -> int:

@@ -14,7 +14,8 @@ import torch
 from torch import Tensor
 
 DEPENDENT = 1e-10  # relative norm below which a column counts as linearly dependent
-TALL = 4096  # rows; taller matrices, such as embeddings, go apart, so that the others are not padded to their height
+# rows above which matrices, such as embeddings, are batched apart, so others are not padded to their height
+TALL = 4096
 
 
 def all_orthonormal(matrices: Sequence[Tensor]) -> list[Tensor]:
@@ -38,14 +39,14 @@ def _orthonormal_together(matrices: list[Tensor]) -> Sequence[Tensor]:
 
 @lru_cache(maxsize=64)
 def _places_of_all(heights: tuple[int, ...], device: torch.device) -> Tensor:
-    """Return where the rows of matrices lie once these are padded to one height, and stacked."""
+    """Return the positions of the matrices' rows once the matrices are padded to one height and stacked."""
     padded_height = _power_of_two(max(heights))
     places = [number * padded_height + _places(height) for number, height in enumerate(heights)]
     return torch.cat(places).to(device)
 
 
 def _places(terms: int) -> Tensor:
-    """Return where to put terms among a power of two of zeros, so that `_sum` pairs them as it would without these.
+    """Return where to put terms among a power of two of zeros, so that `_sum` pairs them as it would without zeros.
 
     >>> _places(6).tolist()
     [0, 1, 2, 4, 5, 6]
@@ -62,7 +63,7 @@ def _power_of_two(at_least: int) -> int:
 
 
 def orthonormal(p: Tensor) -> Tensor:
-    """Orthonormalise the columns of p, (..., n, r); a column that depends on earlier ones becomes 0."""
+    """Orthonormalise the columns of p, (..., n, r); a column that depends on earlier columns becomes 0."""
     columns = p.movedim(-1, 0).to(torch.float64, memory_format=torch.contiguous_format, copy=True)  # (r, ..., n)
     least_norms = DEPENDENT * _sum(columns * columns).sqrt()
     done = []

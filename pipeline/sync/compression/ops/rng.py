@@ -15,7 +15,7 @@ from torch import Tensor
 
 from pipeline.sync.compression.ops.chunking import chunk_size, pieces
 
-DRAWN = 1 << 15  # elements; divides the chunk size
+DRAWN = 1 << 15  # random values that `noise` generates per call, at most; divides the chunk size
 
 
 def _signed(number: int) -> int:
@@ -34,7 +34,7 @@ def take(state: Tensor, count: int) -> tuple[Tensor, Tensor]:
 
 
 def _numbers_at(positions: Tensor, state: Tensor) -> Tensor:
-    """Return the numbers that a generator in this state gives at these positions, from 1, which are overwritten."""
+    """Return the numbers that a generator in this state gives at `positions`, from 1; overwrites `positions`."""
     z = positions.mul_(_GAMMA).add_(state)
     for shift, factor in _MIXES:
         z.bitwise_xor_((z >> shift).bitwise_and_((1 << 64 - shift) - 1)).mul_(factor)
@@ -42,7 +42,7 @@ def _numbers_at(positions: Tensor, state: Tensor) -> Tensor:
 
 
 def _noise_counts(length: int) -> tuple[int, int]:
-    """Return the offsets that `noise` draws for this many elements, and all the numbers that it draws."""
+    """Return how many offsets `noise` draws for this many elements, and how many numbers it draws in all."""
     rows = max(1, ceil(length / DRAWN))
     return rows, rows + (min(length, DRAWN) + 1) // 2
 
@@ -76,7 +76,7 @@ class JoinedNoise:
             offset_positions.append(1 + block_starts // DRAWN)
             value_positions.append(1 + rows + block_starts % DRAWN // 2)  # a number has the bits of two elements
             state_steps.append(_signed(count * _GAMMA))
-        self._owners = torch.cat(owners).to(device)  # this and the next two are by block
+        self._owners = torch.cat(owners).to(device)  # this tensor and the next two have one entry per block
         self._offset_positions = torch.cat(offset_positions).to(device)
         self._value_positions = torch.cat(value_positions).to(device)
         self._within_block = torch.arange(block // 2, device=device)
