@@ -27,7 +27,7 @@ class HasSideEffects(NotInStages):
 
 
 class StoresObjects(HasSideEffects):
-    """It has stored an object, such as a library's running mean, whose later changes may not be noticed."""
+    """The function has stored an object, such as a library's running mean, whose later changes may go unnoticed."""
 
 
 class ForwardPasses:
@@ -41,7 +41,7 @@ class ForwardPasses:
         self.storing_objects: set[Hashable] = set()
         self._loop = loop
         self._world = loop.world
-        self._are_fixed = False  # the weights
+        self._are_fixed = False  # whether the weights are fixed
         self._has_current_ties = False  # whether the copies of tied weights are known to equal their owners'
 
     @contextmanager
@@ -51,7 +51,7 @@ class ForwardPasses:
             yield
 
     def are_alike(self, value: Any) -> bool:
-        """Wait for the other stages after the script's code has run, and return whether all have this JSON value."""
+        """Wait for the other stages after the script's code has run, and return whether all give this JSON value."""
         self._loop.generation.announce(Call.OTHER)
         return all(other == value for other in self._gather(value))
 
@@ -63,15 +63,17 @@ class ForwardPasses:
         needs_outputs: bool,
         effects: SideEffects | None = None,
     ) -> list[Any]:
-        """Return `function(model, microbatch)` for each of the first stage's, in host memory; inside `SteppedJob.call`.
+        """Return `function(model, microbatch)` for the first stage's micro-batches, in host memory.
+
+        Call this method inside `SteppedJob.call`.
 
         Args:
-            function: ends on the last stage only, and returns nested tensors.
-            needs_outputs: whether it may read outputs of the model that the loss does not, or return the logits.
-            effects: those that it must not have. They are undone if it has them, or fails.
+            function: runs to its end on the last stage only, and returns nested tensors.
+            needs_outputs: whether `function` may return the logits, or read model outputs that the loss does not read.
+            effects: the side effects that `function` must not have. They are undone if it has any, or fails.
 
         Raises:
-            NotInStages: in both these cases.
+            NotInStages: `function` fails, or has such side effects.
         """
         world = self._world
         recorder = FunctionRecorder(function, world.device, needs_outputs=needs_outputs)
@@ -93,7 +95,7 @@ class ForwardPasses:
     def _describe(self, error: Exception | None) -> str | None:
         if error is None:
             return None
-        if isinstance(error, UserError):  # without its remedy, which is meant for training
+        if isinstance(error, UserError):  # omit the error's remedy, which is meant for training
             return error.problem
         reason = one_line(error)
         return f"stage {self._world.stage} has failed with {type(error).__name__}: {reason:.300}"

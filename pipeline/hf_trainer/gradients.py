@@ -36,7 +36,7 @@ _HOUSEKEEPING = ("zero_grad", "_apply")  # torch's methods that only clear or mo
 
 
 class UpdateGradients:
-    """Keeps the gradients of a job's last update for the callbacks, where a rank has all of them."""
+    """Keeps the gradients of a job's last update for the callbacks, if a rank has all gradients."""
 
     def __init__(self, loop: SteppedJob) -> None:
         self._loop = loop
@@ -51,7 +51,7 @@ class UpdateGradients:
         return None
 
     def keep_next(self) -> None:
-        """Keep those of the update that is about to run."""
+        """Keep the gradients of the update that is about to run."""
         if self._why_missing() is None:
             self._loop.pass_gradients_to(self._keep)
 
@@ -60,7 +60,7 @@ class UpdateGradients:
 
     @contextmanager
     def showing(self) -> Iterator[None]:
-        """Let the body read them, or refuse it when it tries. Trainer's loop clears them."""
+        """Let the body read the kept gradients, or raise if it reads missing ones. Trainer's loop clears them."""
         why = self._why_missing()
         if why is not None:
             with refusing_reads(self._loop.model, "a callback's on_optimizer_step", why):
@@ -82,7 +82,7 @@ def refusing_reads(model: nn.Module, reader: str, why: str) -> Iterator[None]:
     """Raise `UserError` if the body reads the missing gradient of one of the model's trained parameters.
 
     Args:
-        reader: what the error calls the body, unless it is a callback.
+        reader: the error message's name for the body, unless the body is a callback.
         why: the end of the message.
     """
     descriptor: Any = Tensor.grad
@@ -103,7 +103,7 @@ def refusing_reads(model: nn.Module, reader: str, why: str) -> Iterator[None]:
     # Not a TorchFunctionMode, which would be in the way of all that a callback computes.
     with patches.GRADIENT_READS.applied(nn.Parameter, grad=property(read, descriptor.__set__, descriptor.__delete__)):
         yield
-    if refusals:  # the body has caught it
+    if refusals:  # the body has caught the error
         raise refusals[0]
 
 

@@ -36,7 +36,7 @@ class TrainerLoaders:
 
     @property
     def are_known_in_constructor(self) -> bool:
-        """False if a subclass makes them, which it may be able to do only once its own constructor has ended."""
+        """False if a subclass makes the loaders, which may be possible only once its own constructor has ended."""
         return not any(is_overridden(self._trainer, name) for name in ("get_train_dataloader", "get_eval_dataloader"))
 
     def read(self, data: Any, read: Callable[[], T], *, is_training: bool) -> T:
@@ -47,7 +47,7 @@ class TrainerLoaders:
         trainer = self._trainer
         method = "get_train_dataloader" if is_training else "get_eval_dataloader"
         if is_overridden(trainer, method):
-            # If it fails, the trainer's own call will report that.
+            # If making the loader fails, the trainer's own call reports the error.
             with suppress(Exception), kept_generators(trainer.args.device):
                 loader = trainer.get_train_dataloader() if is_training else trainer.get_eval_dataloader(data)
                 return replace(options_of_loader(trainer.args, loader), dataset=data)
@@ -57,7 +57,7 @@ class TrainerLoaders:
 def describe_trainer(trainer: Any, loss: TrainerLoss, conditions: Conditions) -> Computation:
     """Return the fingerprint of a trainer's `compute_loss` on its first training samples.
 
-    Its loader is not used, and its collator and its stream are copied, since each may have state that training needs.
+    The loader is not used, and the collator and the stream are copied, since each may have state that training needs.
     """
 
     @cache
@@ -78,7 +78,7 @@ def describe_trainer(trainer: Any, loss: TrainerLoss, conditions: Conditions) ->
             batches = BatchFormat(dict(trainer._prepare_inputs(inputs)))
         return ModuleForward(trainer.model, loss_of, batches, batches.example)
 
-    with loss.undoing_records(), loss.at_last_step():  # where no term of the loss is still warming up
+    with loss.undoing_records(), loss.at_last_step():  # no loss term is still warming up at the last step
         return describe_computation(forward_of, conditions)
 
 

@@ -1,4 +1,4 @@
-"""The job under a Trainer: what its loop asks of all ranks together, from the first batch to the end."""
+"""The job under a Trainer: the collective operations that the Trainer's loop needs, from the first batch to the end."""
 
 from __future__ import annotations
 
@@ -54,9 +54,9 @@ from pipeline.unchanged.script_barriers import ending_with_the_group
 
 logger = get_logger(__name__, rank_zero_only=True)
 
-# Not in `output_dir`: many scripts refuse to start, or to be relaunched, unless that is empty or has a checkpoint.
+# Not in `output_dir`: many scripts refuse to start or restart unless that directory is empty or has a checkpoint.
 PLAN_FILE = Path("heturun-plan.txt")
-WHOLE_MODEL_SHARE = 0.9  # of the parameters
+WHOLE_MODEL_SHARE = 0.9  # a stage with this share of the parameters counts as holding the whole model
 _WORDING = Wording(
     calls={
         JobCall.STEP: "train or wait for everyone",
@@ -80,7 +80,7 @@ class TrainerJob:
     """One rank of a Trainer's job. Unless noted, all ranks call each method.
 
     Attributes:
-        loss_kind: exists once the job has started.
+        loss_kind: what start-up has found out about the loss; exists once the job has started.
         is_mid_training: whether an update has been made since the last training ended.
     """
 
@@ -106,7 +106,7 @@ class TrainerJob:
         user_optimizer = UserOptimizer(model, optimizer, unclipped=loss_weights_of(model))
         given = attempt_decisions(options.settings, world)
         if given.settings.init is not None and any(part in self._trained_in_stages for part in model.modules()):
-            given = given.add(init=None, init_partial=False)  # it would undo that training
+            given = given.add(init=None, init_partial=False)  # --init would undo the earlier training
         settings = given.settings
         self._must_split = options.settings.microbatches is not None  # a count that the launcher gives changes no loss
         self._accumulate = args.gradient_accumulation_steps
@@ -143,7 +143,7 @@ class TrainerJob:
 
     @property
     def batch_sizes(self) -> tuple[int, ...]:
-        """Of each pipeline; known before the start."""
+        """The batch size of each pipeline; known before the job starts."""
         return self.batch.sizes if self.is_started else BatchPlan.of(self.settings, self.num_pipelines).sizes
 
     @property
@@ -181,13 +181,13 @@ class TrainerJob:
 
     @contextmanager
     def call(self, *, runs_model: bool = True) -> Iterator[None]:
-        """Run the body as `SteppedJob.call` does, on a model that has its own methods."""
+        """Run the body as `SteppedJob.call` does, with the model's original methods restored."""
         if self.is_closed:
             raise UserError("this Trainer's job has ended, by end() or because another has begun; use it before that")
         self.state.stop_being_awaited()
         with self.methods.originals(), self._loop.call(runs_model=runs_model):
             yield
-        self.gradients.attach()  # a callback's call has cleared them
+        self.gradients.attach()  # a call from a callback has cleared the gradients
 
     def close(self) -> None:
         """Wait for the other ranks and leave the job."""
@@ -197,19 +197,20 @@ class TrainerJob:
             self._loop.close()
 
     def end(self) -> None:
-        """Close the job at the script's wish, or at its exit."""
+        """Close the job when the script asks for it, or exits."""
         try:
             self.close()
         except PeerLost:
-            if not self.is_whole:  # else no rank needs another, and one may merge or upload beyond --timeout
+            # With a whole model no rank needs another, and a rank may merge or upload beyond --timeout.
+            if not self.is_whole:
                 raise
             with self.methods.originals():
-                self._loop.close()  # it has failed, so this waits for nobody
+                self._loop.close()  # the job has failed, so this call waits for no rank
 
     # --- training
 
     def start(self, batch: Batch, count_items: Callable[[Any], Any], *, for_training: bool) -> None:
-        """Cut the model on a batch, and find out how batches can be divided. `count_items` is Trainer's."""
+        """Cut the model on a batch, and find out how to divide batches. `count_items` gives `num_items_in_batch`."""
         while self._running:
             self._running.pop().close()
         world = self.world
@@ -278,7 +279,7 @@ class TrainerJob:
             )
 
     def _data_of(self, batch: Batch, count: Count | None, count_items: Callable[[Any], Any]) -> UserData:
-        """Return the example to cut the model on, and real micro-batches of any size to measure it with."""
+        """Return the example on which to cut the model, and real micro-batches of any size for profiling."""
 
         def as_microbatch(inputs: Mapping[str, Any]) -> dict[str, Any]:
             items = count_items(inputs)
@@ -299,7 +300,7 @@ class TrainerJob:
         return replace(data, batches=data.batches.with_samples(sample))
 
     def update(self, step: Step, data: TrainingData) -> StepTotals:
-        """Make one update, and return what the ranks have agreed on before it. Its report is then due."""
+        """Make one update, and return the totals that the ranks have agreed on before it. Its report is then due."""
         undoing_records = nullcontext() if self.loss.keeps_records else self.loss.undoing_records(keeps_state=True)
         with undoing_records, self.call():
             update = self._updates.run(step, data, self.gradients)
@@ -319,7 +320,7 @@ class TrainerJob:
 
     @property
     def was_skipped(self) -> bool:
-        """Whether the last update was left out after an overflow."""
+        """Whether the last update was skipped after an overflow."""
         return self._updates.was_skipped
 
     @property
@@ -339,12 +340,12 @@ class TrainerJob:
 
     @property
     def uses_one_ranks_batches(self) -> bool:
-        """Whether, for that reason, one rank sends all pipelines their rows."""
+        """Whether one rank sends all pipelines their rows, because the ranks have loaded different batches."""
         return self._updates.uses_one_ranks_batches
 
     @property
     def why_one_ranks_batches(self) -> str:
-        """If so, the reason; it completes "since"."""
+        """The reason for `uses_one_ranks_batches`; the text completes "since"."""
         return self._updates.why_one_ranks_batches
 
     # --- between two updates
@@ -354,12 +355,12 @@ class TrainerJob:
         self._loop.note_loading(waited_s, reads, processes=processes)
 
     def vote(self, wishes: Iterable[str] = ()) -> Vote:
-        """Return what any rank's callbacks wish, with the job's signals and clocks; also a barrier."""
+        """Return what any rank's callbacks request, with the job's signals and clocks; also a barrier."""
         with self.call(runs_model=False):
             return self._loop.vote(wishes)
 
     def vote_after_update(self, wishes: Iterable[str]) -> Vote:
-        """Like `vote`, and `report` in the same agreement."""
+        """Like `vote`, but also do the work of `report` in the same agreement."""
         report = self._updates.due_report
         if report is None:
             return self.vote(wishes)
@@ -375,10 +376,10 @@ class TrainerJob:
         self.report()
 
     def stop(self, vote: Vote, step: int) -> None:
-        """Leave the job after the checkpoint that a signal has asked for, if this pipeline is to.
+        """Leave the job after the checkpoint that a signal has asked for, if this pipeline has to leave.
 
         Raises:
-            Preempted: it is.
+            Preempted: this pipeline leaves.
         """
         live = self._updates.live
         self._loop.stop_if_signalled(vote, live=len(live), step=step)
@@ -396,7 +397,7 @@ class TrainerJob:
         """Return whether the stages can run the whole model as the script has left it.
 
         Raises:
-            UserError: they would run a mixture of different models.
+            UserError: the stages would run a mixture of different models.
         """
         if not self.is_split:
             return True
@@ -415,7 +416,7 @@ class TrainerJob:
         return changes.is_as_cut
 
     def make_whole(self) -> None:
-        """Give every rank the whole model, unless --stay-split is given; if one cannot have it, none does."""
+        """Give every rank the whole model, unless --stay-split is given; if one rank cannot have it, no rank does."""
         if self.state.stays_split:
             return
         problem = None
@@ -433,13 +434,13 @@ class TrainerJob:
     # --- evaluation
 
     def vote_in_evaluation(self, record: Record) -> tuple[Vote, Record]:
-        """Return the job's signals, and the fold of the ranks' records."""
+        """Return the job's signals, and the ranks' records folded into one."""
         with self.call(runs_model=False):
             vote = self._loop.vote((), encode_record(record), JobCall.EVALUATE)
         return vote, decode_inner_record(type(record), vote.record)
 
     def compare_evaluation_data(self, own_checksum: int, name: str) -> None:
-        """Warn if the ranks have loaded different batches in the evaluation whose metrics have this prefix."""
+        """Warn if the ranks have loaded different batches in the evaluation whose metrics have the prefix `name`."""
         with self.call():
             self._loop.agree(JobCall.EVALUATE)
             if self.peers.are_alike(own_checksum):
@@ -453,7 +454,7 @@ class TrainerJob:
         )
 
     def main_metrics(self, metrics: Any) -> dict[str, Any]:
-        """Return those of the main rank's metrics that can be sent; on that rank itself, none."""
+        """Return the main rank's metrics, as far as they can be sent; {} on the main rank itself."""
         if self.world.size == 1:
             return {}
         with self.call():

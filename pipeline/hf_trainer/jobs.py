@@ -1,4 +1,4 @@
-"""A Trainer's place among the ranks, and the job of its present model."""
+"""A Trainer's rank in the world, and the job of the Trainer's current model."""
 
 from __future__ import annotations
 
@@ -37,20 +37,20 @@ class Jobs:
     """Joins the other ranks, and starts a `TrainerJob` when training, an evaluation or a checkpoint first needs one.
 
     Attributes:
-        latest: may be of an earlier model, not have started yet, or have ended.
+        latest: the most recent job. It may belong to an earlier model, not have started yet, or have ended.
         identify: under --replan, compares this host's script with the job, once.
     """
 
     def __init__(self, trainer: Any, args: Any) -> None:
         self.world = _join(args)
         self.latest: TrainerJob | None = None
-        self._model_size: int | None = None  # its parameters without the embeddings
+        self._model_size: int | None = None  # number of the model's parameters, without the embeddings
         self.identify: Callable[[], None]
         self._trainer = trainer
         self._inherited: set[str]
 
     def begin_identifying(self, args: Any, inherited: set[str]) -> None:
-        """End the construction of the trainer, whose `inherited` attributes no subclass has added."""
+        """Finish constructing the trainer. `inherited` names the attributes that no subclass has added."""
         self._inherited = inherited
         trainer = self._trainer
         self.identify = identify_trainer(
@@ -73,7 +73,7 @@ class Jobs:
 
     @property
     def has_replaced_model(self) -> bool:
-        """Whether the script has assigned another model, such as a merged one, while the first one's job runs."""
+        """Whether the script has assigned another model, such as a merged one, while the first model's job runs."""
         job = self.latest
         return job is not None and job.model is not self._trainer.model and job.is_running and job.is_whole
 
@@ -86,13 +86,13 @@ class Jobs:
         take_model(self._trainer.model, self.world.device, is_split=self.world.num_stages > 1)
 
     def current(self) -> TrainerJob:
-        """Return the job of the present model and optimiser. One that has not started follows the arguments."""
+        """Return the job of the current model and optimiser. Until a job starts, it is rebuilt from the arguments."""
         trainer = self._trainer
         self.identify()
         if not self.is_started:
-            if self.world.has_connected:  # for a job that has ended, or was refused
+            if self.world.has_connected:  # the connection belongs to a job that has ended, or was refused
                 self.world = _join(trainer.args)
-            self.take_model()  # it may be a new one
+            self.take_model()  # the script may have assigned a new model
             remove_loss_weights(trainer.model)
             trainer.create_optimizer()
             loss = TrainerLoss(trainer, self._inherited)
@@ -106,7 +106,7 @@ class Jobs:
         return self.running
 
     def follow_main(self) -> None:
-        """Make the job's main rank the process 0 of transformers; it changes if a pipeline is lost."""
+        """Make the job's main rank transformers' process 0. The main rank changes if a pipeline is lost."""
         state = self._trainer.args.distributed_state
         if self.running.is_main:
             state.process_index = 0
@@ -115,7 +115,7 @@ class Jobs:
         self._trainer.accelerator.state.process_index = state.process_index
 
     def count_parameters(self) -> None:
-        """Note the size of a model of transformers while it is whole; once it is split, that cannot change."""
+        """Record the size of a transformers model while it is whole; the size cannot change once it is split."""
         if self.running.is_split:
             return
         count: Any = getattr(self._trainer.model, "num_parameters", None)
@@ -138,8 +138,8 @@ class Jobs:
             lambda inputs: trainer._get_num_items_in_batch([inputs], trainer.args.device),
             for_training=trainer.is_in_train,
         )
-        host_store().unlink_files()  # the ranks have met, so all have loaded their models
-        trim_heap()  # of what the trials have freed
+        host_store().unlink_files()  # all ranks have reached the start, so all have loaded their models
+        trim_heap()  # release the memory that the trials have freed
 
     def ensure_started(self, loader: Any = None) -> TrainerJob:
         """Start the job outside a training step: on a batch of the training data, or else of `loader`."""
@@ -175,7 +175,7 @@ class Jobs:
         return loader
 
     def samples_per_update(self, args: Any) -> int:
-        """Return the size of an update on all pipelines, also before there is a job."""
+        """Return the number of samples in an update over all pipelines, even before there is a job."""
         settings = for_this_attempt(resolve_options(checks.options_of(args, self.world), []).settings, self.world)
         return int(settings.global_batch_size(self.world.num_pipelines) * args.gradient_accumulation_steps)
 
@@ -185,7 +185,7 @@ class Jobs:
 
 
 def _join(args: Any) -> World:
-    """Join the job, and make this rank's device that of the arguments."""
+    """Join the job, and set the device of `args` to this rank's device."""
     checks.check_arguments(args)
     options = resolve_options(checks.options_of(args), [])
     checks.check_options(options)

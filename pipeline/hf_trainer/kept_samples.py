@@ -30,7 +30,7 @@ class _Sealed:
 
 
 def sealed(samples: Sequence[Any]) -> list[Any] | None:
-    """Return the samples in a form that `copies_of` copies deeply; None if one cannot be pickled."""
+    """Return the samples in a form that `copies_of` copies deeply; None if any sample cannot be pickled."""
     try:
         kept = [sample if isinstance(sample, _Sealed) else _seal(sample) for sample in samples]
         copies_of(kept[:1])  # some classes fail only when they are unpickled
@@ -40,7 +40,7 @@ def sealed(samples: Sequence[Any]) -> list[Any] | None:
 
 
 def copies_of(samples: Sequence[Any]) -> list[Any]:
-    """Return samples that a collator may change; of those that are not sealed, only the dicts and lists are copies."""
+    """Return samples that a collator may change. In an unsealed sample, only the dicts and lists are copied."""
     return [pickle.loads(sample.data) if isinstance(sample, _Sealed) else _copy_of(sample) for sample in samples]
 
 

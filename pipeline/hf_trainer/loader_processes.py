@@ -32,7 +32,7 @@ SAMPLES_PER_TIMEOUT = 256  # a call that reads more samples gets a longer timeou
 class WorkerInit:
     """A `worker_init_fn` that gives a process the program's data set and a seed, and then calls the program's function.
 
-    torch would show it heturun's stand-in for the data set, and give it the same seed in every pipeline.
+    torch would show the process heturun's stand-in for the data set, and give it the same seed in every pipeline.
     """
 
     dataset: Any
@@ -48,7 +48,7 @@ class WorkerInit:
 
 
 def hide_rank_in_loader(loader: Any) -> None:
-    """Let a loader's stream find itself alone, also in processes that are no forks."""
+    """Hide the rank from a loader's stream, also in worker processes that are not forked."""
     hide_rank_from(loader)
     base = getattr(loader, "base_dataloader", loader)
     if isinstance(base, DataLoader) and base.num_workers:
@@ -56,7 +56,7 @@ def hide_rank_in_loader(loader: Any) -> None:
 
 
 def begin_earlier_passes(loader: Any, epochs: int, device: torch.device) -> None:
-    """Let a stream count the epochs that a resume leaves out; see `loading/stream_passes.py`."""
+    """Let a stream count the epochs that a resume skips; see `loading/stream_passes.py`."""
     dataset = getattr(loader, "dataset", None)
     if not epochs or not isinstance(dataset, IterableDataset) or hasattr(dataset, "set_epoch"):
         return
@@ -72,9 +72,9 @@ def _hiding_rank(dataset: Any, worker_init_fn: Any) -> Any:
 
 
 def options_of_arguments(args: Any, dataset: Any) -> LoaderOptions:
-    """Return the options of one process like those of Trainer's own loader of a data set, or of none."""
+    """Return options for one worker process like those of Trainer's own loader, or for none if the loader has none."""
     return LoaderOptions(
-        workers=min(1, args.dataloader_num_workers),  # as one of several, it would get only a share of a stream
+        workers=min(1, args.dataloader_num_workers),  # one worker of several would get only a share of a stream
         timeout_s=deadline(resolve_options(options_of(args), []).settings),
         seed=args.seed,
         dataset=dataset,
@@ -91,7 +91,7 @@ def _context_like_torch(given: Any) -> Any:
 
 
 def options_of_loader(args: Any, loader: Any) -> LoaderOptions:
-    """Likewise for any loader. One that is no DataLoader is taken to follow the arguments."""
+    """Like `options_of_arguments`, for any loader. A loader that is not a DataLoader is assumed to follow `args`."""
     options = options_of_arguments(args, getattr(loader, "dataset", None))
     if not isinstance(loader, DataLoader):
         return options
@@ -102,11 +102,11 @@ def options_of_loader(args: Any, loader: Any) -> LoaderOptions:
 
 
 def with_time_for(options: LoaderOptions, samples: int) -> LoaderOptions:
-    """Return the options of a process that reads this many samples in one call, as of a large job's global batch."""
+    """Return the options with a timeout for reading this many samples in one call, such as a large global batch."""
     return replace(options, timeout_s=options.timeout_s * max(1.0, samples / SAMPLES_PER_TIMEOUT))
 
 
 def read_aside(options: LoaderOptions, read: Callable[[], T]) -> T:
-    """Return the result of a function that reads samples; it gets a process of its own, if the loader has any."""
+    """Return the result of a function that reads samples; it runs in a process of its own if the loader has workers."""
     with closing(StartupProcess(options, [read])) as process:
         return process.call(read)

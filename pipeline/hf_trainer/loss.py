@@ -1,8 +1,8 @@
 """A Trainer's `compute_loss` as the loss of a pipeline, and the values that it records for the log.
 
-Only the last stage runs it to its end, once per micro-batch, and start-up runs it several times. So what it leaves in
-the trainer's attributes is undone, unless it is for the subclass's `log`; see `records.py` and `trl_metrics.py`. What
-an update leaves in `trainer.state` stays, since callbacks read it there.
+Only the last stage runs `compute_loss` to its end, once per micro-batch, and start-up runs it several times. So its
+changes to the trainer's attributes are undone, unless the subclass's `log` needs them; see `records.py` and
+`trl_metrics.py`. What an update leaves in `trainer.state` stays, since callbacks read it there.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from pipeline.models.tensor_access import tensors_in
 from pipeline.torch_internals import DisableTorchFunction
 
 LONG_RUN_STEPS = 100_000  # stands for the length of a run that has not begun
-IN_STATE = "state."  # begins the name of a record in `trainer.state`
+IN_STATE = "state."  # prefix of the name of a record in `trainer.state`
 _SCALARS = (bool, int, float, str, type(None))
 # Arguments that differ between hosts or attempts, and that no loss depends on.
 _OF_PROCESS = ("output_dir", "logging_dir", "run_name", "local_rank", "resume_from_checkpoint", "distributed_state")
@@ -44,9 +44,9 @@ _OF_RUN = (
 
 @dataclass
 class Collected:
-    """What the micro-batches that have ended on this rank in an update have recorded, by their numbers."""
+    """The values recorded by the micro-batches that have ended on this rank in an update, by micro-batch number."""
 
-    metrics: dict[int, dict[str, float]] = field(default_factory=dict)  # TRL's
+    metrics: dict[int, dict[str, float]] = field(default_factory=dict)  # TRL's metrics
     log_calls: dict[int, list[dict[str, Any]]] = field(default_factory=dict)
 
 
@@ -58,9 +58,9 @@ class TrainerLoss:
 
     Attributes:
         recorded_in: the attributes in which `compute_loss` has stored values, such as "seen" and "state.tokens".
-        keeps_records: whether those stay on the last stage in training. The job sets it.
+        keeps_records: whether those values stay on the last stage in training. The job sets this attribute.
         has_labels: false if the model is cut on a batch for prediction, whose outputs then stand in for a loss.
-        trl_metrics: those of one of TRL's trainers.
+        trl_metrics: the metrics of a TRL trainer; None for any other trainer.
     """
 
     def __init__(self, trainer: Any, inherited: Collection[str]) -> None:
@@ -71,11 +71,11 @@ class TrainerLoss:
         self._trainer = trainer
         self._inherited = inherited
         self._collected: Collected | None = None
-        self._log_calls: list[dict[str, Any]] = []  # of the latest call
+        self._log_calls: list[dict[str, Any]] = []  # what the latest `compute_loss` has passed to `self.log`
 
     @cached_property
     def reference(self) -> Reference | None:
-        """DPO's reference, if the micro-batches bring its results along."""
+        """DPO's reference model, if the micro-batches carry its results."""
         return reference_of(self._trainer)
 
     def own_code(self) -> dict[str, Any]:
@@ -88,11 +88,11 @@ class TrainerLoss:
         return code
 
     def determinants(self) -> list[Any]:
-        """Return what the loss depends on, beside the model; this and the next two methods make a `StatefulLoss`."""
+        """Return what the loss depends on, besides the model. This method and the next two form a `StatefulLoss`."""
         trainer = self._trainer
         code = self.own_code()
         for name in self._attributes_of_subclass():
-            is_method_of_loop = callable(getattr(transformers.Trainer, name, None))  # heturun wraps some of those
+            is_method_of_loop = callable(getattr(transformers.Trainer, name, None))  # heturun wraps some such methods
             if is_method_of_loop or name in _OF_RUN:
                 del code[f"self.{name}"]
         arguments = {name: value for name, value in vars(trainer.args).items() if name not in _OF_PROCESS}
@@ -131,7 +131,7 @@ class TrainerLoss:
         return bool(self.recorded_in if self.keeps_records else self.recorded_in - self.recorded_in_state)
 
     def share_state(self, names: Collection[str], exchange: Callable[[Any], Any]) -> None:
-        """Replace the numbers among these of `recorded_in_state` by another stage's, which `exchange` returns."""
+        """Replace the numbers that `names` selects in `trainer.state` by another stage's, which `exchange` returns."""
         state = vars(self._trainer.state)
         numbers = {name: value for name, value in state.items() if IN_STATE + name in names and _is_plain(value)}
         state.update(exchange(numbers))
@@ -178,7 +178,7 @@ class TrainerLoss:
         collected = self._collected
         if collected is None or not self.keeps_records:
             return self._compute(model, batch)
-        # An earlier stage leaves the loss midway, a backward may repeat it, and an idle pipeline's has no number.
+        # Undo the records of a stage that leaves the loss midway, of a recomputation, and of an idle pipeline.
         ended_before = len(collected.log_calls)
         with self.undoing_records(unless=lambda: len(collected.log_calls) > ended_before):
             return self._compute(model, batch)
@@ -237,8 +237,8 @@ class TrainerLoss:
     def _undoing(
         self, namespace: Mapping[str, Any], attributes: Mapping[str, Any], unless: Callable[[], bool]
     ) -> Iterator[None]:
-        """Note and restore what the body changes in an object's namespace, and within these of its attributes."""
-        with DisableTorchFunction():  # a stage's forward must not take these for the loss's operations
+        """Record and undo what the body changes in an object's namespace, and inside the given attributes."""
+        with DisableTorchFunction():  # a stage's forward must not record these operations as part of the loss
             reached = Reachable(None, attributes, functions=False, skip=[self._trainer.model])
             # The stages update and release the loss's own weights, which must not be undone.
             weights = loss_weights_of(self._trainer.model).values()
@@ -280,7 +280,7 @@ def _attribute_in(path: str) -> str:
 
 
 def _is_plain(value: Any) -> bool:
-    """Whether a value is a scalar or a dict of them, which unlike a list of records does not grow with the run."""
+    """Whether a value is a scalar or a dict of scalars, which, unlike a list of records, does not grow with the run."""
     if type(value) is dict:
         return all(type(key) in _SCALARS and _is_plain(element) for key, element in value.items())
     return type(value) in _SCALARS or (isinstance(value, Tensor | np.number) and value.ndim == 0)

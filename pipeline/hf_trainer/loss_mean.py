@@ -5,10 +5,10 @@ comparison is set up so that a wrong candidate shows:
 
 - the trained weights are perturbed copies, since a term such as the divergence from a reference model starts at zero;
 - the parts are the samples with the fewest and with the most labels;
-- it computes in float32 without TF32 where the model allows that, and else tolerates the coarser rounding.
+- the loss is computed in float32 without TF32 if the model allows it; otherwise the coarser rounding is tolerated.
 
-That is done in evaluation mode. A further trial in training mode shows whether layers such as BatchNorm couple the
-samples there.
+The comparison runs in evaluation mode. A further trial in training mode shows whether layers such as BatchNorm couple
+the samples during training.
 """
 
 from __future__ import annotations
@@ -46,17 +46,17 @@ from pipeline.torch_internals import BatchNormBase, tree_map_only
 logger = get_logger(__name__)
 
 COMPARED_SAMPLES = 6
-SEARCHED_SAMPLES = 64  # among which those are chosen
-PERTURBATION = 0.3  # of a weight's scale
-NOISE_PERIOD = 262_139  # elements after which the perturbation repeats; a prime, so that no two rows get the same
+SEARCHED_SAMPLES = 64  # number of samples among which the compared samples are chosen
+PERTURBATION = 0.3  # size of the noise, as a fraction of a weight's scale
+NOISE_PERIOD = 262_139  # elements after which the noise repeats; a prime, so that no two rows get the same noise
 
 # Differences, as fractions of the loss.
 EXACT = 1e-6
 FLOAT32_TOLERANCE = 1e-5
-HALF_ACTIVATION_TOLERANCE = 2e-3  # their rounding errors average out
+HALF_ACTIVATION_TOLERANCE = 2e-3  # rounding errors of activations average out
 HALF_LOSS_TOLERANCE = 1e-2
 MAX_TOLERANCE = 5e-2
-ROUNDING_FACTOR = 5  # times the measured effect of rounding is tolerated too
+ROUNDING_FACTOR = 5  # this multiple of the measured effect of rounding is tolerated too
 TIE_FACTOR = 3  # a candidate within this factor of the closest may differ from it by rounding alone
 
 _HALF_TYPES = (torch.float16, torch.bfloat16)
@@ -88,10 +88,10 @@ class LossKind:
     """What the start of a job has found out about its loss.
 
     Attributes:
-        count: what weights the parts of a batch; None for their samples.
+        count: gives the weights of the parts of a batch; None to weight them by their numbers of samples.
         labels: counts the labels of a batch; None if it has none to count.
         has_rows: whether a batch has one row per sample, unlike pairs of answers and packed sequences.
-        couples_samples: whether it is such a mean only in evaluation mode, as with BatchNorm.
+        couples_samples: whether the loss is such a mean only in evaluation mode, as with BatchNorm.
     """
 
     mean: Mean
@@ -113,7 +113,7 @@ class _Setting:
         is_training: whether all layers are in training mode, though without dropout.
         is_late: whether the loss is told that training is at its last step.
         padding: the ignored label, if the batch was padded with it for the comparison.
-        runs: how often it is computed, each time with what the earlier ones have stored in the trainer.
+        runs: how often the loss is computed, each time with what the earlier runs have stored in the trainer.
     """
 
     perturbation: float = PERTURBATION
@@ -150,7 +150,7 @@ class MeanTest:
         self._has_router_loss = loss.adds_router_loss
 
     def count_of(self, mean: Mean) -> Count | None:
-        """Return what weights the parts of a batch; None for their samples."""
+        """Return the count that weights the parts of a batch; None to weight them by their numbers of samples."""
         if mean is Mean.SAMPLES:
             return None
         if mean is Mean.COUNTED:
@@ -160,10 +160,10 @@ class MeanTest:
         return self.labels
 
     def run(self, batch: Batch) -> Mean:
-        """Return what the loss is, or what the user has stated.
+        """Return what the loss is a mean of, as tested or as the user has stated.
 
         Raises:
-            UserError: that statement is not valid.
+            UserError: the user's `loss_is_mean_over` is not valid.
         """
         stated = self._stated()
         if not batch.is_divisible:
@@ -185,7 +185,7 @@ class MeanTest:
         return mean
 
     def depends_on_records(self, batch: Batch) -> bool:
-        """Return whether the loss changes by what its earlier calls have stored in the trainer."""
+        """Return whether the loss depends on what its earlier calls have stored in the trainer."""
         example = batch.subset(range(min(batch.size, 2))) if batch.is_divisible else batch
         once = _Setting(perturbation=0.0, is_late=True)
         first = self._whole_loss(example, once)
@@ -220,7 +220,7 @@ class MeanTest:
             return stated
         if stated is None and self._loss.is_chosen_by(example):
             return Mean.CHOSEN
-        with _without_tf32(), kept_generators(self._conditions.device):  # a collator may draw
+        with _without_tf32(), kept_generators(self._conditions.device):  # a collator may draw random numbers
             compared = batch.subset(self._unequal_rows(batch))
             whole_losses = self._whole_losses(compared) if stated is None else {}
             mean = stated or self._test(compared, whole_losses)
@@ -229,7 +229,7 @@ class MeanTest:
             return mean
 
     def _couples_in_training(self, batch: Batch, whole_losses: Mapping[_Setting, float]) -> bool:
-        """Return whether training mode couples samples. Where the loss is random there, only BatchNorm is found."""
+        """Return whether training mode couples samples. If the loss is random in that mode, only BatchNorm is found."""
         in_evaluation = next(iter(whole_losses), _Setting())
         training = replace(in_evaluation, is_training=True)
         whole = self._whole_loss(batch, training)
@@ -292,7 +292,7 @@ class MeanTest:
         return mean
 
     def _whole_losses(self, batch: Batch) -> dict[_Setting, float]:
-        """Return the batch's loss in the settings to compare in; none if it cannot be computed."""
+        """Return the batch's loss in each setting that the comparison uses; {} if the loss cannot be computed."""
         settings = [_Setting(), _Setting(perturbation=0.0)]
         if _may_convert_to_float32(self._model):
             settings.insert(0, _Setting(in_float32=True))
@@ -316,10 +316,10 @@ class MeanTest:
         return whole_losses
 
     def _test_with_padding(self, batch: Batch, settings: Sequence[_Setting]) -> Mean:
-        """Tell a mean over labels from one over samples, given samples that all have equally many labels."""
+        """Distinguish a mean over labels from a mean over samples, given samples that all have equally many labels."""
         labels = self.labels
         if not isinstance(labels, LabelCount) or batch.inputs[labels.key].dim() < 2:
-            return Mean.LABELS  # one for each sample
+            return Mean.LABELS  # one label per sample
         padded = batch.with_padding(_parts(batch)[0], labels)
         if padded is None:
             return Mean.UNTESTED
@@ -357,7 +357,7 @@ class MeanTest:
         return next((mean for mean, error in errors.items() if error <= limit), Mean.NONE)
 
     def _effect_of_rounding(self, batch: Batch, whole_losses: Mapping[_Setting, float]) -> float:
-        """Return how far the loss moves when the weights change just enough for every operation to round anew."""
+        """Return how far the loss moves when the weights change just enough to alter every operation's rounding."""
         setting, whole = next(iter(whole_losses.items()))
         nudge = self._watch.tolerance / 20
         differences = []
@@ -406,16 +406,16 @@ class MeanTest:
                 for _ in range(setting.runs):
                     trial.reset(training=False)
                     if setting.is_training:
-                        trial.set_mode(True)  # of all parts, as in Trainer's loop
+                        trial.set_mode(True)  # all modules, as in Trainer's loop
                         self._has_training_batch_norm = _has_batch_norm(self._model, in_training=True)
                     trial.reseed(setting.seed)
                     if setting.is_late:
-                        self._model.training = True  # but not its layers
+                        self._model.training = True  # the model only, not its layers
                     inputs = tree_map_only(Tensor, partial(Tensor.to, device=device, copy=True), part)
                     with seeded(setting.seed):
                         loss = loss_and_metrics(run_trial(trial, watched_loss, inputs))[0]
                 return float(loss.detach())
-        except Exception as error:  # the cut reports it if it matters
+        except Exception as error:  # cutting the model reports the error if it matters
             logger.debug("the loss fails in %s: %r", setting, error)
             return math.nan
 
@@ -444,13 +444,13 @@ class _Watch(TorchFunctionMode):
     """Observes how a loss is computed.
 
     Attributes:
-        tolerance: what the coarsest arithmetic so far calls for.
-        class_weights: those of a cross-entropy.
-        ignored_class: its `ignore_index`.
-        divides_by_class_weights: whether it is a mean, which divides by their sum over the labels.
+        tolerance: the tolerance that the coarsest arithmetic so far needs.
+        class_weights: the class weights of a cross-entropy.
+        ignored_class: that cross-entropy's `ignore_index`.
+        divides_by_class_weights: whether that cross-entropy is a mean, which divides by the labels' summed weights.
         padding: a label that must not be used as an index; on a GPU, that would end the process.
         in_float32: whether to convert the 16-bit weights of further models, such as a teacher, as they are used.
-        is_training: whether to switch dropout off, and to note the next two.
+        is_training: whether to disable dropout, and to record the next two attributes.
         has_normalised_batch: whether a BatchNorm has used the statistics of its input.
         has_drawn: whether anything but dropout has drawn random numbers.
     """
@@ -541,11 +541,11 @@ def _may_convert_to_float32(model: nn.Module) -> bool:
 
 
 def _perturb(name: str, weight: Tensor, *, strength: float) -> None:
-    """Add noise that depends on the name alone; a weight of zeros gets that of a usual initialisation."""
+    """Add noise that depends only on the name; a weight of zeros gets noise at the scale of a usual initialisation."""
     if not strength or not weight.numel() or not weight.is_floating_point():
         return
     fan_in = weight[0].numel() if weight.dim() > 1 else weight.numel()
-    elements = weight.as_strided([weight.numel()], [1])  # in any memory format
+    elements = weight.as_strided([weight.numel()], [1])  # works for any memory format
     periods = elements.split(NOISE_PERIOD)  # type: ignore[no-untyped-call]
     root_mean_square = float(periods[0].float().square().mean().sqrt())
     scale = max(root_mean_square, fan_in**-0.5)
@@ -561,7 +561,7 @@ def _without_tf32() -> Iterator[None]:
     """Compute float32 products in full precision in the body."""
     backends: Any = torch.backends
     with ExitStack() as undo:
-        # torch has old and new switches. The old one sets the new ones, and cannot be read if only those were set.
+        # torch has old and new switches. The old switch sets the new ones, and cannot be read if only they were set.
         for matmul in (backends.cuda.matmul, backends.mkldnn.matmul):
             undo.callback(setattr, matmul, "fp32_precision", matmul.fp32_precision)
         with suppress(RuntimeError):

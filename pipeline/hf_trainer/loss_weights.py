@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 from pipeline.core import patches
 from pipeline.models.python_state import Reachable
 
-LOSS_WEIGHT = "heturun_loss_"  # begins the names under which a model holds them; checkpoints store these
+LOSS_WEIGHT = "heturun_loss_"  # prefix of these weights' names in a model; checkpoints store the names
 
 
 def loss_weights_of(model: nn.Module) -> dict[str, nn.Parameter]:
@@ -25,17 +25,17 @@ def loss_weights_of(model: nn.Module) -> dict[str, nn.Parameter]:
 
 
 def remove_loss_weights(model: nn.Module) -> None:
-    """Leave the model as the script has made it."""
+    """Remove the loss's weights and their hooks, which leaves the model as the script has made it."""
     for name in loss_weights_of(model):
         delattr(model, name)
     for hooks in (model._state_dict_hooks, model._load_state_dict_pre_hooks):
         for key, hook in list(hooks.items()):
-            if getattr(hook, "hook", hook) in (_leave_out, _keep_values):  # torch wraps the second
+            if getattr(hook, "hook", hook) in (_leave_out, _keep_values):  # torch wraps `_keep_values`
                 del hooks[key]
 
 
 def put_loss_weights(model: nn.Module, weights: Mapping[str, nn.Parameter]) -> None:
-    """Give the model these in place of any that it has."""
+    """Give the model these loss weights, in place of any that it has."""
     remove_loss_weights(model)
     for name, weight in weights.items():
         model.register_parameter(name, weight)
@@ -45,7 +45,7 @@ def put_loss_weights(model: nn.Module, weights: Mapping[str, nn.Parameter]) -> N
 
 
 class LossWeights:
-    """Those that a model has when its job is made. Between the Trainer's calls, the script gets it without them."""
+    """The loss weights that a model has when its job is made. They are detached between the Trainer's calls."""
 
     def __init__(self, model: nn.Module) -> None:
         self._model = model
@@ -64,7 +64,7 @@ class LossWeights:
 
     @contextmanager
     def attached(self) -> Iterator[None]:
-        """Give the model these weights in the body, and afterwards those that it had, as from a later Trainer."""
+        """Attach these weights in the body; then restore the model's previous ones, such as a later Trainer's."""
         if self._are_attached or not self._weights:
             yield
             return
@@ -78,7 +78,7 @@ class LossWeights:
 
 
 def add_loss_weights(model: nn.Module, optimizer: Optimizer, code: Mapping[str, Any]) -> None:
-    """Give the model the optimiser's further parameters, if the loss's `code` can reach them."""
+    """Give the model the optimiser's parameters that it lacks, if the loss's `code` can reach them."""
     known = set(model.parameters())
     further = [weight for group in optimizer.param_groups for weight in group["params"] if weight not in known]
     if not further:

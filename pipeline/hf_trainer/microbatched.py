@@ -29,7 +29,7 @@ class Output(NamedTuple):
 
 
 class Tolerance(NamedTuple):
-    """What rounding may change: a fraction of the loss, of a tensor's norm, and of the integers, as from an argmax."""
+    """What rounding may change, as fractions of the loss, of a tensor's norm, and of its integers (from an argmax)."""
 
     loss: float
     norm: float
@@ -37,7 +37,7 @@ class Tolerance(NamedTuple):
 
 
 IN_FLOAT32 = Tolerance(loss=1e-5, norm=1e-3, integers=0.01)
-IN_16_BITS = Tolerance(loss=1e-2, norm=5e-2, integers=0.1)  # also for TF32
+IN_16_BITS = Tolerance(loss=1e-2, norm=5e-2, integers=0.1)  # also applies to TF32
 
 Run = Callable[[Sequence[Mapping[str, Any]], bool], list[Output]]  # (micro-batches, whether it is a test) -> results
 
@@ -51,7 +51,7 @@ class MicrobatchSizes:
     min_samples: int
 
     def rows_of(self, size: int) -> list[range]:
-        """Divide a batch into micro-batches that are no larger than those, and if possible no fewer.
+        """Divide a batch into micro-batches that are no larger than in training, and if possible no fewer.
 
         >>> MicrobatchSizes(samples=2, count=2, min_samples=1).rows_of(5)
         [range(0, 2), range(2, 4), range(4, 5)]
@@ -62,12 +62,12 @@ class MicrobatchSizes:
 
 
 class Microbatched:
-    """One function on batches of one form.
+    """Runs one function on batches of one form, in micro-batches where possible.
 
     Args:
-        count: what its loss is a mean of; None for the samples.
+        count: counts what the function's loss is a mean of; None for a mean over the samples.
         may_split: false if the batches are known to have to stay whole.
-        is_tested: whether training has shown that they need not.
+        is_tested: whether training has shown that the batches may be split.
 
     Attributes:
         differs_in_parts: whether the batches stay whole because micro-batches have given another result.
@@ -119,7 +119,7 @@ class Microbatched:
     def _passes_test(self, run: Run, batch: Mapping[str, Any], size: int, items: Any) -> bool:
         """Compare the samples with the fewest and the most labels, together and apart.
 
-        Equal numbers of labels say nothing about the weights, so the first batch with unequal ones is tested too.
+        Equal label counts say nothing about the weighting, so the first batch with unequal counts is tested too.
         """
         all_rows = Rows(batch)
         count = self._division.count
@@ -138,13 +138,13 @@ class Microbatched:
             apart = self._in_parts(run, few, [range(half), range(half, 2 * half)], items, is_test=True)
         except HasSideEffects:
             raise
-        except NotInStages:  # the code may need the whole batch; if not, it fails on that too
+        except NotInStages:  # the code may need the whole batch; if not, it fails on the whole batch too
             return False
         return apart is not None and are_close(together, apart, self._tolerance)
 
 
 def joined(outputs: Sequence[Output], weights: Sequence[float]) -> Output | None:
-    """Return the result of a batch, given those of its parts; None if they do not fit together."""
+    """Return the result of a batch, given the results of its parts; None if they do not fit together."""
     flat = [tree_flatten(output.rest) for output in outputs]
     structure = flat[0][1]
     if any(other != structure for _, other in flat):

@@ -46,7 +46,7 @@ class ModelMethods:
         call: returns the context of a call of the job; see `TrainerJob.call`.
 
     Attributes:
-        pipelined_forward: set in an evaluation: (forward, args, kwargs) -> its result, or None to run it in lockstep.
+        pipelined_forward: set in an evaluation. Maps (forward, args, kwargs) to the result; None means run in lockstep.
     """
 
     def __init__(
@@ -69,7 +69,7 @@ class ModelMethods:
 
     @contextmanager
     def originals(self) -> Iterator[None]:
-        """Make the model the job's in the body; afterwards it has the methods that run through the stages."""
+        """Restore the model's original methods in the body; afterwards they again run through the stages."""
         self._methods.close()
         self._depth += 1
         try:
@@ -87,7 +87,7 @@ class ModelMethods:
                 self._methods.enter_context(_with_methods(self._loop.model, methods))
 
     def notify(self, text: str) -> None:
-        """Say, once, that the model does not run through the stages, which may be much slower."""
+        """Log, once, that the model does not run through the stages, which may be much slower."""
         if not self._has_notified:
             self._has_notified = True
             logger.info(text)
@@ -173,7 +173,7 @@ class ModelMethods:
             return generation(args, kwargs, join_export=self._join_export, method=method)
         with self._call():
             pass  # refuses a job that has ended, and follows the script's changes to the weights
-        with logging_rank(self._world.rank):  # not in that call, since sampling must advance the random generators
+        with logging_rank(self._world.rank):  # outside `_call`, since sampling must advance the random generators
             return generation(args, kwargs, join_export=self._join_export)
 
     def _join_export(self) -> None:
@@ -190,7 +190,7 @@ class ModelMethods:
         return tree_map_only(Tensor, lambda tensor: tensor.to(inputs[0].device), method(*args, **kwargs))
 
     def _to(self, move: Method, /, *args: Any, **kwargs: Any) -> Any:
-        """Leave a split model as it is if it is moved to its own device, as an evaluator does before each use."""
+        """Leave a split model unchanged if it is moved to its own device, as an evaluator does before each use."""
         device, dtype, _, memory_format = parse_to(*args, **kwargs)
         own = self._world.device
         is_there = device is not None and device.type == own.type and device.index in (None, own.index)
@@ -218,7 +218,7 @@ class ModelMethods:
             self._saving.export(self._loop.model, Path(directory))
 
     def _export_honours(self, option: str, value: Any) -> bool:
-        """Whether an export loads as the files would that `save_pretrained` writes with this option."""
+        """Whether an export loads just like the files that `save_pretrained` writes with this option."""
         if option == "selected_adapters":
             return set(value) == set(getattr(self._loop.model, "peft_config", ()))
         return option == "max_shard_size"
@@ -227,7 +227,7 @@ class ModelMethods:
 
     @contextmanager
     def serving_at_barriers(self) -> Iterator[None]:
-        """Keep a rank from waiting at a barrier for one that waits for it, in a lone call of the model."""
+        """Prevent a deadlock between a rank at a barrier and a rank that needs it for a lone call of the model."""
         # In an elastic job the group is one pipeline's, and a pipeline of one stage has none.
         all_have_a_group = not self._loop.peers.is_elastic or min(self._world.placement.depths) > 1
         at_torch_barriers = before_each_group_barrier(self._before_barrier) if all_have_a_group else nullcontext()
@@ -246,7 +246,7 @@ class ModelMethods:
 
 @contextmanager
 def _as_in_the_stages(model: nn.Module) -> Iterator[None]:
-    """Run the body in evaluation mode and without gradients, so that a result does not depend on who calls."""
+    """Run the body in evaluation mode and without gradients, so that a result does not depend on which ranks call."""
     restore_modes = saved_modes(model)
     model.eval()
     try:
@@ -258,7 +258,7 @@ def _as_in_the_stages(model: nn.Module) -> Iterator[None]:
 
 @contextmanager
 def _with_methods(model: nn.Module, methods: Mapping[str, Method]) -> Iterator[None]:
-    """Replace those of these methods that the model has; each gets the model's own as its first argument.
+    """Replace each of these methods that the model has; a replacement gets the original as its first argument.
 
     A method that the script assigns meanwhile stays, such as the forward that TRL's next trainer gives the model.
     """
@@ -292,4 +292,4 @@ class _Replacement:
 
     @override
     def __reduce__(self) -> tuple[Any, ...]:
-        return operator.getitem, ([self._original], 0)  # the original, by a function that loads without heturun
+        return operator.getitem, ([self._original], 0)  # unpickles as the original method, even without heturun

@@ -17,7 +17,7 @@ def as_plain(value: Any) -> Any:
     """Return nested tensors, numbers and strings as they are.
 
     Raises:
-        NotInStages: there is another object among them, such as a key-value cache.
+        NotInStages: the value contains another kind of object, such as a key-value cache.
     """
     if type(value) is dict and all(isinstance(key, str) for key in value):
         return {key: as_plain(item) for key, item in value.items()}
@@ -55,7 +55,7 @@ def _has_only_fields(result: Any) -> bool:
 
 
 def _output_class(name: str) -> type[ModelOutput] | None:
-    """Look a name from another stage up among the modules that are loaded already."""
+    """Look up a class name from another stage, only in modules that are already loaded."""
     module_name, _, class_name = name.partition(":")
     module = sys.modules.get(module_name)
     candidate = None if module is None else vars(module).get(class_name)

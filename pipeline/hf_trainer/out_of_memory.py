@@ -1,4 +1,4 @@
-"""What a Trainer says where `auto_find_batch_size` would try again with a smaller batch."""
+"""The error that a Trainer raises where `auto_find_batch_size` would try again with a smaller batch."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """The loaders that give a pipeline its rows of the training batches: of a data set with indices, or of a stream.
 
-A loader reads ahead. Meanwhile the pipeline's portion may change, at the start of the job or when the ranks turn to one
-rank's batches. A data set's loader then starts again at the batch at hand. A stream's loader processes start again from
-the beginning and skip, as in a resume. A stream without such processes goes on, since its samples are still at hand.
+A loader reads ahead. Meanwhile the pipeline's portion may change, at the start of the job or when the ranks switch to
+one rank's batches. A data set's loader then restarts at the current batch. A stream's loader processes restart from the
+beginning and skip batches, as in a resume. A stream without such processes continues, since it still has its samples.
 """
 
 from __future__ import annotations
@@ -42,12 +42,12 @@ logger = get_logger(__name__)
 
 T = TypeVar("T")
 
-# An unseeded stream may begin alike on all ranks by chance, as with few shards. It then soon begins that way again.
+# By chance an unseeded stream may start the same on all ranks, as with few shards. A restart soon repeats that start.
 SAME_START_S = 10.0
 
 
 class Portion(NamedTuple):
-    """The batch sizes of the earlier pipelines together, of this one, and of the later ones."""
+    """The summed batch sizes of the earlier pipelines, this pipeline's batch size, and the sum of the later ones."""
 
     before: int
     own: int
@@ -67,7 +67,7 @@ class OwnRows(ABC):
         reader: its methods read for trials and comparisons, in a side process if the loader has processes.
 
     Attributes:
-        loader: for Trainer's loop, in place of the global one. It yields each batch together with its `Request`.
+        loader: replaces the global loader in Trainer's loop. It yields each batch together with its `Request`.
     """
 
     loader: Any
@@ -76,13 +76,13 @@ class OwnRows(ABC):
         self._global_loader = global_loader
         batch_size = getattr(global_loader.batch_sampler, "batch_size", None) or 1
         self._side = StartupProcess(with_time_for(options_of_loader(args, global_loader), batch_size), [reader])
-        self._iterator: Iterator[Any] | None = None  # the loop's, or that of a loader that has started again
-        self._has_used_side = False  # in the current update
+        self._iterator: Iterator[Any] | None = None  # the loop's iterator, or a restarted loader's
+        self._has_used_side = False  # whether the current update has used the side process
         self._portion = EVERYTHING
         self._epoch_key: tuple[int, ...] = ()
 
     def begin_epoch(self, epoch_key: tuple[int, ...], worker_seed: int) -> None:
-        """Take what the seeds of the epoch's batches depend on, and the seed of this pipeline's processes."""
+        """Store what the seeds of the epoch's batches depend on, and the seed of this pipeline's loader processes."""
         self._epoch_key = epoch_key
         self._iterator = None
         if not self._global_loader.persistent_workers:  # the program may have changed its data set
@@ -106,7 +106,7 @@ class OwnRows(ABC):
         self.loader = None
 
     def _end_iterator(self) -> None:
-        if isinstance(self._iterator, Generator):  # such as Accelerate's; that ends its processes
+        if isinstance(self._iterator, Generator):  # such as Accelerate's iterator; closing it ends its processes
             self._iterator.close()
 
     def _aside(self, function: Callable[..., T], *arguments: Any) -> T:
@@ -142,7 +142,7 @@ class IndexedRows(OwnRows):
         self._init = WorkerInit(global_loader.dataset, global_loader.worker_init_fn)
         self._requests = Requests(global_loader.batch_sampler, self._begin_sampling)
         self._sampled: Iterator[tuple[int, Sequence[Any]]] = iter(())
-        read_ahead = global_loader.num_workers * (global_loader.prefetch_factor or 0) + 1  # Accelerate keeps one more
+        read_ahead = global_loader.num_workers * (global_loader.prefetch_factor or 0) + 1  # Accelerate holds one more
         self._latest = deque[Request](maxlen=args.gradient_accumulation_steps + read_ahead)
         self._is_first_update = True
         self._restore_generators = saved_generators(global_loader)
@@ -171,7 +171,7 @@ class IndexedRows(OwnRows):
         return self._requests_for(self._sampled)
 
     def _requests_for(self, sampled: Iterator[tuple[int, Sequence[Any]]]) -> Iterator[Request]:
-        """A resume skips some of these, so the rest have the seeds of an uninterrupted run."""
+        """Yield a request per sampled batch. A resume skips some, so the rest keep an uninterrupted run's seeds."""
         for number, indices in sampled:
             rows = self._portion.rows_of(len(indices))
             seed = seed_of(*self._epoch_key, number)
@@ -194,14 +194,14 @@ class IndexedRows(OwnRows):
                 yield inputs, request
 
     def _start_again(self, number: int) -> None:
-        """Go on with a new loader, from the batch with this number."""
+        """Continue with a new loader, from the batch with this number."""
         self._end_iterator()
         outdated = [(request.number, request.indices) for request in self._latest if request.number >= number]
         self._latest.clear()
         self._sampled = chain(outdated, self._sampled)
         base = self._make_loader()
         self._requests.use(lambda: self._requests_for(self._sampled))
-        base.generator = torch.Generator()  # one process would draw nothing from the global generator now
+        base.generator = torch.Generator()  # a single-process run would draw nothing from the global generator here
         self._iterator = iter(base)
         base.generator = self._global_loader.generator
         self._requests.use(self._begin_sampling)
@@ -251,7 +251,7 @@ class StreamRows(OwnRows):
 
     @override
     def begin_epoch(self, epoch_key: tuple[int, ...], worker_seed: int) -> None:
-        """The processes keep torch's seeds, since all pipelines need the same stream."""
+        """Begin an epoch. The loader's processes keep torch's seeds, since all pipelines need the same stream."""
         super().begin_epoch(epoch_key, worker_seed)
         self._collator.epoch_seed.fill_(seed_of(*epoch_key))
         self._collator.skipped.fill_(0)
@@ -270,7 +270,7 @@ class StreamRows(OwnRows):
     def batches(self, of_loop: Iterator[Any]) -> Iterator[tuple[Any, Request]]:
         if self._iterator is None:
             self._iterator = of_loop
-            if isinstance(of_loop, Generator):  # it starts its processes only now, after a resume has set the generator
+            if isinstance(of_loop, Generator):  # the loader starts only now, after a resume has restored the RNG
                 self._seeding_state = self._seeding.get_state()
         return self._further_batches()
 
@@ -291,15 +291,15 @@ class StreamRows(OwnRows):
             yield inputs, request
 
     def _needs_new_loader(self, request: Request) -> bool:
-        """Whether other rows of this batch, and of those that have been read ahead, must be read again."""
+        """Whether the stream must be read again to get other rows of this batch and of the prefetched batches."""
         assert isinstance(request, _StreamRequest)
         return self._global_loader.num_workers > 0 and request.whole_batch is None
 
     def _start_again(self, first: _Place, *, patience_s: float = 0.0) -> None:
-        """Go on with new loader processes, which get the seeds of the old ones, from the batch at this place.
+        """Continue from the batch at this place with new loader processes, which get the old processes' seeds.
 
         Args:
-            patience_s: for how long to start the stream yet again, if it begins with other samples than before.
+            patience_s: how long to keep restarting the stream while it begins with other samples than before.
         """
         self._end_iterator()
         self._collator.skipped.fill_(first.turn)
@@ -362,7 +362,7 @@ class StreamRows(OwnRows):
 
 
 class _Place(NamedTuple):
-    """Where a batch comes in an epoch: a loader's processes yield in turn, until each has ended."""
+    """A batch's position in an epoch. A loader's processes yield in turn, until each has ended."""
 
     turn: int
     process: int
@@ -370,12 +370,12 @@ class _Place(NamedTuple):
 
 @dataclass(frozen=True)
 class _StreamRequest(Request):
-    """Some rows of a stream's batch, whose indices are their positions.
+    """Some rows of a stream's batch. The samples' indices are their positions in the batch.
 
     Attributes:
-        raw_digests: of a few of all its samples.
-        samples: all of them, sealed or uncollated. A loader's process sends them only where an epoch may begin.
-        whole_batch: in their place if they cannot be sealed. A pipeline's rows are then taken from it.
+        raw_digests: the digests of a few uncollated samples from the whole batch.
+        samples: all samples, sealed or uncollated. A loader's process sends them only where an epoch may begin.
+        whole_batch: the collated batch, if the samples cannot be sealed. A pipeline's rows are then taken from it.
     """
 
     place: _Place = _Place(0, 0)  # noqa: RUF009
@@ -393,7 +393,7 @@ class _PortionCollator(StreamCollator):
     """Collates a pipeline's rows of each training batch.
 
     Attributes:
-        epoch_seed, portion: shared with the loader's processes, like the next two.
+        epoch_seed, portion: tensors that are shared with the loader's processes, as are the next two attributes.
         skipped: how many batches each process leaves uncollated, after the loader has started again.
         seals_all: whether any batch may be the loop's first, whose samples the trials and comparisons need.
     """
@@ -405,7 +405,7 @@ class _PortionCollator(StreamCollator):
         self.portion = self._shared(EVERYTHING)
         self.skipped = self._shared(0)
         self.seals_all = self._shared(seals_all)
-        self._could_seal = True  # if not, later batches are tried too, so that `seals_all` changes no result
+        self._could_seal = True  # after a failure later batches are tried too, so `seals_all` changes no result
 
     def __call__(self, samples: list[Any]) -> tuple[Any, Request]:
         started = perf_counter()
@@ -443,7 +443,7 @@ class _PortionCollator(StreamCollator):
 
 
 def _with_sealed(samples: list[Any], rows: Sequence[int]) -> list[Any] | None:
-    """Return the samples with those of these rows sealed; None if they cannot be."""
+    """Return the samples, with the samples in `rows` sealed; None if they cannot be sealed."""
     of_rows = sealed([samples[row] for row in rows])
     if of_rows is None:
         return None

@@ -1,4 +1,4 @@
-"""Log what a subclass records in `compute_loss`, which ends on the last stage only, once per micro-batch.
+"""Log what a subclass records in `compute_loss`, which runs to its end on the last stage only, once per micro-batch.
 
 compute_loss calls self.log(...)      the micro-batches' values are averaged, and all ranks log them once per batch
 it stores values for its own `log`    they stay on the last stages, whose `log` supplies the entry for all ranks
@@ -47,7 +47,7 @@ def mean_log_calls(sums: ByBatch) -> list[Logs]:
 
 
 def log_from_last_stages(trainer: Any, peers: Peers, is_last_stage: bool, logs: Logs, *more: Any, **named: Any) -> None:
-    """Run the subclass's `log`, and log on every rank what it passes on where the records are. All ranks call it."""
+    """Run the subclass's `log`, and log on every rank the entries that it makes on the last stages. All ranks call."""
     entries: list[Logs] = []
     with patches.TRAINING_LOG.applied(transformers.Trainer, log=lambda _, logs, *__, **___: entries.append(logs)):
         try:
@@ -83,7 +83,7 @@ def _mean(values: Sequence[Any]) -> Any:
 
 
 def log_alone(trainer: Any, logs: Logs, *more: Any, **named: Any) -> None:
-    """Run the subclass's `log`, or the library's if that fails on a rank that lacks the records of training."""
+    """Run the subclass's `log`; fall back to the library's `log` if it fails on a rank without training's records."""
     entries = len(trainer.state.log_history)
     try:
         type(trainer).log(trainer, logs, *more, **named)

@@ -1,4 +1,4 @@
-"""Find a Trainer's checkpoints, and tell those of this job from others, for `core/resume_rule.py`."""
+"""Find a Trainer's checkpoints, and distinguish this job's from other jobs', for `core/resume_rule.py`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from pipeline.core.attempt import Attempt, current_attempt
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.resume_rule import Resume, choose_resume, restart_directories
 
-MARKER = "heturun_attempt.json"  # in checkpoint-N under --replan; an output directory may hold other jobs' checkpoints
+# File in checkpoint-N that names the job under --replan, since an output directory may hold other jobs' checkpoints.
+MARKER = "heturun_attempt.json"
 
 
 def mark(checkpoint: str, attempt: Attempt, *, has_ended: bool) -> None:
@@ -23,7 +24,7 @@ def mark(checkpoint: str, attempt: Attempt, *, has_ended: bool) -> None:
 
 
 def checkpoint_to_resume(given: Any, output_dir: str, snapshot: str | None) -> Any:
-    """Return what `train` resumes. `given` is its argument, in which True stands for the newest checkpoint."""
+    """Return the checkpoint that `train` resumes. `given` is `train`'s argument; True means the newest checkpoint."""
     existing = list(Path(output_dir).glob("checkpoint-*"))
     before_restart = {Path(state_directory).parent for state_directory in restart_directories(os.environ)}
     newest_of_job = _newest(path for path in existing if path in before_restart or _own_marker(path))

@@ -33,8 +33,8 @@ from pipeline.models.python_state import GENERATORS, PythonState, Reachable
 
 logger = get_logger(__name__)
 
-COMPARED_SAMPLES = 8  # that all ranks read, to notice different data
-SEARCHED_ITEMS = 16  # a longer container in a data set holds samples, and no generator
+COMPARED_SAMPLES = 8  # number of samples that all ranks read, to detect different data
+SEARCHED_ITEMS = 16  # a longer container in a data set is assumed to hold samples, and no generator
 _LOADER_OPTIONS = (
     *("num_workers", "pin_memory", "timeout", "worker_init_fn", "multiprocessing_context", "generator"),
     *("prefetch_factor", "persistent_workers", "pin_memory_device", "in_order"),
@@ -82,15 +82,15 @@ def drawing_from(seed: int, device: torch.device) -> Iterator[None]:
 
 @dataclass(frozen=True)
 class Request:
-    """Some rows of a batch. It is no container, so that loaders leave it alone.
+    """Some rows of a batch. This class is not a container, so loaders leave it unchanged.
 
     Attributes:
-        indices: of all samples of the batch.
-        rows: the positions among them to read. If there are none, the first sample stands in.
-        batch_seed: the same on all ranks.
-        number: of the batch in its epoch.
-        notes_first_sample: whether the loader is to set `first_sample`, the digest of the first one before collating.
-        read_s: how long a loader has taken to read them.
+        indices: the indices of all samples of the batch.
+        rows: the positions in `indices` to read. If there are none, the first sample stands in.
+        batch_seed: the batch's seed, which is the same on all ranks.
+        number: the batch's number in its epoch.
+        notes_first_sample: whether the loader sets `first_sample`, the digest of the first sample before collating.
+        read_s: how long a loader has taken to read the rows.
     """
 
     indices: tuple[Any, ...]
@@ -115,7 +115,7 @@ class Request:
 
     @property
     def order(self) -> Sequence[Any]:
-        """What tells the ranks that they are at the same batch."""
+        """The values that the ranks compare to check that they are at the same batch."""
         return self.indices
 
     def whole(self) -> Self:
@@ -154,9 +154,9 @@ def digests_alone(read: Callable[[Request], Any], indices: Sequence[Any]) -> lis
 
 
 def saved_generators(loader: Any) -> Callable[[], None]:
-    """Return a function that puts the generators that a data set keeps back to their present state.
+    """Return a function that restores a data set's own random generators to their current state.
 
-    A loader's processes read copies of the data set, and so need none of that.
+    A loader's processes read copies of the data set, so a loader with processes has nothing to restore.
     """
     if loader.num_workers:
         return lambda: None
@@ -169,8 +169,8 @@ class RowCollator:
     """A loader's `collate`, with the random numbers of a `Request`.
 
     Args:
-        collator: the trainer's. If it is transformers' with a `seed`, it draws from the global generators instead,
-            since its own would give every pipeline the same masks.
+        collator: the trainer's collator. A transformers collator with a `seed` draws from the global generators
+            instead, since its own generator would give every pipeline the same masks.
     """
 
     def __init__(self, loader: Any, collator: Any) -> None:
@@ -225,7 +225,7 @@ class RowReader(StandIn):
 
 
 class Requests(StandIn):
-    """Stands for a batch sampler, whose epoch Trainer sets through it, and yields what `make` returns."""
+    """Stands in for a batch sampler, passes Trainer's `set_epoch` on to it, and yields what `make` returns."""
 
     _make: Callable[[], Iterator[Request]]
 
@@ -244,7 +244,7 @@ class Requests(StandIn):
 
 
 def loader_like(loader: Any, dataset: Any, **options: Any) -> DataLoader[Any]:
-    """Return a loader of `dataset` that has the processes of `loader`."""
+    """Return a loader of `dataset` with the worker options of `loader`."""
     inherited = {name: getattr(loader, name) for name in _LOADER_OPTIONS if hasattr(loader, name)}
     return DataLoader(dataset, **inherited | options)
 

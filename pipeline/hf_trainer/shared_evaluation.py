@@ -2,9 +2,9 @@
 
     a round:   each pipeline reads and evaluates its batches ──► all exchange the results ──► Trainer's loop gets them
 
-Apart from random numbers, each batch is the one that a single process would have, and so are the results. That does not
-hold for code that also keeps something of a batch (`side_effects.py`) or waits for other ranks. Its round is undone,
-and from there on every pipeline evaluates every batch. So it does if the ranks' data differ, or ignore their indices.
+Apart from random numbers, the batches and the results are those of a single process, unless the code also keeps state
+from a batch (`side_effects.py`) or waits for other ranks. Such code's round is undone, and from then on every pipeline
+evaluates every batch. The same happens if the ranks' data differ, or if the data set ignores its indices.
 """
 
 from __future__ import annotations
@@ -56,9 +56,9 @@ from pipeline.loading.startup_process import StartupProcess
 from pipeline.models.replay.trial import checking_collectives
 from pipeline.train.evaluation.last_stages import as_bytes, from_bytes
 
-BATCHES_PER_ROUND = 4  # of a pipeline with an average share
+BATCHES_PER_ROUND = 4  # batches per round for a pipeline with an average share
 _WAITS = "its code waits for other ranks"
-_PURPOSE = "shared evaluation"  # in `ForwardPasses.storing_objects`
+_PURPOSE = "shared evaluation"  # this evaluation's entry in `ForwardPasses.storing_objects`
 
 
 class _Start(NamedTuple):
@@ -72,9 +72,9 @@ class Round(NamedTuple):
     """What the ranks agree on after each round, and also before each round of a stream.
 
     Attributes:
-        data: what the ranks compare of their data; None if they differ.
-        problem: why the round does not count; it completes "since".
-        lengths: the bytes of each rank's results.
+        data: the checksums by which the ranks compare their data; None if they differ.
+        problem: why the round does not count; the text completes "since".
+        lengths: the size of each rank's results, in bytes.
     """
 
     data: Annotated[list[int | None] | None, Fold.SAME] = []  # noqa: RUF012
@@ -84,7 +84,7 @@ class Round(NamedTuple):
 
 
 class _Readers(NamedTuple):
-    """What reads one pipeline's batches of an evaluation, and the samples that the ranks compare."""
+    """The objects that read one pipeline's batches of an evaluation, and the samples that the ranks compare."""
 
     loader: DataLoader[Any]
     requests: Requests
@@ -93,11 +93,11 @@ class _Readers(NamedTuple):
 
 
 class _NeedsAllRanks(BaseException):
-    """A step has called a collective of the whole job. It is no `Exception`, which the step might catch."""
+    """A step has called a collective of the whole job. Not an `Exception`, because the step might catch that."""
 
 
 def assign(batches: int, sizes: Sequence[int]) -> list[int]:
-    """Return the pipeline of each batch, such that any run of them is divided in proportion to `sizes`.
+    """Return the pipeline of each batch, such that any consecutive batches are divided in proportion to `sizes`.
 
     >>> assign(5, [4, 4]), assign(8, [6, 2])
     ([0, 1, 0, 1, 0], [0, 0, 0, 1, 0, 0, 0, 1])
@@ -114,15 +114,15 @@ def assign(batches: int, sizes: Sequence[int]) -> list[int]:
 
 
 class SharedEvaluation(DataLoaderStateMixin):  # type: ignore[misc]
-    """Stands for a loader. While Trainer's loop has one of its batches, `prediction_step` returns that batch's result.
+    """Stands in for a loader. While Trainer's loop holds a batch, `prediction_step` returns that batch's result.
 
     Args:
-        persistent: the readers whose processes outlive an evaluation, by the loaders that they stand for.
-        keeps_processes: whether those of this loader do.
+        persistent: the readers whose processes outlive an evaluation, keyed by the loaders that they replace.
+        keeps_processes: whether this loader's processes outlive the evaluation.
         own_step: the trainer's `prediction_step`, if the program has its own.
 
     Attributes:
-        has_voted: whether the ranks have voted on the batch at hand already, and none had a signal.
+        has_voted: whether the ranks have already voted on the current batch, and no rank had a signal.
     """
 
     def __init__(
@@ -145,12 +145,12 @@ class SharedEvaluation(DataLoaderStateMixin):  # type: ignore[misc]
         self._persistent = persistent
         self._keeps_processes = keeps_processes
         self._own_step = getattr(own_step, "__func__", own_step)
-        self._preprocess = trainer.preprocess_logits_for_metrics  # which `EvaluationSteps` may take from the trainer
+        self._preprocess = trainer.preprocess_logits_for_metrics  # saved: `evaluation.py` may unset it on the trainer
         self._loss_only = loss_only
         self._ignore_keys = ignore_keys
         self._reader = RowReader(loader, trainer.data_collator)
         self._seed = seed_of(zlib.crc32(torch.get_rng_state().numpy().tobytes()), trainer.state.global_step)
-        collator_seed = own_seed_of(trainer.data_collator)  # which asks for the same masks in every evaluation
+        collator_seed = own_seed_of(trainer.data_collator)  # a seed asks for the same masks in every evaluation
         self._loading_seed = self._seed if collator_seed is None else collator_seed
         self._sampled: Iterator[Sequence[Any]] = iter(())
         self._unshared: EvaluationBatches | None = None
@@ -166,15 +166,15 @@ class SharedEvaluation(DataLoaderStateMixin):  # type: ignore[misc]
         return self._iteration
 
     def close(self) -> None:
-        """Give the trainer its methods back, also if its loop has failed."""
+        """Restore the trainer's methods, even if its loop has failed."""
         self._iteration.close()
         readers = self._persistent.get(self._loader)
-        if readers is not None:  # they would keep this object alive, and so their own key
+        if readers is not None:  # the readers would keep this object alive, and so their own weak key
             readers.requests.use(lambda: iter(()))
 
     @property
     def checksum(self) -> int:
-        """Of the batches that all ranks have loaded."""
+        """The checksum of the batches that all ranks have loaded."""
         return 0 if self._unshared is None else self._unshared.checksum
 
     def _iterate(self) -> Generator[Any, None, None]:
@@ -226,7 +226,7 @@ class SharedEvaluation(DataLoaderStateMixin):  # type: ignore[misc]
         readers = self._readers()
         try:
             readers.side.start()
-            loaded = iter(readers.loader)  # its processes read while the compared samples are read
+            loaded = iter(readers.loader)  # the loader's processes read while the compared samples are read
             samples = [index for indices in self._indices for index in indices]
             digests = readers.side.call(RowReader.digests, readers.reader, spread_over(samples))
         finally:
@@ -253,7 +253,7 @@ class SharedEvaluation(DataLoaderStateMixin):  # type: ignore[misc]
         return loader_like(loader, self._reader, batch_sampler=requests, worker_init_fn=init, **options)
 
     def _readers(self) -> _Readers:
-        """The start of their loader takes from the global generator what that of the trainer's loader would."""
+        """Return the readers. Starting their loader draws the same global random numbers as starting the trainer's."""
         loader = self._loader
         if is_prepared(loader):
             loader.set_epoch(loader.iteration)
@@ -292,7 +292,7 @@ class SharedEvaluation(DataLoaderStateMixin):  # type: ignore[misc]
 
     @contextmanager
     def _at_batch(self, number: int) -> Iterator[None]:
-        """Accelerate trims the results of the last batch by what the innermost loader says of it."""
+        """Act as the innermost loader at this batch, from which Accelerate learns to trim the last batch's results."""
         self.begin()
         self.end_of_dataloader = is_prepared(self._loader) and self._is_last(number)
         try:
@@ -306,7 +306,7 @@ class SharedEvaluation(DataLoaderStateMixin):  # type: ignore[misc]
     # --- a round
 
     def _run_round(self, numbers: range, own_batches: Iterator[Any]) -> tuple[list[Any], str | None]:
-        """Return the results of these batches; or none, and the reason."""
+        """Return the results of these batches; if the round is discarded, no results and the reason."""
         job = self._job
         effects = self._watch()
         problems: list[str] = []
@@ -350,7 +350,7 @@ class SharedEvaluation(DataLoaderStateMixin):  # type: ignore[misc]
         if job.loss.is_custom or self._own_step is not None:
             code |= job.loss.own_code()
             code["prediction_step"] = self._own_step
-        else:  # what a model notes of its last batch is of no use to transformers' own step
+        else:  # transformers' own step does not use what a model records about its last batch
             owners = {name: owner for name, owner in owners.items() if not name.startswith("model")}
         if not self._loss_only:
             code["preprocess_logits_for_metrics"] = self._preprocess
@@ -358,7 +358,7 @@ class SharedEvaluation(DataLoaderStateMixin):  # type: ignore[misc]
 
     @contextmanager
     def _keeping_to_this_pipeline(self, note: Callable[[str], None]) -> Iterator[None]:
-        """Hold back what all ranks would have to do together, and `note` it."""
+        """Suppress the operations that all ranks would have to do together, and report each to `note`."""
         trainer = self._trainer
 
         def check_group(group: Any, _: str) -> None:
@@ -378,7 +378,7 @@ class SharedEvaluation(DataLoaderStateMixin):  # type: ignore[misc]
     # --- a batch
 
     def _evaluate(self, inputs: Any) -> list[Any]:
-        """Return what Trainer's loop needs of a batch. A loss stays on its device, so that nothing waits for it."""
+        """Return what Trainer's loop needs of a batch. The loss stays on its device, which avoids a synchronisation."""
         trainer = self._trainer
         with taking_evaluation_records(trainer) as records:
             loss, logits, labels = trainer.prediction_step(

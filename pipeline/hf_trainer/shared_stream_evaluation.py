@@ -1,6 +1,6 @@
 """A `SharedEvaluation` of a stream: every rank reads all raw samples, and collates only its pipeline's batches.
 
-A stream cannot be read again. So each batch brings its raw samples along, in case all pipelines must evaluate it.
+A stream cannot be read again. So each batch carries its raw samples, in case all pipelines must evaluate it.
 """
 
 from __future__ import annotations
@@ -40,12 +40,12 @@ _UNLIKE_SAMPLES = "the ranks' raw samples differ, or cannot be compared"
 
 @dataclass(frozen=True)
 class _RawBatch:
-    """A batch before collating. It is no container, so that loaders leave it alone.
+    """A batch before collating. This class is not a container, so loaders leave it unchanged.
 
     Attributes:
-        pipeline: whose turn it is.
-        digests: of a few of its samples.
-        samples: sealed, unless they stay in the training process uncollated; None if they cannot be sealed.
+        pipeline: the pipeline that evaluates the batch.
+        digests: the digests of a few of the batch's samples.
+        samples: the samples, sealed unless they stay uncollated in the training process; None if sealing fails.
     """
 
     pipeline: int
@@ -54,11 +54,11 @@ class _RawBatch:
     samples: Any
 
 
-Loaded = tuple[Any, _RawBatch]  # the first is the collated batch, or None
+Loaded = tuple[Any, _RawBatch]  # (the collated batch or None, the raw batch)
 
 
 class SharedStreamEvaluation(SharedEvaluation):
-    """Reads one batch beyond each round, since only then does it know whether the round ends the stream."""
+    """A shared evaluation of a stream. It reads one batch beyond each round, to learn whether the stream ends there."""
 
     _last: int | None = None  # the number of the stream's last batch, once that has been read
 
@@ -188,7 +188,7 @@ class _TakingTurns(StreamCollator):
     def __call__(self, samples: list[Any]) -> Loaded:
         present_pass, seed = self._pass_and_seed.tolist()
         process, count = self._count_batch(present_pass)
-        # The processes yield in turn. Each begins with another pipeline, so that all of them work for this one.
+        # The processes yield in turn. Each starts with a different pipeline, so all of them collate for this pipeline.
         turns = _turns(tuple(self._shares.tolist()))
         pipeline = turns[(count + process) % len(turns)]
         request = Request.for_all(range(len(samples)), seed_of(seed, process, count))

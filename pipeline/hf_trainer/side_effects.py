@@ -1,7 +1,7 @@
 """Notice when a script's code does more in an evaluation than return a result.
 
-In the pipeline such code runs once per micro-batch, and ends on the last stage only. What it records would then be
-missing on the main rank, and its random numbers would differ from the stock class's.
+In the pipeline such code runs once per micro-batch, and runs to its end on the last stage only. What it records would
+then be missing on the main rank, and its random numbers would differ from the stock class's.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from torch import nn
 from pipeline.models.modes import all_modules
 from pipeline.models.python_state import PythonState, Reachable
 
-MAX_COPIED_ELEMENTS = 1 << 20  # a larger tensor or array is data, and no running total
+MAX_COPIED_ELEMENTS = 1 << 20  # a larger tensor or array is assumed to be data, not a running total
 _TRANSPARENT = (type(None), int, float, str, list, tuple, dict, set, torch.Tensor, np.ndarray, np.generic)
 
 
@@ -26,8 +26,8 @@ class SideEffects:
 
     Args:
         code: name -> a function, a class or an object.
-        owners: name -> an object whose attributes the code may set; their values are not looked into.
-        other_models: such as a teacher; they are not looked into either.
+        owners: name -> an object whose attributes the code may set; the attributes' values are not searched.
+        other_models: further models, such as a teacher; they are not searched either.
     """
 
     def __init__(
@@ -86,7 +86,7 @@ class SideEffects:
         return None
 
     def has_stored_an_object(self) -> bool:
-        """Whether the code has put an object into a dict or an attribute, whose later changes may not be noticed."""
+        """Whether the code has stored, in a dict or an attribute, an object whose later changes may go unnoticed."""
         places = [(self._holders[name], key) for name, key in self._of_code.changes().values() if key is not None]
         return any(not isinstance(dict.get(holder, key), _TRANSPARENT) for holder, key in places)
 
@@ -106,7 +106,7 @@ class SideEffects:
 
 
 def _activations_in(reached: Reachable) -> dict[int, Any]:
-    """Return the tensors, arrays and lists of floats by their ids, which stay in use while the result is held."""
+    """Return the tensors, arrays and lists of floats by their ids. No id is reused while the result is held."""
     lists = [holder for holder in reached.holders.values() if isinstance(holder, list)]
     float_lists = {id(values): values for values in lists if values and isinstance(values[0], float)}
     return {**reached.tensors, **reached.arrays, **float_lists}

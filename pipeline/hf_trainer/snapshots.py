@@ -1,6 +1,6 @@
-"""A Trainer's snapshots under --replan: the stages' state, with the Trainer's own among the values.
+"""A Trainer's snapshots under --replan: the stages' state, with the Trainer's own state among the values.
 
-A checkpoint keeps the scheduler and the random state as pickles. A snapshot travels, so it has them as JSON.
+A checkpoint stores the scheduler and the random state as pickles. A snapshot is sent between hosts, so it uses JSON.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ class TrainerSnapshots:
     """The snapshots of one call of `train`.
 
     Attributes:
-        resumed: the checkpoint, of trainer_state.json and the stages' state, that this rank has made of the attempt's
-            snapshot, if any.
+        resumed: the checkpoint directory that this rank has made from the attempt's snapshot, if any. It holds
+            trainer_state.json and the stages' state.
     """
 
     def __init__(self, snapshots: Snapshots, rank: int) -> None:
@@ -42,13 +42,13 @@ class TrainerSnapshots:
         if directory is not None:
             self._resumed_values = _read_values(directory)
             self.resumed = _as_checkpoint(directory, self._resumed_values["trainer_state"], rank)
-        self._has_begun = False  # until the first step
+        self._has_begun = False  # set before the first step
 
     def before_step(self, job: TrainerJob, output_dir: str, *, loads_best: bool) -> None:
         """Before the first step, find out whether the hosts share `output_dir`; called by all ranks.
 
         Raises:
-            UserError: they do not, and the trainer `loads_best` model at the end.
+            UserError: the hosts do not share `output_dir`, and the trainer loads the best model at the end.
         """
         if not self._has_begun:
             job.use_snapshots(self.snapshots, output_dir)
@@ -60,7 +60,7 @@ class TrainerSnapshots:
             self._has_begun = True
 
     def take(self, job: TrainerJob, write_files: Callable[[str], Path], scheduler: Any, *, background: bool) -> None:
-        """Take a snapshot, on all ranks; `write_files` writes Trainer's state below a directory, and returns where."""
+        """Take a snapshot on all ranks. `write_files` writes Trainer's state below a directory and returns its path."""
         if not self._has_begun:
             return
         job.synchronise()

@@ -14,12 +14,12 @@ class StepReport(NamedTuple):
     A pipeline's loss and metrics are given by its first stage, whose micro-batches are the ones that run.
 
     Attributes:
-        checksum: of the first batch, if all ranks have loaded it whole; None if they differ.
+        checksum: the first batch's checksum, if all ranks have loaded that batch whole; None if the ranks' differ.
         recorded_in: see `TrainerLoss`.
         live: the pipelines that have made the update.
         weighted_loss: the mean loss times its `weight`.
         metric_sums, metric_weights, metric_minima, metric_maxima: TRL's `MetricTerms`.
-        log_sums: see `records.add_log_calls`; the last stages give them.
+        log_sums: the last stages' sums of logged values; see `records.add_log_calls`.
     """
 
     checksum: Annotated[int | None, Fold.SAME]

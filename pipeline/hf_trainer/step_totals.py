@@ -1,4 +1,4 @@
-"""What the ranks of a Trainer agree on before each update: the sums over batches of which each has read a share."""
+"""What the ranks of a Trainer agree on before each update: totals of the batches, of which each rank reads a share."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ class StepTotals(NamedTuple):
 
     Attributes:
         needs_loss_at_once: whether the program may look at the update's results before Trainer's loop logs.
-        order: a checksum of the samples' indices; None if the ranks' differ.
-        digests: as in `Shares`; None likewise.
+        order: a checksum of the samples' indices; None if it differs between the ranks.
+        digests: as in `Shares`; None if they differ between the ranks.
         items: Trainer's `num_items_in_batch`.
-        sums, minima, maxima: of each batch.
+        sums, minima, maxima: each batch's totals, and the smallest and the largest count in one of its samples.
         shapes: the largest size of each batch's main input in every dimension after the first.
     """
 
@@ -65,7 +65,7 @@ class StepTotals(NamedTuple):
         return Total(round(sums["samples"]), sums["count"], self.minima[index]["count"], self.maxima[index]["count"])
 
     def usage(self, *, is_packed: bool, counts_padding: bool) -> Usage:
-        """Return what one process would count. It pads all rows of a batch to the longest, unless it packs them."""
+        """Return what a single process would count, which pads a batch's rows to the longest unless it packs them."""
         flos = 0.0
         tokens = 0
         for index, sums in self.sums.items():

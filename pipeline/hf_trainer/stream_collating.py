@@ -20,7 +20,7 @@ class StreamCollator:
         self._rows = RowCollator(loader, collator)
         self._has_processes = loader.num_workers > 0
         self._counted_pass = 0
-        self._count = 0  # of this process's batches in that pass
+        self._count = 0  # number of this process's batches in `_counted_pass`
 
     def _shared(self, values: int | Sequence[int]) -> Tensor:
         """Return a tensor whose changes reach the loader's processes, which may outlive a pass over the stream."""
@@ -30,7 +30,7 @@ class StreamCollator:
         return tensor
 
     def _count_batch(self, present_pass: int) -> tuple[int, int]:
-        """Return the number of this loader process, and how many batches of the pass it has had before."""
+        """Return this loader process's number, and how many earlier batches it has had in the current pass."""
         if present_pass != self._counted_pass:
             self._counted_pass = present_pass
             self._count = 0
@@ -44,7 +44,7 @@ class StreamCollator:
             return self._rows.collate([samples[index] for index in request.own_indices])
 
     def collate_copies(self, kept: Sequence[Any], request: Request) -> Any:
-        """Collate samples that are sealed or that no collator has got, and leave them as they are."""
+        """Collate copies of samples that are sealed or that no collator has seen; the originals stay unchanged."""
         samples = [kept[index] for index in request.own_indices]
         with self._rows.drawing(request):
             return self._rows.collate(copies_of(sealed(samples) or samples))

@@ -4,12 +4,12 @@ Every rank runs Trainer's own loop, with the steps that a single process would m
 and `transformers.Trainer`, so overrides that call `super()` reach it. Its own overrides delegate to these parts, each
 of which uses only those below it:
 
-    training.py          the updates, and what the ranks agree on after each
-    feed.py              the batches that a pipeline reads for them
+    training.py          the updates, and what the ranks agree on after each update
+    feed.py              the batches that a pipeline reads for the updates
     evaluation.py        `evaluate` and `predict`
     checkpoints.py       saving, resuming and snapshots
-    dpo_precompute.py    DPO's reference, ahead of these calls
-    whole/handover.py    the whole model between these calls
+    dpo_precompute.py    DPO's reference, computed before training or evaluation
+    whole/handover.py    the whole model between the Trainer's calls
     jobs.py              joining the ranks, and starting a job (`job.py`)
 """
 
@@ -86,8 +86,8 @@ class Trainer(transformers.Trainer):
         self.__jobs.begin_identifying(args, inherited=set(vars(self)) - before)
 
     def __make_parts(self, args: Any) -> None:
-        """Their names are private to this class, so that a subclass may use any for its own attributes."""
-        stock = super()  # not `transformers.Trainer`: a subclass may have put other classes before that
+        """Create the parts. Their names are private to this class, so a subclass's attributes cannot clash."""
+        stock = super()  # not `transformers.Trainer`: a subclass may have put other classes before it in the MRO
         jobs = Jobs(self, args)
         handover = Handover(self, jobs)
         self.__jobs = jobs
@@ -231,7 +231,7 @@ class Trainer(transformers.Trainer):
 
     @override
     def _move_model_to_device(self, model: nn.Module, device: torch.device) -> None:
-        """Leave the Trainer's own model to its stages. A subclass may give another, such as a teacher."""
+        """Move only other models, such as a subclass's teacher. The stages place the Trainer's own model."""
         own_model = vars(self).get("model")  # the constructor may not have set it yet
         if own_model is not None and model is not own_model:
             super()._move_model_to_device(model, device)
@@ -250,7 +250,7 @@ def adapt_trainer(kind: T) -> T:
     """Return a subclass of `transformers.Trainer`, such as TRL's `SFTTrainer`, as a `heturun.Trainer`.
 
     Raises:
-        UserError: it is no such class.
+        UserError: `kind` is not a subclass of `transformers.Trainer`.
     """
     report_uncaught_errors()
     if not (isinstance(kind, type) and issubclass(kind, transformers.Trainer)):
@@ -273,7 +273,7 @@ def _adapted(kind: type) -> type:
             args.model_init_kwargs = {"device_map": None, **(args.model_init_kwargs or {})}  # TRL would fill all GPUs
         hide_rank_from(*more, *named.values())  # TRL's constructors read a sample
         with group_hidden():
-            super(adapted, self).__init__(*more, **named)  # heturun's, if `kind` has none of its own
+            super(adapted, self).__init__(*more, **named)  # heturun's constructor, if `kind` has none of its own
         if not has_joined(self):
             raise UserError(
                 f"{kind.__name__}.__init__ calls Trainer.__init__ by name or not at all, which skips heturun's; call "

@@ -52,15 +52,16 @@ from pipeline.unchanged.trainer_program import SPLIT_REMEDY, divided_by_rank
 logger = get_logger(__name__)
 
 _WISHES = ("should_log", "should_evaluate", "should_save", "should_epoch_stop", "should_training_stop")
-_VOTE_AFTER_LOG = "vote_after_log"  # the wish of a rank on which logging runs the program's code, which may ask to stop
+# Requested by a rank on which logging runs the program's code, since that code may ask to stop.
+_VOTE_AFTER_LOG = "vote_after_log"
 _PROGRESS = ("global_step", "epoch", "num_input_tokens_seen")  # what `log` takes from Trainer's state
 
 
 class Training:
-    """A trainer's `train`. A method stands for the trainer's of that name, unless it says what it does.
+    """A trainer's `train`. Unless its docstring says otherwise, a method implements the trainer's method of that name.
 
     Args:
-        stock: the trainer as the classes beneath heturun's have it.
+        stock: the trainer's `super()`, which gives the methods of the classes beneath heturun's.
     """
 
     def __init__(
@@ -79,10 +80,10 @@ class Training:
         self._checkpoints = checkpoints
         self._evaluations = evaluations
         self._feed = Feed(trainer, jobs)
-        self._fresh_runs = 0  # the calls of `train` that have resumed nothing
+        self._fresh_runs = 0  # number of `train` calls that have resumed nothing
         self._has_own_loop_code = False  # whether a subclass's override gets the loss of an update
-        self._state_in_update: dict[str, Any] = {}  # Trainer's, when the last update began
-        self._is_loss_due = False  # whether Trainer's loop lacks that update's loss
+        self._state_in_update: dict[str, Any] = {}  # Trainer's progress when the last update began
+        self._is_loss_due = False  # whether Trainer's loop lacks the last update's loss
         self._data_of_run = TrainingData(trainer)
         self._rest_of_step: ExitStack | None = None  # ends when the outermost `training_step` returns
         self._is_first_loss_due = False
@@ -104,7 +105,7 @@ class Training:
             return prepare_stock(model, *more, **named)
 
         def wait_for_everyone() -> None:
-            if self._jobs.is_started or self._jobs.has_replaced_model:  # only some ranks may have replaced it
+            if self._jobs.is_started or self._jobs.has_replaced_model:  # only some ranks may have replaced the model
                 self._jobs.running.state.wait_at_barrier()
                 self._jobs.running.vote()
             else:
@@ -137,7 +138,7 @@ class Training:
         tell_callbacks = handler.on_train_end
 
         def on_train_end(*arguments: Any, **keywords: Any) -> Any:
-            report_first_step(self._jobs.world)  # if no step was left, what fails from here on is no obstacle
+            report_first_step(self._jobs.world)  # even if no step was left, a later failure is not a start-up failure
             if self._jobs.is_started:
                 self._end_training()
             return tell_callbacks(*arguments, **keywords)
@@ -257,7 +258,7 @@ class Training:
     def prepare_for_training(self, *more: Any, **named: Any) -> Any:
         trainer = self._trainer
         prepared = self._stock._prepare_for_training(*more, **named)
-        # Only now, or Accelerate would mark the model as placed, and not move it when it is a later Trainer's teacher.
+        # Add the model only now, or Accelerate would mark it as placed, and not move it as a later Trainer's teacher.
         patches.PREPARED_MODELS.original(trainer.accelerator, "_models").append(trainer.model)
         with logging_rank(self._jobs.world.rank):
             warn_of_few_rounds(
@@ -266,13 +267,13 @@ class Training:
         return prepared
 
     def run_epoch(self, *more: Any, **named: Any) -> None:
-        """Train no further after an earlier attempt's last step; Trainer's loop checks for the end only after one."""
+        """Run an epoch, unless an earlier attempt made the last step; Trainer checks for the end only after a step."""
         if self._checkpoints.has_ended:
             self._trainer.control.should_training_stop = True
             return
         call = inspect.signature(transformers.Trainer._run_epoch).bind(self._trainer, *more, **named).arguments
         del call["self"]
-        if call["epoch"] == call.get("epochs_trained"):  # the first of this run
+        if call["epoch"] == call.get("epochs_trained"):  # the first epoch of this run
             begin_earlier_passes(call["train_dataloader"], call["epoch"], self._jobs.world.device)
         call["train_dataloader"] = self._feed.loader_of_epoch(call["train_dataloader"], call["epoch"])
         self._stock._run_epoch(**call)
@@ -289,7 +290,7 @@ class Training:
         return batches, items
 
     def training_step(self, model: nn.Module, inputs: Any, num_items_in_batch: Any) -> Tensor:
-        """Return 0 for all batches of an update but the last, and for that the loss of them all, if it is needed."""
+        """Return 0 for all but an update's last batch; for the last, the loss of all batches, if it is needed."""
         trainer = self._trainer
         batches = self._feed.batches
         rest_of_step = self._rest_of_step
@@ -354,7 +355,7 @@ class Training:
 
     @property
     def _needs_loss_at_once(self) -> bool:
-        """Whether an update's report cannot wait for the vote after it. An elastic job has no vote before it."""
+        """Whether an update's report cannot wait for the vote after the update. An elastic job has no vote before."""
         trainer = self._trainer
         job = self._jobs.running
         if self._is_first_loss_due or self._has_own_loop_code or job.log_calls or job.peers.is_elastic:
@@ -384,22 +385,22 @@ class Training:
             loss = trainer._tr_loss / steps
         trainer._tr_loss.add_(loss)
 
-        should_log = trainer.control.should_log  # which any call of `log` resets
+        should_log = trainer.control.should_log  # any call of `log` resets this flag
         with patches.STATE_IN_UPDATE.applied(trainer.state, **self._state_in_update):
             self._log_update()
         trainer.control.should_log = should_log
 
     def _print_loss(self, loss: float) -> None:
-        """Print the current step's loss, but not through `log`, which would give it to callbacks and `log_history`."""
+        """Print the current step's loss, bypassing `log`, which would give it to callbacks and `log_history`."""
         if self._jobs.running.is_main:
             with tqdm.external_write_mode(nolock=True):  # above Trainer's progress bar
                 logger.info(metrics_line(self._trainer.state.global_step + 1, {"loss": loss}))
 
     def _log_with_records(self, logs: dict[str, float], *more: Any, **named: Any) -> None:
-        """Stand in for the `log` of a subclass whose loss stores values. Those of evaluations are on all ranks."""
+        """Replace the `log` of a subclass whose loss stores values. Values from evaluations exist on all ranks."""
         trainer = self._trainer
         job = self._jobs.running
-        is_of_loop = "train_runtime" in logs or ("loss" in logs and self._is_after_update)  # so all ranks log it
+        is_of_loop = "train_runtime" in logs or ("loss" in logs and self._is_after_update)  # logged by all ranks
         if self._evaluations.is_under_way or (job.loss.keeps_records and not (is_of_loop and job.is_mid_training)):
             records.log_alone(trainer, logs, *more, **named)
         elif job.loss.keeps_records:
@@ -418,7 +419,7 @@ class Training:
             trainer.log(logs)
 
     def maybe_log_save_evaluate(self, *more: Any, **named: Any) -> None:
-        """Let all ranks do what a callback has asked of any, and save and stop after a signal."""
+        """Let all ranks do what a callback has requested on any rank, and save and stop after a signal."""
         trainer = self._trainer
         self._feed.batches.clear()
         if not self._jobs.is_started:
@@ -461,7 +462,7 @@ class Training:
         return vote
 
     def _interrupt_evaluation(self) -> None:
-        """Give up an evaluation for a signal's checkpoint, since it may outlast the grace period."""
+        """Abandon an evaluation to write a signal's checkpoint, since the evaluation may outlast the grace period."""
         if self._trainer.is_in_train and self._jobs.is_started and not self._evaluations.has_voted:
             self._stop_if_signalled(self._jobs.running.vote())
 
@@ -477,7 +478,7 @@ class Training:
 
 @cache
 def _may_log(callback: type) -> bool:
-    """Whether a callback of the program's may call the trainer's `log`, which takes TRL's metrics, or read those."""
+    """Whether a program's callback may read TRL's metrics, or call the trainer's `log`, which consumes them."""
     bases = [
         base
         for base in callback.__mro__

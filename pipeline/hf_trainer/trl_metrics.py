@@ -1,8 +1,8 @@
-"""The training metrics of TRL's trainers, put together from those of the micro-batches.
+"""The training metrics of TRL's trainers, combined from the micro-batches' metrics.
 
 TRL's `compute_loss` appends one value per batch to each list in `trainer._metrics`, and its `log` averages the lists.
-Here it runs once per micro-batch, on the last stage of each pipeline. The values are means over different things, so
-each has its rule. One that a further subclass adds is taken for a mean over the samples.
+Here `compute_loss` runs once per micro-batch, on the last stage of each pipeline. The values are means over different
+things, so each metric has its rule. A metric that a further subclass adds is assumed to be a mean over the samples.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ RULES = {  # class -> metric -> "min", "max", or what it is a mean over
         "aux_loss": "samples",
     },
 }
-_KNOWN_LOSSES = ("SFTTrainer", "DPOTrainer", "RewardTrainer")  # that of any other class counts as a custom one
+_KNOWN_LOSSES = ("SFTTrainer", "DPOTrainer", "RewardTrainer")  # any other class's loss counts as custom
 _MARGINS = "rewards/margins"
 
 Numbers = Mapping[str, float]
@@ -63,9 +63,9 @@ ByBatch = dict[int, dict[str, float]]  # the index of a batch -> the name of a m
 
 @dataclass
 class MetricTerms:
-    """The metrics of some micro-batches, in terms that can be combined with those of the batches' other parts."""
+    """The metrics of some micro-batches, in a form that can be combined with those of the same batches' other parts."""
 
-    sums: ByBatch = field(default_factory=dict)  # of the weighted values, and of the tokens
+    sums: ByBatch = field(default_factory=dict)  # sums of the weighted values, and of the token counts
     weights: ByBatch = field(default_factory=dict)
     minima: ByBatch = field(default_factory=dict)
     maxima: ByBatch = field(default_factory=dict)
@@ -89,7 +89,7 @@ class TrlMetrics:
     """Takes what the `compute_loss` of one of TRL's trainers records, and gives it back for whole batches.
 
     Attributes:
-        names: of the metrics, in the order of the log; every rank learns them in the start-up's trials.
+        names: the metrics' names, in the order of the log; every rank learns them in the start-up's trials.
     """
 
     def __init__(self, trainer: Any) -> None:
@@ -101,7 +101,7 @@ class TrlMetrics:
 
     @contextmanager
     def taking(self) -> Iterator[dict[str, float]]:
-        """Leave the trainer's records as they are; after the body, the dict has those that it made for training."""
+        """Keep the trainer's records unchanged; afterwards the yielded dict has the body's training metrics."""
         records: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
         values: dict[str, float] = {}
         tokens = patches.TRL_RECORDS.original(self._trainer, "_total_train_tokens")
@@ -114,7 +114,7 @@ class TrlMetrics:
                 values[name] = float(sum(recorded) / len(recorded))
 
     def add(self, terms: MetricTerms, batch: int, sizes: Numbers, values: Numbers) -> None:
-        """Add a micro-batch to `terms`, given its `sizes_of` and its metrics. One without labels has none."""
+        """Add a micro-batch to `terms`, given its `sizes_of` and its metrics. Without labels it has no metrics."""
         sums = terms.sums.setdefault(batch, {})
         weights = terms.weights.setdefault(batch, {})
         minima = terms.minima.setdefault(batch, {})
@@ -146,7 +146,7 @@ class TrlMetrics:
         return {name: metrics.get(name, 0.0) for name in self.names} | of_subclass
 
     def record(self, metrics: Numbers) -> None:
-        """Leave in the trainer what its `compute_loss` would have for a batch with these metrics."""
+        """Store in the trainer what its `compute_loss` would have recorded for a batch with these metrics."""
         trainer = self._trainer
         records = trainer._metrics["train"]
         for name, value in metrics.items():
@@ -159,7 +159,7 @@ class TrlMetrics:
 
 @contextmanager
 def taking_evaluation_records(trainer: Any) -> Iterator[dict[str, Any]]:
-    """Leave the records of any trainer of TRL as they are; after the body, the dict has those that it made."""
+    """Keep any TRL trainer's records unchanged; afterwards the yielded dict has the records that the body made."""
     taken: dict[str, Any] = {}
     records: dict[str, Any] = {}
     if any(base.__module__.startswith("trl.") for base in type(trainer).__mro__):
@@ -183,7 +183,7 @@ def add_evaluation_records(trainer: Any, taken: Mapping[str, Any]) -> None:
 
 
 def sizes_of(inputs: Mapping[str, Any], samples: int, labels: Count | None) -> dict[str, int]:
-    """Return the numbers of all that a micro-batch's metrics may be means over."""
+    """Return the counts, such as of samples and tokens, that a micro-batch's metrics may be means over."""
     sizes = {"samples": samples, "tokens": 0}
     if labels is not None:
         sizes["labels"] = int(labels(inputs))
@@ -194,7 +194,7 @@ def sizes_of(inputs: Mapping[str, Any], samples: int, labels: Count | None) -> d
     if "completion_mask" in inputs:
         predicted = inputs["completion_mask"][..., 1:]
         is_chosen = torch.arange(len(predicted), device=predicted.device) < len(predicted) // 2
-        if "label" in inputs and len(inputs["label"]) == len(predicted):  # KTO's rows are no pairs
+        if "label" in inputs and len(inputs["label"]) == len(predicted):  # KTO's rows are not pairs
             is_chosen = torch.as_tensor(inputs["label"], dtype=torch.bool, device=predicted.device)
         sizes["chosen samples"] = int(is_chosen.sum())
         sizes["rejected samples"] = len(predicted) - sizes["chosen samples"]

@@ -51,16 +51,16 @@ class Updates:
     """Makes the updates of a job that has started; all ranks call each method.
 
     Args:
-        accumulate: the batches of a full update.
+        accumulate: the number of batches in a full update.
         must_split: whether the user has asked for micro-batches, even if they change the loss.
 
     Attributes:
         live: the pipelines that have made the last update.
-        was_skipped: whether it was left out after an overflow.
-        why_one_ranks_batches: the reason, if `uses_one_ranks_batches`.
-        due_report: this rank's on it, until the ranks have agreed on that. The next two are known from then on.
-        loss: of its global batches.
-        log_calls: what its `compute_loss` would have passed to `self.log` for the whole batches.
+        was_skipped: whether the last update was skipped after an overflow.
+        why_one_ranks_batches: the reason for `uses_one_ranks_batches`, if that is true.
+        due_report: this rank's report on the last update, until the ranks have agreed on the report.
+        loss: the loss of the last update's global batches; known once the ranks have agreed on the report.
+        log_calls: what `compute_loss` would have passed to `self.log` for those whole batches; known when `loss` is.
     """
 
     def __init__(
@@ -93,9 +93,9 @@ class Updates:
         self._accumulate = accumulate
         self._must_split = must_split
         self._microbatch_numbers = itertools.count()
-        self._recorded_in_state: set[str] = set()  # on any rank, up to the last update
+        self._recorded_in_state: set[str] = set()  # what any rank's loss has recorded in `trainer.state` so far
         self._compared_data: TrainingData | None = None
-        self._verdict: Verdict | None = None  # on those data, if they differ between the ranks
+        self._verdict: Verdict | None = None  # verdict on `_compared_data`, if they differ between the ranks
         self._has_one_order = False  # whether the ranks' samplers are known to have agreed so far
         loop.allow_accumulation(accumulate)
         if self._divides_batches and loss.has_labels and not kind.mean.needs_whole_batches:
@@ -142,7 +142,7 @@ class Updates:
         self._share_state(self._world.last_worker, self._recorded_in_state)
 
     def take_report(self, report: StepReport) -> None:
-        """Take the fold of the ranks' reports, and give the trainer the records of the global batches."""
+        """Accept the ranks' combined report, and give the trainer the records of the global batches."""
         self.due_report = None
         self.live = sorted(report.live)
         self.loss = report.weighted_loss / (report.weight or 1.0)
@@ -164,7 +164,7 @@ class Updates:
         return parts_of(self._world.pipeline)
 
     def _may_split(self, totals: Sequence[Total]) -> bool:
-        """Whether a pipeline's share of these batches runs in several micro-batches; warns if the loss is no mean."""
+        """Whether a pipeline's share of these batches runs in several micro-batches; warn if the loss is not a mean."""
         is_mean = not self._mean.needs_whole_batches
         if self._mean is Mean.EVEN_BATCHES:
             is_mean = all(total.least == total.most for total in totals)
@@ -180,7 +180,7 @@ class Updates:
         planned = self._loop.batch
         batches = zip(planned.sizes, planned.microbatches, strict=True)
         parts = [size // count for size, count in batches if count > 1]
-        whole = self._loop.settings.nominal_batch_size  # a relaunch may give a pipeline several of these
+        whole = self._loop.settings.nominal_batch_size  # a relaunch may give a pipeline several nominal batches
         if parts and min(parts) < whole:
             samples = max(min(parts), self._loop.least_samples)
             self._peers.warn_once(
@@ -191,7 +191,7 @@ class Updates:
     def _parts_of(self, step: Step, totals: Sequence[Total], pipeline: int, *, splits: bool) -> list[Part]:
         planned = self._loop.batch
         sizes = [planned.sizes[index] if index in self.live else 0 for index in range(self._world.num_pipelines)]
-        count = planned.microbatches[pipeline] if splits else 1  # a checkpoint may change it
+        count = planned.microbatches[pipeline] if splits else 1  # a checkpoint may change the count
 
         # The live pipelines take over the samples of the lost ones.
         growth = math.ceil(planned.global_size / sum(sizes))
@@ -248,7 +248,7 @@ class Updates:
                 batch = step.batches[part.batch]
                 positions = batch.inputs.get("position_ids")
                 if positions is not None and "attention_mask" not in batch.inputs and not self.data_differ:
-                    # TRL then counts the batch's padding too, of which a part that was collated anew has less.
+                    # TRL then counts the batch's padding too, and a part that was collated again has less padding.
                     sizes["tokens"] = positions.numel() * part.samples / batch.size
                 values = by_number.get(int(part.microbatch["number"]), {})
                 trl_metrics.add(terms, part.batch, sizes, values)
@@ -270,7 +270,7 @@ class Updates:
             self._explain_records()
 
     def _share_state(self, stage: int, names: set[str]) -> None:
-        """Give all stages this one's version of these numbers that the loss stores in `trainer.state`."""
+        """Give all stages the values that `stage` has for these numbers, which the loss stores in `trainer.state`."""
         if names:
             self._loss.share_state(names, partial(self._peers.from_stage, stage))
 
@@ -330,14 +330,14 @@ class Updates:
         self._compared_data = data
 
     def _find_copies(self, own: Shares) -> bool:
-        """Whether the data set gives all pipelines the same samples. Unequal shares make its other digests differ."""
+        """Whether the data set gives all pipelines the same samples. Unequal shares make batches' digests differ."""
         first_sample = own.first_sample if self._world.stage == 0 else None
         return self._peers.agree(FirstSamples.of(first_sample, own.digests[1:])).are_copies
 
     def _have_other_orders(self, step: Step, totals: StepTotals) -> bool:
         """Whether the ranks are at different samples in their first update, although its first batch is the same.
 
-        If the raw samples of that very batch differ, they have a value that the collator drops, such as a path.
+        If the first batch's raw samples differ too, they have a value that the collator drops, such as a path.
         """
         if totals.order is not None:
             return False

@@ -46,7 +46,7 @@ def _belongs_to_other_datasets(fullname: str) -> bool:
     if package != "datasets":
         return False
     directories = list(getattr(sys.modules.get(package), "__path__", ()))
-    markers = ("prepare_wiki.py", "arrow_dataset.py")  # of heturun's directory and of Hugging Face's
+    markers = ("prepare_wiki.py", "arrow_dataset.py")  # mark heturun's directory and Hugging Face's
     if not any(Path(directory, marker).is_file() for directory in directories for marker in markers):
         return True
     spec = PathFinder.find_spec(f"{package}.{submodules[0]}", directories)
@@ -56,7 +56,7 @@ def _belongs_to_other_datasets(fullname: str) -> bool:
 class _MovedModuleLoader:
     """Loads an old module from the modules that hold its contents now.
 
-    With one of them, the old path gives that very module. With several, the first that has a name supplies it.
+    With one such module, the old path gives that module itself. With several, the first that has a name supplies it.
     """
 
     def __init__(self, current: Sequence[str]) -> None:
@@ -104,7 +104,7 @@ def _add_old_names(module: ModuleType, names: Mapping[str, str]) -> None:
 
     vars(module)["__getattr__"] = find
     exported = vars(module).get("__all__")
-    if exported is not None:  # for `from module import *`
+    if exported is not None:  # `from module import *` must give the old names too
         vars(module)["__all__"] = [
             *exported,
             *(old for old, new in names.items() if new in exported or new.endswith(f":{old}")),

@@ -29,7 +29,7 @@ def cut_points(
     bandwidth_bytes_per_s: float = inf,
     stages_per_worker: int = 1,
 ) -> tuple[int, ...]:
-    """Return the partition of `choose_partition`, or the balanced one if that needs `costs`."""
+    """Return the partition of `choose_partition`, or the balanced partition if the choice needs `costs`."""
     if not needs_profile(model, spec, rows_per_stage, stages_per_worker=stages_per_worker):
         return choose_partition(model, spec, rows_per_stage, stages_per_worker=stages_per_worker)
     if costs is None or len(costs) != len(model.blocks):

@@ -72,11 +72,11 @@ class RenamedMembers:
     """The renamed members of an interface that users subclass.
 
     A subclass that is older than a new name may use that name for something else. Such a member is left alone. It is
-    recognised by another definition under the old name, or by a signature that does not fit.
+    recognised by a different definition under the old name, or by a signature that does not fit.
 
     Args:
         new_names: old name -> new name.
-        num_arguments: new name of a method -> its positional arguments, without `self`.
+        num_arguments: new name of a method -> the number of its positional arguments, without `self`.
     """
 
     def __init__(self, new_names: Mapping[str, str], *, num_arguments: Mapping[str, int]) -> None:
@@ -109,7 +109,7 @@ class RenamedMembers:
     def defining_name(self, owner: object, member: str) -> str | None:
         """Return the name, old or new, of the most specific definition of `member` in an object or class, if any.
 
-        The empty declaration that it inherits from a protocol does not count.
+        An empty declaration that is inherited from a protocol does not count.
         """
         old = self._old_names.get(member, member)
         is_taken = self._is_taken(owner, member)

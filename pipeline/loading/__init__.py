@@ -5,8 +5,8 @@ A user's data become a `Split` (split.py) here:
     any form ──► user_data.py ──► samples by index ─┬─► batch_source.py ──► user_batches.py    for a cut model
                                                     └─► pairs.py                               for hand-written blocks
 
-The first stage reads each sample once (loader.py), and sends its targets to the last (sent_targets.py).
-Where it has loader processes (processes.py), one more makes the reads of the start-up (startup_process.py).
+The first stage reads each sample once (loader.py), and sends its targets to the last stage (sent_targets.py).
+If it has loader processes (processes.py), one more process does the start-up's reads (startup_process.py).
 That also holds for a `Split` that a script has made itself (own_split.py).
 
 The built-in data sets, and the loading of `--dataset FILE.py:NAME`, are in `pipeline.datasets`.

@@ -1,4 +1,4 @@
-"""Augment whole micro-batches, on the first stage their inputs and on the last their targets."""
+"""Augment whole micro-batches: their inputs on the first stage, and their targets on the last stage."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pipeline.stage.protocols import Hooks
 
 
 class MicrobatchAugmentation(Protocol):
-    """Changes training micro-batches in the training process; `keys` are those of their samples."""
+    """Changes training micro-batches in the training process; `keys` are the keys of a micro-batch's samples."""
 
     def inputs(self, batch: Batch, keys: Sequence[tuple[int, int]]) -> Batch: ...
 
@@ -18,7 +18,7 @@ class MicrobatchAugmentation(Protocol):
 
 
 def attach_augmentation(hooks: Hooks, augmentation: MicrobatchAugmentation, sampler: MicrobatchSampler) -> None:
-    """Make `hooks` augment the micro-batches of `sampler` that they supply; an empty one stays empty."""
+    """Make `hooks` augment the micro-batches of `sampler` that they supply; an empty micro-batch stays empty."""
     read_inputs = hooks.inputs
     read_targets = hooks.targets
 

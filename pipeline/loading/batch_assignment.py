@@ -30,7 +30,7 @@ class SegmentBatches:
     """A pipeline's batches from `first` to the end of the segment. Iterating yields their micro-batches, repeatably.
 
     Attributes:
-        plan: gives the samples of a global batch index.
+        plan: the sampler, which gives the samples of a global batch index.
     """
 
     plan: TrainSampler
@@ -71,7 +71,7 @@ class SegmentBatches:
 
 @dataclass(frozen=True)
 class DataPace:
-    """The job's way through the data: from the global batch `position`, by `stride` per batch, to before `stop`."""
+    """The job's progress through the data: it starts at global batch `position`, adds `stride`, and ends at `stop`."""
 
     position: int
     stride: int
@@ -83,9 +83,9 @@ class BatchAssignment(SegmentBatches):
     """A segment's batches in a run that was planned in advance.
 
     Attributes:
-        samples: what the loader reads, from micro-batch `begin` to `end` (None: to its end). Assignments that share
-            this object are read without restarting the loader.
-        pace: if set, it numbers the updates, in place of this pipeline's own batches.
+        samples: what the loader reads, from micro-batch `begin` to `end` (None: the sampler's end). Assignments that
+            share this object are read without restarting the loader.
+        pace: if set, updates are numbered by the job's progress, and not by this pipeline's own batches.
     """
 
     segments: Segments

@@ -8,10 +8,10 @@ Near a segment's end, all pipelines would wait for the batches that a straggler 
 background, stage 0 then requests no batch ahead, and under PipeDream announces none ahead either. A pipeline of two
 stages thus holds three batches, and not five.
 
-Loader processes read further ahead, by a forecast, so a checkpoint does not wait for what they have read.
+Loader processes read further ahead, by a forecast, so a checkpoint does not wait for the batches that they have read.
 
-A pipeline that rejoins after being declared lost has a new generation, and ignores messages of earlier ones. Before it
-rejoins, stage 0 sends the end marker, because other stages may not know of the loss yet.
+A pipeline that rejoins after being declared lost has a new generation, and ignores messages of earlier generations.
+Before it rejoins, stage 0 sends the end marker, because other stages may not know of the loss yet.
 
 k counts this pipeline's batches over the whole run; micro-batches are numbered k * M + part.
 """
@@ -33,16 +33,16 @@ from pipeline.transport.protocol import Transport
 
 END = -1
 ABANDONED = -2
-UNNUMBERED = 0  # the micro-batch tag of all messages: those of an earlier generation may be about any batch
-REMEMBERED = 256  # how many recent indices are kept, besides those of two updates
-FORECAST_EVERY = 4  # batches
+UNNUMBERED = 0  # the micro-batch tag of all messages, since an earlier generation's may be about any batch
+REMEMBERED = 256  # how many recent indices are kept, besides two updates' worth
+FORECAST_EVERY = 4  # batches between two requests for a forecast
 
 
 class BatchDispatcher:
     """One stage's view of the dispatched batch indices. They may be queried in any order, and all stages agree.
 
     Args:
-        stays_ahead: as `Schedule.stays_ahead` says; no stage then waits for an index that is not announced ahead.
+        stays_ahead: see `Schedule.stays_ahead`; if true, no stage waits for an index that is not announced ahead.
     """
 
     def __init__(
@@ -62,18 +62,18 @@ class BatchDispatcher:
         self._accumulate = accumulate
         self._stays_ahead = stays_ahead
         self._late_from = inf
-        self._takes_late = False  # whether stage 0 has reached that global index
+        self._takes_late = False  # whether stage 0 has reached the global index `_late_from`
         self._first = 0  # the first k of the segment
         self._segment = 0
         self.generation = 0  # the generation with which this pipeline takes part; the same on all stages
         self._known: dict[int, int] = {}
         self._next = 0  # the first k whose index is unknown
         self._requests: dict[int, Future[int | None]] = {}
-        self.end: int | None = 0  # the first k that is not of this segment, once it is known
-        self.abandoned = False  # whether it ended because the coordinator is gone
+        self.end: int | None = 0  # the first k beyond this segment, once it is known
+        self.abandoned = False  # whether the segment ended because the coordinator is gone
         self.is_stopped = False  # whether stage 0 takes no more batches, although the segment may have some
         self._forecast: dict[int, int] = {}
-        self._forecast_from = 0  # the k of the last request for one
+        self._forecast_from = 0  # the k of the last request for a forecast
         self._forecast_reply: Future[BatchList] | None = None
 
     def begin(self, segment: int, k: int, *, late_from: float = inf) -> None:
@@ -111,7 +111,7 @@ class BatchDispatcher:
         return self._known.get(k)
 
     def updated(self) -> None:
-        """Note an update on stage 0. A request that was put off is sent now, so that a forward hides its latency."""
+        """Record an update on stage 0. A postponed request is sent now, so that a forward hides its latency."""
         if self._takes_late and self._stays_ahead and self.end is None and not self.is_stopped:
             self._ask(self._next)
 
@@ -127,11 +127,11 @@ class BatchDispatcher:
         return announced + self._accumulate - (announced - self._first) % self._accumulate
 
     def forecast(self, k: int, count: int) -> list[int]:
-        """Return the global index of batch `k` and the likely ones of those after it, at most `count`; on stage 0."""
+        """On stage 0, return the global index of batch `k` and the likely indices after it, at most `count` in all."""
         batch_index = self.batch_index(k)
         if batch_index is None:
             return []
-        if self._stages > 1:  # the loaders must not read the next batch by a forecast that a faster pipeline has undone
+        if self._stages > 1:  # loaders must not read the next batch by a forecast that a faster pipeline has outdated
             self._fetch(k + 1)
         if self.end is None:
             self._update_forecast(k, count, is_wrong=self._forecast.get(k) != batch_index)
@@ -144,7 +144,7 @@ class BatchDispatcher:
         return batch_indices
 
     def _update_forecast(self, k: int, count: int, *, is_wrong: bool) -> None:
-        """Renew the forecast regularly, and wait for that only if the old one has proved wrong."""
+        """Renew the forecast regularly, and wait for the reply only if the old forecast has proved wrong."""
         is_due = self._forecast_reply is None and k >= self._forecast_from + FORECAST_EVERY
         if is_wrong or is_due:
             self._forecast_from = k
@@ -152,7 +152,7 @@ class BatchDispatcher:
         reply = self._forecast_reply
         if reply is not None and (is_wrong or reply.done()):
             self._forecast_reply = None
-            with suppress(CoordinatorLost, TooFewReplicas):  # the next request for a batch meets them too
+            with suppress(CoordinatorLost, TooFewReplicas):  # the next request for a batch gets these errors too
                 self._forecast = dict(enumerate(reply.result().batch_indices, self._forecast_from))
 
     def _fetch(self, k: int) -> None:
@@ -224,7 +224,7 @@ class DispatchedSampler:
         return [] if batch_index is None else self.plan.keys(batch_index * self.plan.microbatches + part)
 
     def upcoming(self, microbatch: int, most: int) -> tuple[TrainSampler, list[int]]:
-        """As in `Forecasting`: the numbers are those of the global order."""
+        """As in `Forecasting`; the returned numbers refer to the global order."""
         parts = self.plan.microbatches
         k, first_part = divmod(microbatch, parts)
         batch_indices = self.book.forecast(k, ceil((first_part + most) / parts))

@@ -25,7 +25,7 @@ Keys = Sequence[tuple[int, int]]  # (epoch, index) of each sample
 
 
 class _Collated(NamedTuple):
-    """A batch, and the columns that the process which has made it has left out so far."""
+    """A batch, and the columns that the collating process has left out so far."""
 
     batch: Any
     text_columns: Sequence[str] = ()
@@ -37,8 +37,8 @@ class BatchSource:
 
     Attributes:
         stream: whether the samples must be read in order.
-        options: of the loader processes, with those of `data` if it is a DataLoader.
-        startup: reads and collates, except for a feed; of a stream, it only collates.
+        options: the loader processes' options, including those of `data` if it is a DataLoader.
+        startup: the process that reads and collates outside a feed; for a stream, it only collates.
 
     Raises:
         UserError: `data` is not a data set.
@@ -68,7 +68,7 @@ class BatchSource:
         self._samples = SampleReader(self._data, seed, split, has_collate_fn=has_collate_fn)
         self._pads = True
         self._is_in_tuples = False
-        self._original = self  # of which the start-up's process has a copy, unlike of this source's twins
+        self._original = self  # the start-up's process has a copy of this source, but not of its twins
         of_startup = startup_options(self.options, self._data, has_collate=self._collator.has_function)
         self.startup = StartupProcess(of_startup, shared=(self, self._data))
 
@@ -81,12 +81,12 @@ class BatchSource:
 
     @property
     def is_collated_stream(self) -> bool:
-        """Whether it is a stream with a `collate` of the user's, which is work for loader processes."""
+        """Whether the data are a stream with a user's `collate`, which is work for loader processes."""
         return self.stream and self._collator.has_function
 
     @property
     def text_columns(self) -> Sequence[str]:
-        """Those that have been left out of its batches so far, or of those of a source that is `like` it."""
+        """The text columns left out so far, from this source's batches or those of a source made by `like`."""
         return self._collator.text_columns
 
     def without_padding(self) -> BatchSource:
@@ -96,7 +96,7 @@ class BatchSource:
         return twin
 
     def like(self, data: Any, name: str) -> BatchSource:
-        """Return a source of other data to evaluate, collated in the same way; errors call them `name`."""
+        """Return a source of other data to evaluate, collated in the same way; errors call the data `name`."""
         options = self.options.following(None)
         return BatchSource(data, self._collator, seed=self._seed, split=VALIDATION, name=name, options=options)
 
@@ -107,12 +107,12 @@ class BatchSource:
         return twin
 
     def digest_of_draws(self) -> int | None:
-        """See `copies.digest_of_draws`; all pipelines divide one stream, so it has none."""
+        """See `copies.digest_of_draws`; None for a stream, since all pipelines divide the same stream."""
         return None if self.stream else digest_of_draws(self._samples, self.options)
 
     def batch(self, keys: Keys) -> Any:
         """Return the batch of these samples, as the loss function takes it."""
-        if self.stream:  # which only the training process can read
+        if self.stream:  # only the training process can read a stream
             batch = self.collate([self.sample(key) for key in keys], keys)
         else:
             batch = self._noted(self.startup.call(self._original._read_batch, keys, self._pads))
@@ -122,7 +122,7 @@ class BatchSource:
         """Return the batch of the samples that were read under these keys."""
         try:
             collated = self.startup.call(self._original._collate, samples, keys, self._pads)
-        except CannotSend:  # training then collates them here, too, and says so
+        except CannotSend:  # training then also collates in this process, and logs that
             collated = self._collate(samples, keys, self._pads)
         return self._noted(collated)
 
@@ -140,7 +140,7 @@ class BatchSource:
 
     def _collate(self, samples: Sequence[Any], keys: Keys, pads: bool) -> _Collated:
         collator = self._collator if pads else self._collator.without_padding()
-        if collator.has_function and is_trial():  # it may change samples that are still to be trained
+        if collator.has_function and is_trial():  # the function may change samples that training still needs
             samples = [copy_of_sample(sample) for sample in samples]
         with self._seeded_for_collating(keys):
             batch = collator(samples, [index for _, index in keys])
@@ -164,7 +164,7 @@ class BatchSource:
         return self._samples.one(key)
 
     def singles(self) -> Iterator[Any]:
-        """Yield batches of one sample from all over the data set, and of its last; none of a stream."""
+        """Yield batches of one sample from all over the data set, and of its last sample; nothing for a stream."""
         if not self.stream:
             for key in (*self.probed_keys(), (0, len(self) - 1)):
                 yield self.batch([key])

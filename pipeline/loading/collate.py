@@ -34,7 +34,7 @@ logger = get_logger(__name__, rank_zero_only=True)
 
 Collate = Callable[[list[Any]], Any]
 
-COPIED_BYTES = 16 << 20  # of one array in a trial's sample; a larger one may be a mapped file
+COPIED_BYTES = 16 << 20  # largest array that is copied in a trial's sample; a larger one may be a mapped file
 _LET_HETURUN_PAD = "give processing_class=tokenizer in place of collate=, which pads encoded texts and their labels"
 
 
@@ -48,11 +48,11 @@ class Collator:
         collate: the user's function; None stacks the samples.
         model: a model that computes its own loss. If it takes `labels`, a column `label` is passed under that name.
         label_names: further columns to keep.
-        processing_class: if it is or has a tokenizer, encoded texts are padded before they are stacked.
+        processing_class: a tokenizer or a processor. With a tokenizer, encoded texts are padded before stacking.
         is_final: whether batches must fit the model as they are; a user's loop may still change them.
 
     Attributes:
-        text_columns, unused_columns: those that have been left out so far.
+        text_columns, unused_columns: the columns of each kind that have been left out so far.
     """
 
     _padding: Padding | None
@@ -67,7 +67,7 @@ class Collator:
         is_final: bool = False,
     ) -> None:
         self._use(collate)
-        self._model_name = type(model).__name__  # it keeps no model, since a loader process may get it as a pickle
+        self._model_name = type(model).__name__  # keep no model: a loader process may get this collator as a pickle
         self._label_names = label_names or ()
         self._is_final = is_final
         self._classes = class_count(model) if is_final else None
@@ -106,7 +106,7 @@ class Collator:
         return twin
 
     def without_padding(self) -> Collator:
-        """Return a collator that refuses the samples that this one pads."""
+        """Return a collator that refuses the samples that this collator would pad."""
         twin = copy.copy(self)
         twin._padding = None
         return twin
@@ -123,7 +123,7 @@ class Collator:
         return self._checked(batch)
 
     def of_whole(self, batch: Any) -> Any:
-        """Return the batch of what a data set's `__getitems__` has returned in place of samples."""
+        """Return the batch, given what a data set's `__getitems__` has returned in place of a list of samples."""
         return self._checked(batch if self._collate is None else self._collate(batch))
 
     def _checked(self, batch: Any) -> Any:
@@ -190,7 +190,7 @@ class Collator:
         return [key for key in row if key not in self._columns and key not in self._label_names]
 
     def note_left_out(self, *, text: Sequence[str] = (), unused: Sequence[str] = ()) -> None:
-        """Record columns that have been left out, here or in a loader process, and name the first unused ones."""
+        """Record columns that have been left out, here or in a loader process, and log the first unused columns."""
         self.text_columns += [column for column in text if column not in self.text_columns]
         if unused and not self.unused_columns:
             self.unused_columns += map(str, unused)

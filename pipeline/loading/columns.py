@@ -12,13 +12,14 @@ from pipeline.errors import UserError
 from pipeline.models.labels import IGNORE_INDEX
 
 READ_BY_COLLATORS = frozenset({"label", "labels", "label_ids", "special_tokens_mask", "offset_mapping", "chinese_ref"})
-_PASSED_ON = frozenset({"shift_labels", "token_type_ids", "position_ids"})  # read by transformers' models from **kwargs
+# Columns that transformers' models read from **kwargs.
+_PASSED_ON = frozenset({"shift_labels", "token_type_ids", "position_ids"})
 _CLASSIFIERS = tuple(f"For{kind}Classification" for kind in ("Sequence", "Token", "Image", "Audio", "Video"))
 
 
 def _unwrapped(model: Any) -> Any:
-    model = getattr(model, "_orig_mod", model)  # of torch.compile
-    if hasattr(type(model), "get_base_model"):  # of peft
+    model = getattr(model, "_orig_mod", model)  # torch.compile's wrapper
+    if hasattr(type(model), "get_base_model"):  # peft's wrapper
         return model.get_base_model()
     return model
 
@@ -34,7 +35,7 @@ def transformers_model(model: nn.Module | None) -> Any:
 
 
 def columns_taken(model: nn.Module) -> frozenset[str] | None:
-    """Return the columns that a model or its collator reads; None if its forward may pass any on to another."""
+    """Return the columns that a model or its collator reads; None if its forward may pass any column on."""
     parameters = inspect.signature(_unwrapped(model).forward).parameters
     takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
     if not takes_any:
@@ -73,7 +74,7 @@ def text_labels_remedy(text_columns: Sequence[str]) -> str:
 
 
 def class_count(model: nn.Module | None) -> int | None:
-    """Return the classes of a single-label classifier of transformers; None for any other model."""
+    """Return the number of classes of a transformers single-label classifier; None for any other model."""
     classifier = transformers_model(model)
     if classifier is None or not type(classifier).__name__.endswith(_CLASSIFIERS):
         return None
@@ -87,7 +88,7 @@ def class_count(model: nn.Module | None) -> int | None:
 
 
 def check_classes(batch: Any, classes: int) -> None:
-    """Raise `UserError` for a label that is no class. On a GPU, the loss would end in a device-side assertion."""
+    """Raise `UserError` for a label that is out of range. On a GPU, the loss would end in a device-side assertion."""
     labels = batch.get("labels") if isinstance(batch, Mapping) else None
     if not isinstance(labels, Tensor) or labels.is_floating_point():
         return

@@ -1,7 +1,7 @@
 """Notice a data set that gives all pipelines the same samples, whatever their indices.
 
-Such a data set draws from a generator of its own, which starts alike on all ranks. Batches would hide that, through
-masks and unequal shares, so the ranks compare samples that have not been collated.
+Such a data set draws from a generator of its own, which starts in the same state on all ranks. Masks and unequal shares
+would hide that in batches, so the ranks compare samples that have not been collated.
 """
 
 from __future__ import annotations
@@ -34,15 +34,15 @@ from pipeline.models.sample_walker import SampleWalker
 
 logger = get_logger(__name__)
 
-REPEATED_READS = 3  # of one index
-_MAX_OBJECTS = 64  # in a sample, whose attributes are looked into
-_DIGESTED_BYTES = 1 << 16  # the start of an image's file that tells it from others
+REPEATED_READS = 3  # how often one index is read
+_MAX_OBJECTS = 64  # most objects per sample whose attributes are searched
+_DIGESTED_BYTES = 1 << 16  # leading bytes of an image's file that identify the image
 
 
 def sample_digest(sample: Any) -> int | None:
     """Return a checksum of a sample in any format, the same in every process; None unless all of it can be read.
 
-    It never raises, decodes an image, moves in a file or runs the `__getitem__` of a lazy mapping. It is never stored.
+    Never raises, decodes an image, changes a file's position or runs a lazy mapping's `__getitem__`. Never stored.
 
     >>> sample_digest({"a": [1, 2], "b": "text"}) == sample_digest({"b": "text", "a": [1, 2]})
     True
@@ -133,7 +133,7 @@ class _Digest(SampleWalker):
     def _add_object(self, value: Any) -> None:
         self._objects += 1
         attributes = getattr(value, "__dict__", None)
-        if is_dataclass(value):  # which may have slots
+        if is_dataclass(value):  # a dataclass may have slots
             attributes = {field.name: getattr(value, field.name, None) for field in fields(value)}
         if isinstance(attributes, Mapping) and attributes and self._objects <= _MAX_OBJECTS:
             self.add(attributes)
@@ -144,9 +144,9 @@ class _Digest(SampleWalker):
 def digest_of_draws(samples: SampleReader, options: LoaderOptions) -> int | None:
     """Return a checksum of what this pipeline draws first from the data set's own state; None if it draws nothing.
 
-    Each pipeline reads another index, so equal checksums mean copies. An index that always gives the same sample has
-    no checksum, since a data set may well repeat its rows. Call this before any other read: ranks make unequal numbers
-    of those.
+    Each pipeline reads a different index, so equal checksums mean copies. An index that always gives the same sample
+    has no checksum, since a data set may well repeat its rows. Call this before any other read, since ranks make
+    unequal numbers of other reads.
     """
     if options.pipelines == 1 or is_only_stored(samples.data):
         return None
@@ -155,10 +155,10 @@ def digest_of_draws(samples: SampleReader, options: LoaderOptions) -> int | None
         if size < options.pipelines:
             return None
         key = (0, size * options.pipeline // options.pipelines)
-        # A process of its own has this pipeline's seed, as those of the training will.
+        # A separate process gets this pipeline's seed, as the training's loader processes will.
         with closing(StartupProcess(options, [samples], seed=options.worker_seed(key))) as process:
             digests = process.call(_digests, samples, key)
-    except Exception as error:  # the reads that follow report it
+    except Exception as error:  # later reads report the error
         logger.debug("the pipelines' first samples cannot be compared: %r", error)
         return None
     return sample_digest(digests) if len(set(digests)) > 1 else None

@@ -2,8 +2,8 @@
 
     loss of the batch = sum of count(micro-batch) * loss(micro-batch) / sum of count(micro-batch)
 
-Whether a model shifts its labels, and which label it ignores, is observed in one forward: classes of the same name
-differ in it (GPT-2's causal model shifts them, BART's does not). Weights on the meta device have stand-ins in it.
+Whether a model shifts its labels, and which label it ignores, is observed in one forward, since classes of one name
+differ (GPT-2's causal model shifts, BART's does not). In that forward, weights on the meta device have stand-ins.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class LabelCount:
     key: Any
     shifted: bool = False
     ignored: int = IGNORE_INDEX
-    why_guessed: str = field(default="", compare=False)  # empty if it was observed
+    why_guessed: str = field(default="", compare=False)  # why the count is a guess; empty if it was observed
 
     def __call__(self, batch: Any) -> int:
         labels = batch[self.key][..., 1:] if self.shifted else batch[self.key]

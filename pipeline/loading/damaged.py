@@ -4,7 +4,7 @@
     samples       7 2 9               0 1 0      7 3 9, on both stages  7 9, on both stages
 
 In training the next readable sample stands in, so micro-batches and loss normalisers keep their sizes. The message
-gives its distance for each row. Validation leaves the row out.
+gives each row's distance to its stand-in. Validation leaves the row out.
 """
 
 from __future__ import annotations
@@ -33,14 +33,14 @@ MAX_DAMAGED_EXAMPLES = 100
 
 
 class SkippedSamples(NamedTuple):
-    """The places of the samples that ranks have skipped."""
+    """The locations of the samples that ranks have skipped."""
 
     places: Annotated[frozenset[str], Fold.UNION]
 
 
 @dataclass(frozen=True, eq=False)
 class WithStandIns:
-    """Samples of which a damaged one gives way to the next readable one; a last column has the distance to that.
+    """Samples in which the next readable sample replaces a damaged one; a last column holds the distance to it.
 
     Raises:
         UserError: more than `limit` samples in a row are damaged.
@@ -73,14 +73,14 @@ class WithStandIns:
 
 
 def readable_samples(samples: Samples, count: int) -> list[Batch]:
-    """Return the first `count` samples that are not damaged, as examples at start-up; too few are repeated."""
+    """Return the first `count` undamaged samples, as examples at start-up; they are repeated if there are too few."""
     return read_example(partial(_first_readable, count=count), samples)
 
 
 def _first_readable(samples: Samples, count: int) -> list[Batch]:
     readable: list[Batch] = []
     for index in range(min(len(samples), count + MAX_DAMAGED_EXAMPLES)):
-        with suppress(DamagedSample):  # the loader reports it when training reaches it
+        with suppress(DamagedSample):  # the loader reports the sample when training reaches it
             readable.append(samples[index])
         if len(readable) == count:
             break
@@ -96,7 +96,7 @@ def _too_many(limit: int, example: str) -> UserError:
 
 
 class DamageReports:
-    """One worker's end of the reports, and the samples that it knows to be damaged.
+    """Sends or receives one worker's damage reports, and keeps the samples that are known to be damaged.
 
     Args:
         last_worker: the worker with the last stage; the first stage is on worker 0.
@@ -107,7 +107,7 @@ class DamageReports:
         self.skipped = SkippedSamples(frozenset())
         self._transport = transport
         self._last_worker = last_worker
-        self._unsent: dict[int, Tensor] = {}  # where both stages are on this worker
+        self._unsent: dict[int, Tensor] = {}  # reports by micro-batch, if both stages are on this worker
 
     def add(self, skipped: SkippedSamples) -> None:
         """Count these samples too; raises `UserError` past the limit."""
@@ -118,7 +118,7 @@ class DamageReports:
     def attach(
         self, hooks: Hooks, inputs: Samples, targets: Samples, sampler: MicrobatchSampler, *, leaves_out: bool
     ) -> None:
-        """Make `hooks`, which supply these samples `WithStandIns`, report the damaged ones and agree on them."""
+        """Make `hooks`, which supply these samples as `WithStandIns`, report the damaged ones and agree on them."""
         read_inputs = hooks.inputs
         read_targets = hooks.targets
 

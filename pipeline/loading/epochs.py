@@ -32,8 +32,8 @@ class DataPosition(NamedTuple):
     """A run's progress through the data for any number of pipelines: whole epochs, and samples of the next one.
 
     Attributes:
-        handed_back: ranges [start, stop) of the epoch's order that a stop has left untrained, among others that are
-            trained. They take the next places, after which the order goes on as usual.
+        handed_back: ranges [start, stop) of the epoch's order that a stop has left untrained, between trained ranges.
+            They take the next places, after which the order continues as usual.
 
     With 0, 1, 4 and 5 trained:
 
@@ -67,7 +67,7 @@ class DataPosition(NamedTuple):
         return [(start, stop) for start, stop in ranges if start < stop]
 
     def advanced(self, end: int, *, without: Iterable[tuple[int, int]] = ()) -> DataPosition:
-        """Return the position once all places before `end` are trained, `without` these ranges of places."""
+        """Return the position once all places before `end` are trained, except the ranges of places in `without`."""
         missing = [part for first, stop in without for part in self.ranges(first, stop)]
         samples = end - _size(missing)
         missing += self.ranges(end, self.samples + _size(self.handed_back))
@@ -92,8 +92,8 @@ class StepSchedule:
         max_updates: ends the run early.
         validate_every: epochs between validations; 0 for none.
         validate_steps: updates between validations, in place of epochs; below 1, a fraction of the run.
-        pause_every: batches of an epoch between sync points that only let callbacks act, as its end does; 0 for none.
-        cuts_on_request: in place of such pauses, a callback may end a segment early.
+        pause_every: batches between sync points that only let callbacks act, as an epoch's end does; 0 for none.
+        cuts_on_request: whether a callback may end a segment early, in place of such pauses.
         checkpoint_every: updates between checkpoints, in addition to one per epoch; None if none are written.
         syncs_at_epoch_end: replicas synchronise after every epoch, which makes its end a sync point.
         start, made: the first batch of a resumed run, and the number of updates before it.
@@ -132,7 +132,7 @@ class StepSchedule:
 
     @cached_property
     def _validation_interval(self) -> int:
-        """The updates between two validations; 0 if they follow epochs."""
+        """The number of updates between two validations; 0 if validations follow epochs."""
         steps = self.validate_steps or 0
         return int(steps) if steps >= 1 else math.ceil(round(steps * self.total_updates, 6))
 
@@ -215,7 +215,7 @@ class StepSchedule:
 
 @dataclass(kw_only=True)
 class Segments:
-    """A run divided at its sync points, in global batch indices. It may have millions, so they are found on demand.
+    """A run divided at its sync points, in global batch indices. Segments may number millions, so are found on demand.
 
     Attributes:
         global_batches_per_epoch: batches of an epoch, over all pipelines.
@@ -226,16 +226,16 @@ class Segments:
     pipelines: int
     global_batches_per_epoch: int
     first_batch_index: int = 0
-    _ends: list[int] = field(default_factory=list, init=False)  # of the segments found so far
+    _ends: list[int] = field(default_factory=list, init=False)  # ends of the segments found so far
     _has_stopped: bool = field(default=False, init=False)
 
     def has(self, segment: int) -> bool:
-        """Whether the run goes on to this segment."""
+        """Whether the run continues to this segment."""
         self._find_ends(through=segment)
         return segment < len(self._ends)
 
     def _find_ends(self, *, through: int) -> None:
-        """Extend the known ends to include that of a segment, or to the end of the run."""
+        """Extend the known ends to include the end of segment `through`, or to the end of the run."""
         schedule = self.step_schedule
         ends = self._ends
         while len(ends) <= through and not self._has_stopped:
@@ -262,7 +262,7 @@ class Segments:
 
     @property
     def after_last(self) -> int:
-        """The number under which replicas make their requests after training."""
+        """The segment number under which replicas make their requests after training."""
         return len(self.sync_points)
 
     def updates_before(self, segment: int) -> int:
@@ -274,13 +274,13 @@ class Segments:
         return self.step_schedule.ends_epoch(self.step_schedule.batch_after(updates))
 
     def end_early(self, segment: int, batches: int) -> None:
-        """Make a segment end after `batches` batches, for an unscheduled checkpoint; the rest becomes the next one.
+        """End a segment after `batches` batches, for an unscheduled checkpoint; the rest becomes the next segment.
 
         A rank that has missed earlier cuts gets the right ranges from the next segment on.
         """
         self._find_ends(through=segment)
         before = self._ends[:segment]
-        before += [batches] * (segment - len(before))  # empty segments stand for the cuts that it has missed
+        before += [batches] * (segment - len(before))  # empty segments stand for the cuts that this rank has missed
         self._ends = [*before, batches]
 
     def stop_before(self, segment: int) -> None:
@@ -290,7 +290,7 @@ class Segments:
         self._has_stopped = True
 
     def checkpoints(self, segment: int) -> bool:
-        """Whether a checkpoint follows a segment: by the schedule, or because the segment was ended early for one."""
+        """Whether a checkpoint follows a segment: by the schedule, or because it was ended early for a checkpoint."""
         schedule = self.step_schedule
         end = self.end(segment)
         return schedule.checkpoints(end) or end < schedule.next_sync_point(self.start(segment))
@@ -333,10 +333,10 @@ class Segments:
 
 
 class OpenSegments:
-    """The segments of a caller's loop, which are added as they begin. Its methods are those of `Segments`."""
+    """The segments of a caller's loop, which are added as they begin. The methods mirror those of `Segments`."""
 
     def __init__(self) -> None:
-        self._updates_before = [0]  # each segment, and the next
+        self._updates_before = [0]  # updates before each segment, and before the next one
         self._newest = (0, 0)
 
     def add(self, first: int, stop: int, *, steps: int) -> None:
@@ -345,7 +345,7 @@ class OpenSegments:
         self._newest = (first, stop)
 
     def has(self, segment: int) -> bool:
-        """Another may always follow."""
+        """Always true: another segment may always follow."""
         return True
 
     @property

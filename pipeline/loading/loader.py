@@ -9,7 +9,7 @@ A sample is addressed by the key (epoch, index) and depends on nothing else, so 
 where a program may change its data set does each epoch get new workers, as under torch's DataLoader.
 
 `InputSupply` and `TargetSupply` serve the executor's LOAD actions on the first and the last stage. Built-in labels have
-a feed of their own on the last stage. A user's are read with the inputs, and sent there (`sent_targets.py`).
+a feed of their own on the last stage. A user's labels are read with the inputs, and sent there (`sent_targets.py`).
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ from pipeline.transport.protocol import Tensors
 SHARED_MEMORY = "/dev/shm"
 IN_FLIGHT = 16  # micro-batches per worker that /dev/shm must hold: prefetched, in use, and of other ranks
 PREFETCHED = 2  # micro-batches per worker
-PIPED_BYTES = 16 << 10  # a vector up to this size travels faster through the pipe than through shared memory
+PIPED_BYTES = 16 << 10  # a vector up to this size is faster through the pipe than through shared memory
 LONGEST_TEMPORARY = 107 - len("/pymp-xxxxxxxx/listener-xxxxxxxx")
 
 Key = int | tuple[int, int]
@@ -72,8 +72,8 @@ def is_batch_readable(samples: Samples) -> TypeGuard[BatchReadable]:
 def has_shortcut(data: object, method: str) -> bool:
     """Return whether the class of a data set has this method, and it may be used in place of `__getitem__`.
 
-    It may not if a script's subclass overrides only `__getitem__`, or if its wrapper forwards the method by
-    `__getattr__`. The method would then skip the script's code.
+    The method may not be used if a script's subclass overrides only `__getitem__`, or if a script's wrapper forwards it
+    by `__getattr__`. The method would then skip the script's code.
     """
     for base in type(data).__mro__:
         if callable(vars(base).get(method)):
@@ -101,7 +101,7 @@ def is_read_with_inputs(targets: Samples) -> bool:
 
 
 def inputs_and_targets(batch: Batch) -> tuple[Batch, Batch]:
-    """Separate a micro-batch of a feed with targets: its inputs, its targets, and last the number of the inputs."""
+    """Split a feed's micro-batch, which holds the inputs, the targets, and last the number of input tensors."""
     if not batch:
         return (), ()
     num_inputs = int(batch[-1])
@@ -117,14 +117,14 @@ class Locatable(Protocol):
 
 @runtime_checkable
 class Comparable(Protocol):
-    """Targets that say little about their samples, and offer other tensors for the check that all ranks agree."""
+    """Targets that say little about their samples, and so offer other tensors for the check that all ranks agree."""
 
     def compared(self, index: int, /) -> Batch: ...
 
 
 @runtime_checkable
 class Marked(Protocol):
-    """Inputs to which heturun adds marks, and which also offer themselves as they are stored."""
+    """Inputs to which heturun adds marks, and which can also be read unmarked, as they are stored."""
 
     def unmarked(self, index: int, /) -> Batch: ...
 
@@ -159,14 +159,14 @@ class MicrobatchSampler(Protocol):
 
 @runtime_checkable
 class Forecasting(Protocol):
-    """A sampler whose later micro-batches may still change, and which asking for their keys would fix."""
+    """A sampler whose later micro-batches may still change. Asking for a micro-batch's keys makes them final."""
 
     def upcoming(self, microbatch: int, most: int, /) -> tuple[MicrobatchSampler, Sequence[int]]:
         """Return another sampler, and its numbers for this micro-batch and the likely next ones, `most` in all."""
 
 
 class ReadListener(Protocol):
-    """Is told how long some samples took to read, in one of `processes` worker processes (0: in this process)."""
+    """Receives the time that some samples took to read, in one of `processes` worker processes (0: in this process)."""
 
     def __call__(self, seconds: float, samples: int, *, processes: int) -> None: ...
 
@@ -183,13 +183,13 @@ class MicrobatchFeed:
     Otherwise the tensors stay on the samples' device.
 
     Args:
-        targets: are read with the samples; see `inputs_and_targets`.
-        on_read: is told of every micro-batch that is taken.
+        targets: a data set that is read together with the samples; see `inputs_and_targets`.
+        on_read: called for every micro-batch that is taken.
         is_held: whether the caller holds many micro-batches at once. Each then gets memory of its own: shared memory
             costs a file descriptor for each tensor, and a `collate` may fill the same buffer again.
         start_processes: takes the arguments of `LoaderProcesses`; a stream needs those of `stream_processes.py`.
-        options: how the workers of a user's map-style data set start. Those of a new epoch, if it gets its own, start
-            only when its first micro-batch is needed.
+        options: how the workers of a user's map-style data set start. If each epoch gets new workers, they start only
+            when the epoch's first micro-batch is needed.
 
     Raises, while iterating:
         UserError: a sample is damaged or missing.
@@ -223,7 +223,7 @@ class MicrobatchFeed:
         self._start_processes = start_processes
         self._options = options
         self._renews = options is not None and options.renews
-        self._epoch = 0  # in which the workers have started
+        self._epoch = 0  # epoch in which the workers have started
         self._workers = workers
         self._received = partial(_received, pin_memory=pin_memory and torch.cuda.is_available(), copies=is_held)
         self._timeout_s = timeout_s
@@ -309,10 +309,10 @@ class Reads:
         self._turns = count()
         self._plan = sampler.plan  # the sampler that `upcoming` has returned
         self._numbers: dict[int, int] = {}  # micro-batch that is yet to be taken -> its number in that sampler
-        self._reads: dict[int, Read] = {}  # by those numbers
+        self._reads: dict[int, Read] = {}  # pending reads, by number in that sampler
 
     def commit(self, microbatch: int) -> None:
-        """Fix the samples of all micro-batches up to this one, so that none of them is prefetched by a forecast."""
+        """Finalise the samples of all micro-batches up to this one, so that none is prefetched by a forecast."""
         if isinstance(self._sampler.plan, Forecasting):
             self._sampler.keys(microbatch)
 
@@ -387,7 +387,7 @@ class KeptFeeds:
         self._feeds: dict[tuple[int, int, bool], MicrobatchFeed] = {}
 
     def first_of(self, inputs: Samples, targets: Samples, feed: MicrobatchFeed, *, is_held: bool) -> MicrobatchFeed:
-        """Return the first such feed that was given for these data; for other data, `feed` itself."""
+        """Return the first feed that was given for these data and `is_held`; for other data, `feed` itself."""
         if (id(inputs), id(targets)) not in self._data_sets:
             return feed
         return self._feeds.setdefault((id(inputs), id(targets), is_held), feed)
@@ -421,7 +421,7 @@ class _BatchReader:
     Each of the `workers` processes writes what it is reading to shared memory, for timeout messages.
 
     Attributes:
-        free_bytes: of /dev/shm, when the processes have started; None if that is unknown.
+        free_bytes: the free space in /dev/shm when the processes started; None if unknown.
     """
 
     def __init__(self, samples: Samples, workers: int = 0, targets: Samples | None = None) -> None:
@@ -430,7 +430,7 @@ class _BatchReader:
         self._workers = workers
         self._read_samples = self._reader_of(samples)
         self._read_targets = None if targets is None else self._reader_of(targets)
-        # By process: the index of the micro-batch's first sample, and of the sample at hand.
+        # By process: the index of the micro-batch's first sample, and of the sample that is being read.
         self._first_indices = multiprocessing.RawArray("q", [NO_SAMPLE] * workers) if workers else None
         self._indices = multiprocessing.RawArray("q", [NO_SAMPLE] * workers) if workers else None
 
@@ -514,7 +514,7 @@ class _BatchReader:
     def _stacked(self, column: list[Tensor], keys: list[tuple[int, int]]) -> Tensor:
         if get_worker_info() is not None and self._fits_shared_memory(column):
             with suppress(RuntimeError):  # /dev/shm may have filled up meanwhile
-                stacked: Tensor = default_collate(column)  # into shared memory
+                stacked: Tensor = default_collate(column)  # stacks into shared memory
                 return stacked
         try:
             return torch.stack(column)
@@ -595,7 +595,7 @@ def _can_pin(tensor: Tensor) -> bool:
 
 
 def _is_small_vector(tensor: Tensor) -> bool:
-    """Whether a tensor is one such as labels or weights, which NumPy can hold as it is."""
+    """Whether a tensor is a small vector, such as labels or weights, that NumPy can hold as it is."""
     is_plain = type(tensor) is Tensor and _can_pin(tensor) and not tensor.requires_grad
     return (
         is_plain and tensor.dtype in (torch.int64, torch.float32) and tensor.dim() < 2 and tensor.nbytes <= PIPED_BYTES
@@ -621,7 +621,7 @@ def _as_array(tensor: Tensor) -> tuple[NDArray[Any], torch.dtype]:
 
 
 def _received(loaded: Any, *, pin_memory: bool, copies: bool) -> Batch | _ReadError:
-    """Return what has been read as tensors, pinned or with `copies` in memory of their own."""
+    """Return what has been read as tensors: pinned if `pin_memory`, else in memory of their own if `copies`."""
     if isinstance(loaded, _ReadError):
         return loaded
     tensors = []
@@ -654,12 +654,12 @@ class TargetSupply:
     """Returns a micro-batch's targets on the device, with the loss normalisers of its whole update.
 
     The loss is a sum over micro-batches divided by the update's total of samples or masked tokens, so all targets of an
-    update are fetched with the first. `shared` averages the normalisers over pipelines, whose batches may hold
-    different totals.
+    update are fetched with its first micro-batch. `shared` averages the normalisers over pipelines, whose batches may
+    hold different totals.
 
     Args:
-        shares: whether the update that ends with this micro-batch needs `shared`.
-        copies: micro-batch -> the number of pipelines that train its samples, which together count once.
+        shares: micro-batch -> whether the update that ends with it needs `shared`.
+        copies: micro-batch -> the number of pipelines that train its samples; together they count once.
     """
 
     def __init__(

@@ -18,8 +18,8 @@ class LoaderOptions:
     """How the loader processes of one data set start.
 
     Attributes:
-        workers: their number; 0 to read in the training process.
-        is_given: whether that comes from `--workers` or `workers=`, which override a DataLoader's `num_workers`.
+        workers: the number of processes; 0 to read in the training process.
+        is_given: whether `workers` comes from `--workers` or `workers=`, which override a DataLoader's `num_workers`.
         pipeline, pipelines: the pipeline that reads, and how many the job has.
         has_callbacks: whether the program has code that runs during `fit`, and may change the data.
         dataset: what `get_worker_info().dataset` is.
@@ -45,13 +45,13 @@ class LoaderOptions:
         return self.has_callbacks if self.persistent is None else not self.persistent
 
     def following(self, loader: DataLoader[Any] | None) -> LoaderOptions:
-        """Return these options with those of a DataLoader in place of another's; None stands for data without one."""
+        """Return these options with `loader`'s replacing any earlier DataLoader's; None means data without a loader."""
         if loader is None:
             return replace(self, worker_init_fn=None, context=None, persistent=None)
         workers = self.workers
         if loader.num_workers and not self.is_given:
             workers = loader.num_workers
-        if isinstance(loader.dataset, IterableDataset):  # the training process reads it
+        if isinstance(loader.dataset, IterableDataset):  # the training process reads a stream
             return replace(self.following(None), workers=workers)
         return replace(
             self,
@@ -70,16 +70,16 @@ class LoaderOptions:
         return replace(options, dataset=data, seed=draw(seed, split))
 
     def worker_seed(self, first_key: tuple[int, int]) -> int:
-        """Return the seed of process 0, if the processes begin with this (epoch, index); each further one adds 1.
+        """Return process 0's seed, if the processes begin with this (epoch, index); process i gets seed + i.
 
-        The index keeps a run that resumes within an epoch from drawing that epoch's first numbers again.
+        The index keeps a run that resumes within an epoch from drawing that epoch's first random numbers again.
         """
         epoch, index = first_key
         return draw(self.seed, self.pipeline, int(epoch), int(index)) % _SEEDS
 
     @property
     def startup_seed(self) -> int:
-        """The seed of the start-up's process. All ranks have the same, since they compare what they read."""
+        """The seed of the start-up's process. It is the same on all ranks, since they compare what they read."""
         return draw(self.seed) % _SEEDS
 
 
@@ -87,5 +87,5 @@ IN_PROCESS = LoaderOptions()
 
 
 def loader_options_of(split: object) -> LoaderOptions | None:
-    """Return those of a split, if it is a user's map-style data set."""
+    """Return a split's loader options, if the split is a user's map-style data set."""
     return getattr(split, "loader_options", None)

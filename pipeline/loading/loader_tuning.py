@@ -18,13 +18,14 @@ T = TypeVar("T")
 MIN_DECODING_WORKERS = 2
 DECODING_WORKERS_PER_STAGE = 16  # if nothing is measured; a GPU trains about as many images as 7 to 17 cores decode
 TIMED_SAMPLES = 16
-HEADROOM = 3  # over the measured need: a process is slower on a busy host, and waits for files that are not cached
-MAX_DECODING_WORKERS = 64  # each holds two micro-batches in shared memory
-MAX_AUGMENTING_WORKERS = 4  # small images that are in memory already
-MICROBATCHES_PER_WORKER = 10  # of an epoch, at least
+# Factor over the measured need: a process is slower on a busy host, and waits for files that are not cached.
+HEADROOM = 3
+MAX_DECODING_WORKERS = 64  # each worker holds two micro-batches in shared memory
+MAX_AUGMENTING_WORKERS = 4  # limit for small images that are in memory already
+MICROBATCHES_PER_WORKER = 10  # fewest micro-batches per worker in an epoch
 WINDOW_S = 10.0  # the shortest stretch of training that is judged
 WINDOW_MICROBATCHES = 20
-SLOW_SHARE = 0.1  # of the time, lost to waiting for data
+SLOW_SHARE = 0.1  # warn if more than this share of the time is lost waiting for data
 
 
 def default_loader_workers(
@@ -40,17 +41,17 @@ def default_loader_workers(
 ) -> int:
     """Return the number of loader processes of a rank that reads inputs, where `--workers` is not given.
 
-    It is the same under every synchroniser, so that their speeds can be compared.
+    The number is the same under every synchroniser, so that their speeds can be compared.
 
     Args:
-        on_gpu: on CPUs the cores are needed for computing, and the number does not grow with them.
+        on_gpu: whether the rank trains on a GPU. CPU training needs the cores, so the number does not grow with them.
         decodes: samples are image files.
         augments: samples are built-in images. A user's data sets may not survive a fork, and get no process unasked.
         spare_cores: this rank's share of the host's cores that no worker occupies.
-        stages: the devices of its pipeline, which train that many times as fast as one.
-        microbatches: its pipeline's in an epoch. Each process reads two in advance, and what other pipelines take
-            over from a straggler is read again.
-        busy_cores: the cores that decoding occupies at the pipeline's measured speed; it replaces `stages`.
+        stages: the number of devices in the rank's pipeline, which trains that many times as fast as one device.
+        microbatches: the pipeline's micro-batches in an epoch. Each process reads two in advance, and what other
+            pipelines take over from a straggler is read again.
+        busy_cores: the cores that decoding occupies at the pipeline's measured speed; if given, it replaces `stages`.
         is_text: samples are BERT's built-in ones. Each further process would decompress the same blocks again.
     """
     if is_text:
@@ -75,7 +76,7 @@ def seconds_per_sample(samples: Samples, *, now: Callable[[], float] = perf_coun
         began = now()
         for index in range(count):
             samples[index]
-    except (UserError, OSError):  # the loader deals with it when training reaches it
+    except (UserError, OSError):  # the loader deals with the sample when training reaches it
         return None
     return (now() - began) / count
 
@@ -85,7 +86,7 @@ class LoadingMonitor:
 
     Args:
         busy_s: returns the seconds computed so far. A GPU may be busy while its host loads the next micro-batch.
-        stages: of its pipeline.
+        stages: the number of stages in the rank's pipeline.
         is_stream: whether the inputs come from an iterable data set.
     """
 
@@ -149,7 +150,7 @@ class LoadingMonitor:
         waits = f"{first} waits for its inputs {percent}, with {plural(self._workers, 'loader process')}"
         if not self._is_stream:
             return f"{waits}; raise --workers if cores are free, or use faster storage or smaller files"
-        if self._workers:  # they run a `collate`, which may be what is slow
+        if self._workers:  # the workers run a `collate`, which may be what is slow
             waits += "; raise --workers if cores are free and collate is slow"
         return (
             f"{waits}; every pipeline reads the whole stream in its training process, so decode the samples in "

@@ -8,7 +8,7 @@
 
 The epoch order interleaves the shards, so that `TrainSampler` gives each pipeline batches of its own shard:
 
-    shards a, b, c with a batch of 2    a a b b c c  a a b b c c ...       each is reshuffled in every epoch
+    shards a, b, c with a batch of 2    a a b b c c  a a b b c c ...       each shard is reshuffled in every epoch
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ class InterleavedOrder:
 
 
 def whole_batches(size: int, *, together: int) -> int:
-    """Round `size` down to a multiple of the global batch `together`, unless it is smaller than one.
+    """Round `size` down to a multiple of the global batch `together`, unless it is smaller than one global batch.
 
     >>> whole_batches(50, together=16)
     48

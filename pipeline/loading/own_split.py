@@ -1,7 +1,7 @@
 """Seed the samples of a split that a user has made, and keep the training process from reading them.
 
 A script's `make_task` gets its own objects, which it may copy or change. They are wrapped only in the finished task.
-Until then, `read_example` makes each of heturun's reads in a loader process of its own.
+Until then, `read_example` makes each of heturun's reads in a separate loader process.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _example_loaders: ContextVar[LoaderOptions] = ContextVar("example_loaders", defa
 
 @runtime_checkable
 class View(Protocol):
-    """Inputs or targets that heturun derives from others, which may be a script's own."""
+    """Inputs or targets that heturun derives from other samples, which may be a script's own."""
 
     def viewed(self) -> tuple[Samples, ...]: ...
 
@@ -58,7 +58,7 @@ def reading_examples(loaders: LoaderOptions) -> Iterator[None]:
 
 
 def read_example(read: Callable[[Samples], T], samples: Samples) -> T:
-    """Return `read(samples)`; from a loader process if they are a script's own, and the job has such processes."""
+    """Return `read(samples)`. If the job has loader processes, a script's own samples are read in such a process."""
     loaders = _example_loaders.get()
     if not loaders.workers or not _is_own(samples):
         return read(samples)
@@ -67,10 +67,11 @@ def read_example(read: Callable[[Samples], T], samples: Samples) -> T:
 
 
 def seeded_split(data: Split, parts: Iterable[str], loaders: LoaderOptions, *, seed: int, split: int) -> Split:
-    """Return `data` with these of its `PARTS` as `SeededSamples`. If `loaders` has processes, only they read those."""
+    """Return `data` with `parts` as `SeededSamples`. If `loaders` has processes, only they read those parts."""
     loaders = loaders.for_data(data.inputs, seed=seed, split=split)
     given = [data.inputs, data.targets]
-    sources = [samples.source_data for samples in given if isinstance(samples, HasSource)]  # of whole fingerprints
+    # Fingerprints of the whole data read the source data sets.
+    sources = [samples.source_data for samples in given if isinstance(samples, HasSource)]
     startup = StartupProcess(loaders, shared=given + sources)
     seeded: dict[str, Any] = {part: SeededSamples(getattr(data, part), seed, split, startup) for part in parts}
     return replace(data, loader_options=loaders if loaders.workers else None, startup=startup, **seeded)
@@ -89,9 +90,9 @@ def seeded_if_random(data: AnySplit, *, seed: int, split: int) -> AnySplit | Spl
 def read_by_loaders(
     data: AnySplit, loaders: LoaderOptions, *, seed: int, split: int, hosts_may_differ: bool
 ) -> AnySplit | Split:
-    """Return a split whose own parts only loader processes read, and seeded if it is random.
+    """Return a split in which only loader processes read the script's own parts; a random split is also seeded.
 
-    That is `data` itself if it has no parts of a script's own classes, or if no host has loader processes.
+    The result is `data` itself if it has no parts of a script's own classes, or if no host has loader processes.
 
     Args:
         hosts_may_differ: whether another host may have loader processes, with which the first stage reads the targets.
@@ -138,7 +139,7 @@ def _generator_states() -> tuple[object, ...]:
 
 
 class _UnseededSamples:
-    """Samples of which the first draws from no global generator. The start-up reads them in its loader process."""
+    """Samples whose first sample draws from no global generator. The start-up reads them in its loader process."""
 
     read_with_inputs = True
 

@@ -78,7 +78,7 @@ class Padding:
                 if _lengths(sequences) != _lengths(labelled_ids):
                     if labelled_ids and self._labels_follow_inputs and name in ("label", "labels"):
                         raise _labels_do_not_follow(name, sequences, labelled_ids)
-                    pads_left = False  # they are a decoder's targets
+                    pads_left = False  # these labels are a decoder's targets
             longest = max(_lengths(sequences))
             for row, sequence in zip(padded_rows, sequences, strict=True):
                 missing = longest - len(sequence)
@@ -108,7 +108,7 @@ class Padding:
 
 
 def _pad_id(tokenizer: Any, model: Any) -> int | None:
-    """Return the token to pad with. The mask hides it, so the end of text serves where there is no pad token."""
+    """Return the token to pad with. The mask hides padding, so the end-of-text token can replace a missing one."""
     candidates = [tokenizer.pad_token_id, tokenizer.eos_token_id]
     vocabulary_size = None
     if model is not None:
@@ -141,7 +141,7 @@ def _unequal_sequences(rows: Sequence[Mapping[str, Any]]) -> dict[str, list[Tens
 
 
 def _ids_labelled_by(name: str, rows: Sequence[Mapping[str, Any]]) -> list[Any]:
-    """Return the token ids beside a column of labels, such as `chosen_input_ids` for `chosen_labels`; [] if none."""
+    """Return the token ids that a column labels, such as `chosen_input_ids` for `chosen_labels`; [] if none."""
     for column in (name.removesuffix("labels") + "input_ids", "input_ids"):
         if column in rows[0]:
             return [row[column] for row in rows]

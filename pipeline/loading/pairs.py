@@ -23,8 +23,8 @@ from pipeline.loading.startup_process import StartupProcess
 from pipeline.loading.streams import StreamReader
 from pipeline.loading.user_data import startup_options, without_loader
 
-REPEATED_SAMPLES = 16  # are read twice at the start, to see that their labels are repeatable
-LABEL_KEYS = ("label", "labels", "target")  # of a sample that is a dict
+REPEATED_SAMPLES = 16  # samples that are read twice at the start, to check that their labels are repeatable
+LABEL_KEYS = ("label", "labels", "target")  # keys under which a dict sample may hold its label
 
 
 class Pairs(Protocol):
@@ -39,7 +39,7 @@ def open_pairs(data: Any, *, seed: int, split: int, options: LoaderOptions = IN_
     """Return the split of what `fit` was given for hand-written blocks.
 
     Raises:
-        UserError: it is not a map-style data set of (input, label) samples.
+        UserError: `data` is not a map-style data set of (input, label) samples.
     """
     if isinstance(data, Split):
         return data
@@ -71,7 +71,7 @@ def _begins_with_pair(reader: PairReader) -> bool:
 
 
 def as_pair(sample: Any) -> Any:
-    """Return (input, label) of a dict of these two, with lists of numbers as tensors; other samples as they are."""
+    """Convert a dict of an input and a label to a pair, with lists of numbers as tensors; leave other samples alone."""
     if not isinstance(sample, Mapping):
         return sample
     label = next((key for key in LABEL_KEYS if key in sample), None)
@@ -90,7 +90,7 @@ class PairReader:
     """Reads (input, label) pairs under a seed per sample; once for both halves of a micro-batch.
 
     Attributes:
-        startup: makes all reads but those of a feed.
+        startup: the process that makes all reads outside a feed.
     """
 
     def __init__(self, pairs: Pairs, seed: int, split: int, options: LoaderOptions = IN_PROCESS) -> None:

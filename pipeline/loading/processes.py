@@ -5,10 +5,10 @@
     loader process                  └─► read the samples ─┘
 
 torch's DataLoader cannot replace a process or withdraw a request, and its processes share a queue and locks, which a
-killed one leaves unusable. Here each process has its own pipe. Tensors travel through torch's shared memory.
+killed process leaves unusable. Here each process has its own pipe. Tensors travel through torch's shared memory.
 
 The processes are forks, unless a user's DataLoader has a `multiprocessing_context`. A fork may inherit a lock that
-another thread held at that moment. If its first read waits for such a lock (`stalls.py`), it is forked once more.
+another thread held at that moment. If a fork's first read waits for such a lock (`stalls.py`), it is forked once more.
 """
 
 from __future__ import annotations
@@ -48,11 +48,11 @@ from pipeline.torch_internals import ExceptionWrapper, loader_worker
 logger = get_logger(__name__)
 job_logger = get_logger(__name__, rank_zero_only=True)
 
-MAX_REPLACEMENTS = 3  # of each process
-REPLACEMENT_WINDOW_S = 3600.0  # within this time
-POLL_S = 0.25  # between two checks that the other end of a pipe lives
-LONG_WAIT_S = 30.0  # for a micro-batch, after which a warning shows where its process is
-EXIT_S = 2.0  # for the processes to finish their reads and exit
+MAX_REPLACEMENTS = 3  # most replacements of one process within the window below
+REPLACEMENT_WINDOW_S = 3600.0
+POLL_S = 0.25  # time between two checks that the other end of a pipe is alive
+LONG_WAIT_S = 30.0  # after waiting this long for a micro-batch, a warning shows its process's stack
+EXIT_S = 2.0  # time for the processes to finish their reads and exit
 SAMPLES_ON_GPU = (
     "the samples are on a GPU, which loader processes cannot use; give --workers 0, or keep them on the CPU"
 )
@@ -113,8 +113,8 @@ class Read:
     """A request for one micro-batch, to the process with the number `process`.
 
     Attributes:
-        keys: those of its samples, or whatever else the `Reader` takes.
-        seconds: for how long it has occupied that process, once it is done.
+        keys: the keys of the micro-batch's samples, or whatever else the `Reader` takes.
+        seconds: how long the read has occupied that process, once it is done.
     """
 
     keys: Any
@@ -140,7 +140,7 @@ class LoaderProcesses:
     Args:
         received: converts what a process has sent, on another thread.
         timeout_s: the longest wait for a result; 0 for no limit.
-        seed: that of process 0; each further one adds 1.
+        seed: process i gets seed + i.
 
     Raises:
         UserError: the data cannot be pickled for `options.context`.
@@ -160,7 +160,7 @@ class LoaderProcesses:
         self._count = count
         self._received = received
         self._timeout_s = timeout_s
-        self._reads: list[Read] = []  # whose results have not been taken
+        self._reads: list[Read] = []  # reads whose results have not been taken
         self._replaced_at: list[list[float]] = [[] for _ in range(count)]
         self._processes: list[_Process] = []
         self.close = weakref.finalize(self, _end_all, self._processes, self._reads, os.getpid())
@@ -183,12 +183,12 @@ class LoaderProcesses:
         self._reads.remove(read)
 
     def result(self, read: Read, *, is_long: bool = False) -> Any:
-        """Wait for a micro-batch, and raise what reading it has raised. The timeout spares a read that `is_long`.
+        """Wait for a micro-batch, and raise what reading it has raised. No timeout applies if the read `is_long`.
 
         Raises:
-            SampleReadError: its process has sent nothing in time, or keeps dying.
+            SampleReadError: the read's process has sent nothing in time, or keeps dying.
         """
-        waited_s = 0.0  # counted in slices, so that a suspension of the job is no timeout
+        waited_s = 0.0  # counted in slices, so that a suspension of the job does not cause a timeout
         while not wait([read.future], POLL_S).done:
             if not is_long:
                 waited_s += POLL_S
@@ -230,7 +230,7 @@ class LoaderProcesses:
         )
         stuck.ask_to_exit()
         stuck.end(monotonic())
-        self._start_successor(stuck.role._replace(follows_deadlock=True))  # with the same seed: nothing was sent
+        self._start_successor(stuck.role._replace(follows_deadlock=True))  # keep the seed: nothing was sent
 
     def _replace_dead(self, dead: _Process) -> None:
         number = dead.role.number
@@ -245,7 +245,8 @@ class LoaderProcesses:
             )
         logger.warning(f"warning: {death}; a new one reads its batches again")
         self._replaced_at[number].append(now)
-        self._start_successor(dead.role._replace(seed=draw(dead.role.seed)))  # or it would draw the same numbers again
+        # Use a new seed, or the successor would draw the same random numbers again.
+        self._start_successor(dead.role._replace(seed=draw(dead.role.seed)))
 
     def _start_successor(self, role: _Role) -> None:
         """Start a process in place of one that has ended, and repeat the requests that are unanswered."""
@@ -306,13 +307,13 @@ class _Process:
         return self._is_fork and waits_for_lock(self._pid)
 
     def has_inherited_lock(self) -> bool:
-        """Return whether it is a fork whose first request is old, and can never be answered."""
+        """Return whether the process is a fork whose first request is overdue, and can never be answered."""
         if not self._is_fork or self._has_answered or self._first_asked_at is None:
             return False
         return monotonic() - self._first_asked_at >= LONG_WAIT_S and is_deadlocked(self._pid)
 
     def describe_stack(self) -> str:
-        """Name its innermost frame, and list all frames in further lines."""
+        """Name the process's innermost frame, and list all frames in further lines."""
         frames = read_stack(self._pid, self._stack_pipe, outermost=_serve.__name__)
         if not frames:
             return f"process {self.role.number} does not show where it is"
@@ -330,7 +331,7 @@ class _Process:
         """Wait for the process to exit, and kill it at the deadline."""
         self._process.join(max(0.0, deadline - monotonic()))
         self._process.kill()
-        self._process.join(POLL_S)  # not for ever: it may be blocked on a dead file system
+        self._process.join(POLL_S)  # bounded: the process may be blocked on a dead file system
         self._stack_pipe.close()
         with suppress(RuntimeError):  # a garbage collection may call this on the thread itself
             self._thread.join(POLL_S)
@@ -346,7 +347,7 @@ class _Process:
         return f"has exited with status {status}"
 
     def _exchange(self) -> None:
-        torch.get_num_threads()  # or the first operation would apply the default
+        torch.get_num_threads()  # without this call, the first operation would apply the default thread count
         torch.set_num_threads(1)  # as in torch's DataLoader: a copy must not take all cores
         self._is_set_up.set()
         with self._pipe:
@@ -391,13 +392,13 @@ def _end_all(processes: Sequence[_Process], reads: Sequence[Read], owner: int) -
 def _serve(
     role: _Role, pipe: Connection, stack_pipe: Connection, inherited_pipe: Connection | None, parent: int | None
 ) -> None:
-    """Answer requests until the training process ends; `parent` is its id, unless a fork server stands between."""
+    """Answer requests until the training process ends; `parent` is its id, or None if a fork server is in between."""
     offer_stack(stack_pipe)
     if inherited_pipe is not None:
         inherited_pipe.close()
     parent = parent or os.getppid()
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the training process reports Ctrl-C, and ends this one
-    signal.signal(signal.SIGTERM, signal.SIG_DFL)  # not a handler of the script's
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the training process reports Ctrl-C, and ends this process
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)  # discard any handler of the script's
     sys.excepthook = _print_unless_disconnected
     dataset = role.reader if role.options.dataset is None else role.options.dataset
     become_worker(role.number, role.processes, role.seed, dataset)
@@ -409,7 +410,7 @@ def _serve(
             init_error = ExceptionWrapper(where="in worker_init_fn")  # type: ignore[no-untyped-call]
 
     with suppress(OSError, EOFError):  # the training process is gone
-        while os.getppid() == parent:  # later forks hold its end of the pipe open
+        while os.getppid() == parent:  # EOF is not enough: later forks hold the parent's end of the pipe open
             if not pipe.poll(4 * POLL_S):
                 continue
             keys = pipe.recv()
@@ -424,7 +425,7 @@ def _serve(
 
 
 def _print_unless_disconnected(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-    """Keep the thread that hands over shared memory quiet if the training process ends in the middle of that."""
+    """Silence the thread that hands over shared memory if the training process ends during a handover."""
     if not isinstance(error, ConnectionError | EOFError):
         sys.__excepthook__(kind, error, trace)
 

@@ -1,8 +1,8 @@
 """Let callbacks read the weights of a split model, as they do to log a norm or to keep a moving average.
 
 The first read in an event fetches the other stages' weights, and they are released again when the event ends. A read of
-this stage's own weights counts too: all ranks then fetch at the same line, before any has changed a weight after it.
-Writes need nothing, since the rank that owns a weight runs the same callback.
+this stage's own weights counts too: all ranks then fetch at the same line, before a later line changes any weight.
+Writes need no handling, since the rank that owns a weight runs the same callback.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from pipeline.models.replay.units import named_state
 from pipeline.models.tensor_access import GRAD_FLAGS, METADATA, function_name, tensors_in, writes_in_place
 from pipeline.torch_internals import without_mode
 
-# A tensor that is made like a released one would have no memory either.
+# A tensor that is made like a released tensor would have no memory either.
 _MAKERS = frozenset(name for name in METADATA if name.startswith("new_") or name.endswith("_like"))
 _ON_THE_GRAPH = frozenset({"grad", "grad_fn", "retains_grad", "register_hook", "register_post_accumulate_grad_hook"})
 _WITHOUT_VALUES = (METADATA - _MAKERS) | GRAD_FLAGS | _ON_THE_GRAPH
@@ -30,7 +30,7 @@ _LIBRARIES = ("torch.", "transformers.", "peft.", "accelerate.", "pipeline.")
 
 
 class WeightsOnDemand(TorchFunctionMode):
-    """The mode of one event of the callbacks.
+    """The torch function mode that fetches the weights when they are first read in one callback event.
 
     Args:
         make_whole: gives the model all its values until the stack closes, if it can.
@@ -71,7 +71,7 @@ class WeightsOnDemand(TorchFunctionMode):
         kwargs = kwargs or {}
         name = function_name(function)
         if name == "device" and isinstance(args[0], Released) and args[0]._stage_device is not None:
-            return args[0]._stage_device  # what is moved to the meta device loses its values
+            return args[0]._stage_device  # a tensor that is moved to the meta device loses its values
         if name == "is_meta":
             caller = sys._getframe(1)
             if caller.f_code.co_name == "_load_from_state_dict" and isinstance(args[0], Released):

@@ -25,7 +25,7 @@ class Checksums:
         report_progress()
         if not _is_unwritten(tensor):
             return fast_checksum(tensor)
-        # The address alone would not do: another file may be mapped where an earlier one was.
+        # The address alone is not enough: another file may be mapped where an earlier one was.
         storage = StorageWeakRef(tensor.untyped_storage())  # type: ignore[no-untyped-call]
         memory = (storage, tensor.data_ptr(), tensor.dtype, tensor.shape)
         known_memory, value = self._of_mapped.get(name, (None, 0))
@@ -36,7 +36,7 @@ class Checksums:
 
 
 def _is_unwritten(tensor: Tensor) -> bool:
-    """Whether a tensor is as its file has it: one that heturun has mapped, or that safetensors has."""
+    """Whether a tensor that heturun or safetensors has mapped still equals its file."""
     if is_mapped(tensor):
         return equals_its_file(tensor)
     return is_plain_on_host(tensor) and tensor.is_contiguous() and tensor.numel() > 0 and not private_bytes(tensor)

@@ -34,9 +34,9 @@ from pipeline.models.tensor_subclasses import flattened, is_wrapper, map_inner
 from pipeline.stepped.job import SteppedJob
 from pipeline.train.saving.gather import gather_weights
 
-IN_MEMORY_BYTES = 256 << 20  # as much may be fetched without a disk, which is enough for most adapters
+IN_MEMORY_BYTES = 256 << 20  # most that may be fetched without a disk; enough for most adapters
 
-Store = Callable[[Tensor], Tensor]  # returns a value where it is to be kept
+Store = Callable[[Tensor], Tensor]  # returns a value in the place where it is kept: a mapped file or host memory
 
 
 class _Offer(NamedTuple):
@@ -44,7 +44,7 @@ class _Offer(NamedTuple):
 
     checksum: int
     size: int  # in bytes
-    origin: str | None  # as JSON, if it was read from --init
+    origin: str | None  # the `Origin` as JSON, if the tensor was read from --init
 
 
 class ForeignWeights:
@@ -58,7 +58,7 @@ class ForeignWeights:
         self._model = loop.model
         self._checksums = checksums
         self._hidden: list[tuple[Tensor, Tensor]] = []  # a released tensor, and its value
-        self._freed_scales: list[tuple[Attached, Tensor]] = []  # likewise, until they are first shown
+        self._freed_scales: list[tuple[Attached, Tensor]] = []  # a scale and its value, until first shown
         self._shown: list[tuple[Tensor, str]] = []  # a tensor that has its value, and the location to release it with
 
     # --- on this rank alone
@@ -68,11 +68,11 @@ class ForeignWeights:
         kept = {id(tensor): tensor for tensor in tensors if with_trained or not tensor.requires_grad}
         for attached in attached_tensors(self._model):
             if id(attached.parameter) in kept and not attached.tensor.is_meta:
-                with suppress(OSError):  # if it lasts, `fetch` reports it
+                with suppress(OSError):  # if the error persists, `fetch` reports it
                     self._freed_scales.append((attached, _in_file(attached.tensor)))
         for tensor in kept.values():
             if not tensor.is_meta:
-                with suppress(OSError):  # the next one may lie in a file already
+                with suppress(OSError):  # the next tensor may be in a file already
                     self._hidden.append((tensor, _in_file(tensor)))
 
     @torch.inference_mode(False)
@@ -90,7 +90,7 @@ class ForeignWeights:
 
     @torch.inference_mode(False)
     def hide(self) -> None:
-        """Release those tensors again, and keep their values where they are."""
+        """Release the shown tensors again, and keep their values where they are."""
         for tensor, _ in self._shown:
             value = map_inner(tensor, Tensor.detach) if is_wrapper(tensor) else tensor.data
             self._hidden.append((tensor, value))
@@ -98,7 +98,7 @@ class ForeignWeights:
 
     @torch.inference_mode(False)
     def hide_in_files(self, *, with_trained: bool) -> None:
-        """Release them for training, which needs the memory of any value that has been changed or moved to the GPU."""
+        """Release the shown tensors for training, which needs the memory of any value changed or moved to the GPU."""
         self.keep((tensor for tensor, _ in self._shown), with_trained=with_trained)
         self._release_shown()
 
@@ -111,7 +111,7 @@ class ForeignWeights:
 
     @torch.inference_mode(False)
     def fetch(self, *, receives: bool = True) -> str | None:
-        """Bring the hidden values up to date, and return why this rank cannot. All stages of the pipeline call it.
+        """Update the hidden values, or return why this rank cannot. All stages of the pipeline call this method.
 
         Args:
             receives: whether this stage wants the others' values, or only gives its own.
@@ -139,10 +139,10 @@ class ForeignWeights:
             except Exception as error:
                 problem = self._describe(error)
 
-        barrier(group, world.timeout_s)  # unlike a transfer, it waits for a stage that is still reading
+        barrier(group, world.timeout_s)  # unlike a transfer, a barrier waits for a stage that is still reading
         for name, tensor in gather_weights(owned, world, wants=wanted.__contains__):
             if problem is not None:
-                continue  # the owners go on sending
+                continue  # the owners continue to send
             try:
                 values[name] = store(tensor)
             except Exception as error:
@@ -153,7 +153,7 @@ class ForeignWeights:
 
     def _owned(self) -> Weights:
         owned = self._loop.local_weights()
-        counters = self._loop.cut_plan.counters  # they are in no state dict, but are released too
+        counters = self._loop.cut_plan.counters  # counters are in no state dict, but are released too
         for name, tensor in held_tensors(self._model):
             if name in counters and not tensor.is_meta:
                 owned[name] = tensor
@@ -170,7 +170,7 @@ class ForeignWeights:
         return offers
 
     def _exchange_offers(self) -> tuple[Weights, dict[str, _Offer]]:
-        """Return this stage's tensors and the others' offers; raises `UserError` on all if one can make none."""
+        """Return this stage's tensors and the others' offers. If any stage fails to offer, all raise `UserError`."""
         world = self._loop.world
         owned: Weights = {}
         local_offers: dict[str, _Offer] | UserError
@@ -222,7 +222,7 @@ class ForeignWeights:
         return values
 
     def _put(self, values: Weights) -> str | None:
-        """Make these the hidden values of their tensors; return the problem if any tensor still has none."""
+        """Make `values` the hidden values of their tensors; return the problem if any tensor still has no value."""
         model = self._model
         local_ids = {id(tensor) for _, tensor in held_tensors(model) if not tensor.is_meta}
         locations = {id(tensor): tensor._location for _, tensor in held_tensors(model) if isinstance(tensor, Released)}
@@ -230,7 +230,7 @@ class ForeignWeights:
         problem = None
         try:
             put_weights(model, values)
-        except Exception as error:  # as in `fetch`; what it has put must be released again
+        except Exception as error:  # as in `fetch`; tensors that already have values must be released again
             problem = self._describe(error)
         shown = {}
         for name, tensor in held_tensors(model):  # `put_weights` may have filled a buffer that was None
@@ -285,7 +285,7 @@ def _find_room(sizes: list[int], *, workers: int) -> Store:
     file_bytes = sum(size for size in sizes if size >= SMALLEST_BYTES)
     try:
         if file_bytes:
-            host_store().check_space(2 * file_bytes)  # the script must still be able to save them on the same disk
+            host_store().check_space(2 * file_bytes)  # leave space for the script to save the weights on this disk
     except OSError as error:
         if file_bytes > IN_MEMORY_BYTES:
             raise
@@ -293,7 +293,7 @@ def _find_room(sizes: list[int], *, workers: int) -> Store:
         store = Tensor.cpu
         file_bytes = 0
     private_bytes = sum(sizes) - file_bytes
-    in_transit_bytes = 2 * max(sizes, default=0)  # one that has been written, and the next
+    in_transit_bytes = 2 * max(sizes, default=0)  # the tensor that has been written, and the next one
     needed_bytes = workers * (private_bytes + in_transit_bytes)
     available_bytes = available_memory()
     if needed_bytes > available_bytes:

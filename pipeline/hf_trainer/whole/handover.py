@@ -19,7 +19,7 @@ from pipeline.hf_trainer.whole.rescue import Rescue
 
 logger = get_logger(__name__)
 
-_saving_patches = ExitStack()  # of the libraries' classes, so a process has one set, from its latest Trainer
+_saving_patches = ExitStack()  # patches on the libraries' classes; a process has one set, from its latest Trainer
 
 
 class Handover:
@@ -37,7 +37,7 @@ class Handover:
 
     @contextmanager
     def taking_model_to_train(self) -> Iterator[None]:
-        """Run a training, which calls `end_training`."""
+        """Take the model for the training in the body, which must call `end_training`."""
         if self._is_whole and self._trainer.model_init is None:
             job = self._jobs.running
             if job.fits_the_stages():
@@ -54,7 +54,7 @@ class Handover:
             self._jobs.running.state.loss_weights.attach()
 
     def end_training(self, *, is_saved: bool) -> None:
-        """Give the trained model back, and see to it that a refusal will not lose its weights."""
+        """Give the trained model back, and ensure that a refusal does not lose its weights."""
         job = self._jobs.running
         self._has_model = False
         job.note_training()
@@ -85,7 +85,7 @@ class Handover:
 
     @contextmanager
     def taking_model(self) -> Iterator[None]:
-        """Run a body that makes no update on the split model."""
+        """Run the body, which must make no update, on the split model."""
         if self._has_model:
             yield
             return

@@ -20,11 +20,11 @@ from pipeline.export.adapter_files import is_peft_model
 from pipeline.hf_trainer.job import TrainerJob
 from pipeline.unchanged.trainer_program import is_trainer_program
 
-DIRECTORY = "_rescued"  # in `output_dir`; Trainer uploads nothing whose name starts with an underscore
+DIRECTORY = "_rescued"  # subdirectory of `output_dir`; Trainer uploads no name that starts with an underscore
 
 
 class Rescue:
-    """The weights of one training. It keeps neither the model nor the job alive, whose memory the next may need."""
+    """Saves one training's weights. Keeps neither the model nor the job alive: the next job may need their memory."""
 
     def __init__(self, job: TrainerJob, output_dir: str) -> None:
         self._model = weakref.ref(job.model)
@@ -36,7 +36,7 @@ class Rescue:
         self._note: str | None = None
 
     def arm(self) -> None:
-        """Make a `UserError` that the script does not catch call `save`, in place of an earlier training's."""
+        """Make a `UserError` that the script does not catch call `save`, in place of an earlier training's `save`."""
         if self._has_launcher or is_trainer_program():
             before_refusal(self.save)
         elif sys.excepthook is sys.__excepthook__ or isinstance(sys.excepthook, _ExceptHook):
@@ -51,7 +51,7 @@ class Rescue:
         if any(parameter.is_meta for parameter in model.parameters()):
             splitter = TrainerJob.running()
         if splitter is not None and splitter.is_mid_training:
-            return None  # the next training has changed them, and other ranks may be in a step
+            return None  # the next training has changed the weights, and other ranks may be in a step
         try:
             if splitter is not None:
                 splitter.export(self._path, processing_class=False)
@@ -64,7 +64,7 @@ class Rescue:
 
 
 def _with_the_training(model: Any) -> Any:
-    """Return the model, or the base of a peft model whose adapters have been merged into that and removed."""
+    """Return the model; or, for a peft model whose adapters have been merged and removed, its base model."""
     if not is_peft_model(model) or model.active_peft_config.is_prompt_learning:
         return model
     from peft.tuners.tuners_utils import BaseTunerLayer

@@ -18,7 +18,7 @@ _CARD = "README.md"
 
 @contextmanager
 def locked(directory: Path) -> Iterator[None]:
-    """Let a host's ranks write to a directory in turn. The lock ends with its holder, also after a kill."""
+    """Let a host's ranks write to a directory in turn. The lock is released when its holder ends, even by a kill."""
     with ExitStack() as stack:
         with suppress(OSError):  # the write reports a bad path, and is safe on a file system without locks
             directory.mkdir(parents=True, exist_ok=True)
@@ -52,7 +52,7 @@ def _move_files(source: Path, target: Path) -> None:
 
 
 class SaveMark(NamedTuple):
-    """What tells another rank whether it sees the directory that one rank has saved to."""
+    """Identifies one rank's save, so that another rank can check whether it sees the same directory."""
 
     directory_id: str
     newest_file: str
@@ -68,7 +68,7 @@ def mark_of(directory: Path, host: str) -> SaveMark | None:
 
 
 def sees_save(directory: Path, host: str, mark: SaveMark) -> bool:
-    """Whether this host has the files of that save. A newer file proves nothing: it may be this host's own."""
+    """Whether this host has the marked save's files. A newer file proves nothing: it may be this host's own."""
     with suppress(OSError):
         if _directory_id(directory, host) == mark.directory_id:
             return True
@@ -82,7 +82,7 @@ def _directory_id(directory: Path, host: str) -> str:
 
 
 def has_weights_since(directory: Path, since: float) -> bool:
-    """Whether a file of weights was written there after this time."""
+    """Whether a file of weights was written to `directory` at or after the time `since`."""
     with suppress(OSError):
         return any(_SHARD.fullmatch(path.name) and path.stat().st_mtime >= since for path in directory.iterdir())
     return False

@@ -1,10 +1,10 @@
 """Saving and uploading a whole model, on all ranks or on any of them.
 
 transformers writes on rank 0 only, and another rank would then load files that are not there. Nor can that rank simply
-wait: the main rank may save elsewhere, or not at all. So the main rank says what it saves:
+wait: the main rank may save elsewhere, or not at all. So the main rank announces what it saves:
 
     main rank      "begun" ── write ── "done"
-    other ranks    wait briefly for "begun", then for "done"; write as well if either is missing, or the files are
+    other ranks    wait briefly for "begun", then for "done"; write as well if either, or the files, are missing
 
 No write is a collective, so a barrier or an exit may follow it. Files get their names only when they are complete.
 """
@@ -47,9 +47,10 @@ from pipeline.unchanged.trainer_program import is_trainer_program
 
 logger = get_logger(__name__)
 
-SAVE_PATIENCE_S = 2.0  # for the main rank to begin the same save
+SAVE_PATIENCE_S = 2.0  # how long to wait for the main rank to begin the same save
 UPLOAD_PATIENCE_S = 30.0  # longer, since two uploads to one repository may conflict
-WRITE_TIMEOUT_S = 6 * 3600.0  # for it to finish either; an elastic job, which may have lost it, waits for --timeout
+# How long to wait for the main rank to finish a save or an upload. An elastic job may have lost it, so uses --timeout.
+WRITE_TIMEOUT_S = 6 * 3600.0
 
 
 class Saving:
@@ -64,13 +65,13 @@ class Saving:
         self._world = world
         self._settings = settings
         self._calls = MainRankCalls(Board.of_job(world))
-        self._whole_since = 0.0  # the time of the first period
+        self._whole_since = 0.0  # time at which the first period began
         self._write_timeout_s = world.timeout_s if settings.elastic else WRITE_TIMEOUT_S
         self.is_writing = False
         self.has_saved = False
 
     def begin_period(self, job_token: str, *, is_main: bool) -> None:
-        """Forget the earlier saves, which may have had other weights. All ranks call it after a call of the Trainer."""
+        """Forget earlier saves, which may have had other weights. All ranks call this after each Trainer call."""
         self._calls.begin_period(job_token, is_main=is_main)
         if not self._whole_since:
             self._whole_since = time.time()
@@ -79,7 +80,7 @@ class Saving:
 
     @contextmanager
     def for_all_models(self) -> Iterator[None]:
-        """Take over the libraries' methods in the body, for merged, copied and reloaded models too."""
+        """Replace the libraries' saving methods in the body, which covers merged, copied and reloaded models too."""
         replacements: list[tuple[type, str, Callable[..., Any]]] = [
             (transformers.PreTrainedModel, "save_pretrained", self.save_pretrained),
             (PushToHubMixin, "push_to_hub", self._push_to_hub),
@@ -105,8 +106,8 @@ class Saving:
             with ExitStack() as stack:
                 stack.enter_context(_separate_storages(model))
                 target = path
-                # An export removes the weights that it finds, such as the merged model beside this adapter.
-                # An unchanged program keeps older ones too, as under the stock class.
+                # An export removes the weights that it finds, such as the merged model next to this adapter.
+                # An unchanged program keeps weights from before the job too, as under the stock class.
                 kept_since = 0.0 if is_trainer_program() else self._whole_since
                 if path == directory and has_weights_since(directory, kept_since):
                     target = Path(stack.enter_context(staging_for(directory)))
@@ -131,7 +132,7 @@ class Saving:
         """Stand in for `stock`, which is a model's `save_pretrained`."""
         options = named_arguments(stock, args, kwargs)
         directory = Path(options.pop("save_directory"))
-        if self.is_writing or directory.is_file():  # the libraries have their own answers to a file
+        if self.is_writing or directory.is_file():  # the libraries handle a path to a file themselves
             with saving_on_this_rank(model), _separate_storages(model):
                 stock(*args, **kwargs)
             return
@@ -144,7 +145,7 @@ class Saving:
             if not may_write:
                 return
             with saving_on_this_rank(model), _separate_storages(model):
-                if options.get("push_to_hub"):  # in place, so that the files stay if the upload fails
+                if options.get("push_to_hub"):  # write in place, so that the files stay if the upload fails
                     stock(str(directory), **options)
                 else:
                     with staging_for(directory) as staging:
@@ -153,7 +154,7 @@ class Saving:
         self._save(directory, f"{type(model).__name__} {plain_options}", write, on_every_host=True)
 
     def _push_to_hub(self, owner: Any, stock: Callable[..., Any], /, repo_id: str, *args: Any, **kwargs: Any) -> Any:
-        """Upload once for all ranks that call it, and return the commit on each."""
+        """Upload once for all ranks that call this method, and return the commit on each rank."""
         call = self._calls.next_call(f"upload {type(owner).__name__} {repo_id} {kwargs.get('revision')}")
         fields = None
         if not self._calls.is_main and self._calls.main_begins(call, UPLOAD_PATIENCE_S):
@@ -174,7 +175,7 @@ class Saving:
     # --- who writes
 
     def _save(self, directory: Path, what: str, write: Callable[[], None], *, on_every_host: bool) -> None:
-        if self.is_writing:  # into the private directory of an upload
+        if self.is_writing:  # the save goes into the private directory of an upload
             write()
             return
         call = self._calls.next_call(f"{what} {os.path.normpath(directory)}")
@@ -200,7 +201,7 @@ class Saving:
     ) -> None:
         if not self._calls.main_begins(call, SAVE_PATIENCE_S):
             with locked(directory):
-                if not self._calls.main_begins(call, 0.0):  # if the main rank comes now, its files replace these
+                if not self._calls.main_begins(call, 0.0):  # if the main rank begins now, its files replace this rank's
                     write()
                     return
         mark = self._wait_for_main(call)
@@ -211,7 +212,7 @@ class Saving:
     def _wait_for_main(self, call: NumberedCall) -> Any:
         """Return the `SaveMark` of the main rank's save once it is done; None if it has failed.
 
-        A save that is done already may be an earlier one, which that rank made alone. It then begins another soon.
+        A finished save may be an earlier one, which the main rank made alone. That rank then soon begins another.
         """
         while self._calls.result_of_main(call, 0.0):
             if not self._calls.main_begins(call.following, SAVE_PATIENCE_S):
@@ -238,13 +239,13 @@ def _as_method(replacement: Callable[..., Any], stock: Any) -> Callable[..., Any
 def _separate_storages(model: nn.Module) -> Iterator[None]:
     """Give each parameter in a stage's flat buffer a storage of its own in the body, in host memory.
 
-    The libraries would copy them all on their device, and count the whole buffer towards the size of a shard.
+    The libraries would copy all those parameters on their device, and count the whole buffer towards a shard's size.
     """
     with ExitStack() as undo:
         for parameter in model.parameters():
             if type(parameter) is not nn.Parameter or parameter.is_meta or parameter.layout is not torch.strided:
                 continue
-            may_be_trained = parameter.dtype.itemsize > 1  # the script may have frozen it since
+            may_be_trained = parameter.dtype.itemsize > 1  # the script may have frozen the parameter since training
             if may_be_trained and parameter.untyped_storage().nbytes() > parameter.nbytes:
                 undo.callback(setattr, parameter, "data", parameter.data)
                 parameter.data = from_dlpack(parameter.data.cpu())  # on a CPU, this is the same memory

@@ -41,10 +41,10 @@ class _Start(NamedTuple):
 
 
 class ScriptChanges(NamedTuple):
-    """What the script has done to a whole model. A value is None if the ranks differ in it.
+    """What the script has done to a whole model. A value is None if it differs between the ranks.
 
     Attributes:
-        is_as_cut: whether the model has the parameters that the stages were built on, which a merged one has not.
+        is_as_cut: whether the model has the parameters that the stages were built on; false for a merged model.
         parameters: for each pipeline, a digest of which parameters have new values, and which adapters are active.
         values: for each pipeline, a digest of all new values.
     """
@@ -71,10 +71,10 @@ class ModelState:
         self._foreign = ForeignWeights(loop, self._checksums)
         self.stays_split = loop.settings.stay_split
         self.job_token = ""
-        self._structure: list[Any] = []  # both as they were when the model last became whole
-        self._baseline: dict[str, int] = {}
+        self._structure: list[Any] = []  # the parameters' structure when the model last became whole
+        self._baseline: dict[str, int] = {}  # the checksums at that time
         self._vote: CallVote
-        self._barriers = 0  # that the script has reached with a whole model
+        self._barriers = 0  # number of barriers that the script has reached with a whole model
         self._on_demand: WeightsOnDemand | None = None  # while callbacks run
         self._has_lent = False
 
@@ -102,7 +102,7 @@ class ModelState:
     # --- from split to whole
 
     def fetch(self) -> str | None:
-        """Get the other stages' weights on all ranks, or return why one cannot. All call it, in a call of the job."""
+        """Get the other stages' weights on all ranks, or return why a rank cannot. Collective, in a call of the job."""
         try:
             problem = self._foreign.fetch()
         except Exception as error:
@@ -119,7 +119,7 @@ class ModelState:
             self._baseline = self._present_checksums()
 
     def undo_split(self) -> None:
-        """Make the model whole with the values that this rank has; right only if the stages have changed none."""
+        """Make the model whole with the values that this rank has; correct only if the stages have changed no value."""
         self._show()
         self._loop.script_has_model = True
 
@@ -130,9 +130,9 @@ class ModelState:
                 self._move_outer_tensors()
             offload_layers(self._model)
 
-    @torch.inference_mode(False)  # they stay there after the script's call
+    @torch.inference_mode(False)  # the tensors stay on the GPU after the script's call
     def _move_outer_tensors(self) -> None:
-        """Move to the GPU the tensors that are read outside a layer, and the one that decides `model.device`."""
+        """Move to the GPU the tensors that are read outside a layer, and the parameter that decides `model.device`."""
         state = dict(named_state(self._model))
         tensors: list[torch.Tensor] = list(islice(self._model.parameters(), 1))
         for block in self._loop.cut_plan.contents:
@@ -147,7 +147,7 @@ class ModelState:
         """Make a split model whole in the body, on a stage whose call the others have answered with `serve_lone_call`.
 
         Raises:
-            UserError: `refusal`, if that cannot be done.
+            UserError: `refusal`, if the model cannot be made whole.
         """
         if self.stays_split:
             raise refusal
@@ -159,7 +159,7 @@ class ModelState:
 
     @contextmanager
     def weights_on_demand(self) -> Iterator[None]:
-        """Let the callbacks in the body read the weights of a split model; needs no other rank unless they do."""
+        """Let the callbacks in the body read a split model's weights; needs no other rank unless they read them."""
         if self.is_whole or self.stays_split or self._world.num_stages == 1 or self._on_demand is not None:
             yield
             return
@@ -171,7 +171,7 @@ class ModelState:
             self._on_demand = None
 
     def split_in_callback(self) -> AbstractContextManager[None]:
-        """Return the context of a call that a callback may make of the job, after it has read the weights."""
+        """Return the context for a callback's call of the job, in which weights that it has read are released."""
         return nullcontext() if self._on_demand is None else self._on_demand.suspended()
 
     def _lend(self, until_split: ExitStack) -> None:
@@ -192,7 +192,7 @@ class ModelState:
             yield
         finally:
             stop_offloading(self._model)
-            self._foreign.hide_in_files(with_trained=True)  # for the next call, if no update comes first
+            self._foreign.hide_in_files(with_trained=True)  # the next call reuses them if no update comes first
 
     # --- from whole to split
 
@@ -211,7 +211,7 @@ class ModelState:
         return _structure_of(self._model) == self._structure
 
     def compare_changes(self) -> ScriptChanges:
-        """Return what the ranks' scripts have done to the whole model. All call it, in a call of the job."""
+        """Return what the ranks' scripts have done to the whole model. Collective, inside a call of the job."""
         is_as_cut = self.is_as_cut
         changes = self._changes() if is_as_cut else {}
         parameter_names = flattened(dict(self._model.named_parameters())).keys()
@@ -229,7 +229,7 @@ class ModelState:
         return self._vote.all_call(f"{call} {_digest(self._changes())}")
 
     def stop_being_awaited(self) -> None:
-        """Tell any stage in `all_stages_call` that this one goes on to something else, which all of them will do."""
+        """Tell any stage waiting in `all_stages_call` that this stage continues with something that all stages do."""
         if self.is_whole and not self._loop.is_closed:
             self._vote.end_period()
 
@@ -238,12 +238,12 @@ class ModelState:
         if not self.is_whole or self._world.size == 1:
             return
         self.stop_being_awaited()
-        if not self._loop.peers.is_elastic:  # which may have lost a rank
+        if not self._loop.peers.is_elastic:  # an elastic job may have lost a rank
             self._barriers += 1
             meet_at(f"whole model/{self.job_token}/{self._barriers}")
 
     def _present_checksums(self) -> dict[str, int]:
-        if self._world.num_stages == 1:  # there is no other stage to compare them with
+        if self._world.num_stages == 1:  # there is no other stage to compare checksums with
             return {}
         return self._checksums.of(flattened(dict(named_state(self._model))))
 
