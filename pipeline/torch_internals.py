@@ -93,7 +93,7 @@ def private(owner: object, name: str) -> Any:
 
 
 class _Gone(type):
-    """The type of a stand-in for such a name. It may be imported and subclassed; any other use raises that error."""
+    """Metaclass of a stand-in for a missing name. Importing and subclassing work; any other use raises `UserError`."""
 
     def _fail(cls, *arguments: Any, **keywords: Any) -> NoReturn:
         gone = next(base for base in reversed(cls.__mro__) if isinstance(base, _Gone))
@@ -102,13 +102,13 @@ class _Gone(type):
     __call__ = __instancecheck__ = __subclasscheck__ = _fail
 
     def __getattr__(cls, name: str) -> Any:
-        if name.startswith("__"):  # `typing` and `inspect` probe for these
+        if name.startswith("__"):  # `typing` and `inspect` probe for dunder names
             raise AttributeError(name)
         cls._fail()
 
 
 def _alias(module: str, name: str) -> Any:
-    """Return a member of a module, or a stand-in for it."""
+    """Return a member of a module, or a stand-in if this release lacks the member."""
     try:
         return attrgetter(name)(import_module(module))
     except (ImportError, AttributeError):
@@ -179,14 +179,14 @@ is_alias_of: Callable[[Tensor, Tensor], bool] = _alias("torch._C", "_is_alias_of
 swap_tensor_impl: Callable[[Tensor, Tensor], None] = _alias("torch._C", "_swap_tensor_impl")
 # Returns the device, dtype, `non_blocking` and memory format that the arguments of `to` ask for.
 parse_to: Callable[..., tuple[Any, Any, bool, Any]] = _alias("torch._C", "_nn._parse_to")
-# Returns the references to the storage with this `_cdata`. It is None in a build that does not expose them.
+# Returns the reference count of the storage with a given `_cdata`. None in a build that does not expose the count.
 storage_use_count: Any = getattr(_C, "_storage_Use_Count", None)
 
 
 def count_storage_users(tensor: Tensor) -> int:
-    """Return how many tensors use the storage of this one."""
+    """Return how many tensors use the storage of `tensor`."""
     storage = tensor.untyped_storage()
-    return int(private(_C, "_storage_Use_Count")(storage._cdata)) - 1  # without the storage's Python object
+    return int(private(_C, "_storage_Use_Count")(storage._cdata)) - 1  # minus the storage's Python object
 
 
 # --- autograd and tracing
@@ -267,7 +267,7 @@ def has_cuda_context(index: int) -> bool:
 
 
 def empty_host_cache() -> None:
-    """Free the pinned blocks that no tensor uses; this waits for the GPU. A build without CUDA has none."""
+    """Free the pinned blocks that no tensor uses; this waits for the GPU. Does nothing in a build without CUDA."""
     if hasattr(_C, "_host_emptyCache"):
         _C._host_emptyCache()
 
@@ -277,7 +277,7 @@ def allgather_options() -> Any:
 
 
 def group_timeout(group: Any, device: torch.device) -> timedelta | None:
-    """Return how long a process group's collectives on this device may wait; None if its backend does not tell."""
+    """Return the timeout of a process group's collectives on this device; None if its backend does not expose it."""
     options = getattr(private(group, "_get_backend")(device), "options", None)
     return getattr(options, "_timeout", None)
 

@@ -11,7 +11,7 @@ from pipeline.legacy.members import NEW_NAME, SYNCHRONISER_MEMBERS
 from pipeline.sync.protocol import BaseSynchroniser, GradientSynchroniser
 
 MEMBERS = frozenset(name for name in vars(BaseSynchroniser) if not name.startswith("_") and name not in NEW_NAME)
-METHOD_FOR = {"parameters": "mix", "gradients": "combine"}  # by entry of `acts_on`
+METHOD_FOR = {"parameters": "mix", "gradients": "combine"}  # entry of `acts_on` -> the method that is called
 # The attribute that switches an optional feature on -> the methods that are then called.
 SWITCHED_BY: Mapping[str, tuple[str, ...]] = {
     "state_keys": ("state", "load_state"),
@@ -23,7 +23,7 @@ SWITCHED_BY: Mapping[str, tuple[str, ...]] = {
 
 
 class _WithDefaults:
-    """Proxy of `sync`, which has the members in `defined` under the names given there; `defaults` has the others."""
+    """Proxy that takes the `defined` members from `sync`, under the names given there, and others from `defaults`."""
 
     def __init__(self, sync: object, defined: Mapping[str, str], defaults: type[BaseSynchroniser]) -> None:
         self._sync = sync
@@ -35,7 +35,8 @@ class _WithDefaults:
         if member not in MEMBERS or member in self._defined:
             return getattr(self._sync, self._defined.get(member, name))
         default = getattr_static(self._defaults, member)
-        return default.__get__(self) if hasattr(default, "__get__") else default  # bound, so it sees sync's members
+        # bound to the proxy, to see sync's members
+        return default.__get__(self) if hasattr(default, "__get__") else default
 
 
 def complete_plugin(sync: object, *, name: str) -> BaseSynchroniser:
@@ -44,7 +45,7 @@ def complete_plugin(sync: object, *, name: str) -> BaseSynchroniser:
     The defaults are those of `GradientSynchroniser` if it has `combine` but no `mix`, else `BaseSynchroniser`'s.
 
     Raises:
-        UserError: it is no synchroniser, or it implements only part of a feature, which would silently do nothing.
+        UserError: `sync` is no synchroniser, or implements only part of a feature, which would silently do nothing.
     """
     defined = {}  # member -> the name under which the plug-in has it
     for member in MEMBERS:

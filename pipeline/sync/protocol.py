@@ -75,7 +75,7 @@ class BaseSynchroniser(OldSynchroniserNames):
         overlaps_push: `send_early` is called during the backward.
         overlaps_pull: the result of `mix` or `combine` is the vector pulled from the servers, so the next forward may
             start while it is still arriving.
-        gossips: each replica exchanges with its neighbours in a topology, even where these are all the others.
+        gossips: each replica exchanges with its neighbours in a topology, even if all other replicas are neighbours.
         one_vote_each: `combine` does not weight the replicas' gradients by their numbers of samples.
         reports_unused: `combine_without` replaces `combine` when some parameters have no gradient.
 
@@ -85,8 +85,8 @@ class BaseSynchroniser(OldSynchroniserNames):
     Attributes:
         borrows_weights: no method keeps a reference to its x, or reads it after averaging it. So x may be the live
             weights, or a copy that the average overwrites.
-        state_on_host: `state` returns live tensors in host memory, and `begin` sets up nothing else. They are loaded in
-            place, and `begin` is not repeated once they exist.
+        state_on_host: `state` returns live tensors in host memory, and `begin` sets up nothing else. The tensors are
+            loaded in place, and `begin` is not repeated once they exist.
         mix_is_mean: `mix` is the group's mean and nothing else, so the mixer may compute it without calling `mix`.
     """
 
@@ -119,7 +119,7 @@ class BaseSynchroniser(OldSynchroniserNames):
         return ""
 
     def attach_stage(self, *, unused: Callable[[], Sequence[Part]], copies_results: bool) -> None:
-        """Learn about the stage; called once, when the job is built.
+        """Receive information about the stage; called once, when the job is built.
 
         Args:
             unused: returns the parameters that had no gradient in the last update, under `server_side_optimizer`.
@@ -132,8 +132,8 @@ class BaseSynchroniser(OldSynchroniserNames):
         Gradients have the same layout. The vector given to `mix` may be longer: optimiser state and running statistics
         follow the weights, and are only ever averaged. On resuming or joining late, `load_state` follows this call.
 
-        It is also called after every checkpoint, so that an uninterrupted run equals a resumed one. Whatever is not
-        part of `state` (compressors' RNG state, for example) must follow from that state and the step number.
+        `begin` is also called after every checkpoint, so that an uninterrupted run equals a resumed one. Whatever is
+        not part of `state` (compressors' RNG state, for example) must follow from that state and the step number.
         """
 
     def scope(self, step: int) -> str | None:
@@ -155,14 +155,14 @@ class BaseSynchroniser(OldSynchroniserNames):
         yield
 
     def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
-        """Return the gradient for update `step`, given this replica's, (weights,); conventions as for `mix`."""
+        """Return the gradient for update `step`, given this replica's `gradient`, (weights,); otherwise as `mix`."""
         return gradient
         yield
 
     def combine_without(
         self, gradient: Tensor, step: int, unused: Sequence[Part]
     ) -> CommGenerator[tuple[Tensor, list[Part]]]:
-        """`combine` for a replica that did not use these parameters; also returns those that no replica used."""
+        """Like `combine`, for a replica with `unused` parameters; also returns the parameters that no replica used."""
         return gradient, list(unused)
         yield
 
@@ -203,7 +203,7 @@ class BaseSynchroniser(OldSynchroniserNames):
 
     @property
     def residual_keys(self) -> frozenset[str]:
-        """The `per_replica_keys` that hold what a replica has yet to send, and that no other may send again."""
+        """The `per_replica_keys` that hold what a replica has yet to send, which no other replica may send again."""
         return self.state_keys & {ERROR}
 
     def state(self) -> dict[str, Tensor]:
@@ -236,7 +236,7 @@ class BaseSynchroniser(OldSynchroniserNames):
         return False
 
     def refresh(self, x: Tensor, step: int) -> CommGenerator[Tensor]:
-        """Return the weights for that forward, after `step` updates; conventions as for `mix`."""
+        """Return the weights for the next forward, after `step` updates; conventions as for `mix`."""
         return x
         yield
 
@@ -250,8 +250,8 @@ class BaseSynchroniser(OldSynchroniserNames):
     def send_early(self, gradient: Tensor, start: int, step: int, *, learning_rate: float = 1.0) -> CommGenerator[None]:
         """Send gradient[start:], which is final although the backward is still running.
 
-        `combine` gets the whole gradient later. With `server_side_optimizer`, `mix` gets it, and `learning_rate` is
-        set.
+        `combine` gets the whole gradient later. With `server_side_optimizer`, `mix` gets it instead, and the
+        `learning_rate` argument is set.
         """
         return None
         yield
@@ -266,7 +266,7 @@ class GradientSynchroniser(BaseSynchroniser):
 
 
 def declares(sync: BaseSynchroniser, promise: Literal["borrows_weights", "state_on_host", "mix_is_mean"]) -> bool:
-    """Return whether the body of the synchroniser's own class sets this attribute."""
+    """Return whether the body of the synchroniser's own class sets the attribute `promise` to True."""
     return vars(type(sync)).get(promise) is True
 
 

@@ -1,4 +1,4 @@
-"""Registry of synchronisers. A new one is one file with a factory function, and one entry here.
+"""Registry of synchronisers. A new synchroniser is one file with a factory function, and one entry here.
 
 The settings and the launcher read this module without importing torch; `pipeline.sync.make_synchroniser` builds them.
 
@@ -18,8 +18,8 @@ from pipeline.core.registry import FilteredNames, RegistryEntry
 
 ALLREDUCE = "allreduce"
 DEFAULT_TREE = "chain"  # default topology of algorithms that need a tree
-AVERAGING = Footprint(3, 3, 4)  # of stateless averaging of a copy of the weights
-IN_PLACE = Footprint(0.2, 0.2, 1.2)  # of averaging the live weights: the mean replaces the freed gradients
+AVERAGING = Footprint(3, 3, 4)  # stateless averaging of a copy of the weights
+IN_PLACE = Footprint(0.2, 0.2, 1.2)  # averaging of the live weights: the mean replaces the freed gradients
 ONE_VECTOR = Footprint(1, 1, 1)
 Given = Callable[[str], "str | bool | None"]  # settings field -> its value, if one was given
 
@@ -30,16 +30,16 @@ class SynchroniserEntry(RegistryEntry):
 
     Attributes:
         elastic: a job survives the loss of a pipeline.
-        mixes: it averages weights, not gradients.
+        mixes: the synchroniser averages weights, not gradients.
         asynchronous: no replica waits for the slowest, so the pipelines' speeds add up.
         overlaps: it sends while the replicas compute.
-        sectioned: it works on each section by itself, and so serves unequal pipelines.
+        sectioned: it works on each section separately, and so supports unequal pipelines.
         weighted: it weights pipelines by their samples, so their batches may differ.
         stepped: it works in the user's own loop, `heturun.Pipeline`; if it is `weighted`, also in `heturun.Trainer`.
         replans: its state survives the new layouts of `--replan`. It must be `asynchronous` or `weighted`.
         applies_momentum: it applies SGD's momentum itself, so it cannot use the user's optimiser.
         skips_updates: a replica can skip an update whose gradient has overflowed, so it works with `--amp fp16`.
-        options: the fields that it reads, of those whose flag has `requires_sync=readers_of(FIELD)`.
+        options: the settings fields that it reads, among the fields whose flag has `requires_sync=readers_of(FIELD)`.
         short: `--sync NAME` may be written `--NAME`, which is a field of `ReplicaConfig`.
         servers: it uses parameter servers.
         gossips: it communicates with neighbours in a `--topology`.
@@ -50,7 +50,7 @@ class SynchroniserEntry(RegistryEntry):
         local: it takes `--local-steps`.
         schedule: the value of `--pipeline` that selects it.
         recommended_flags: further options that it needs in order to train well.
-        momentum, learning_rate: its defaults under SGD, where the general defaults do not train; None keeps those.
+        momentum, learning_rate: its defaults under SGD, if the general defaults do not train; otherwise None.
         footprint: its memory with the default compressor and two neighbours, as `bench/sync_memory.py` measures it.
         neighbour: the memory that each further gossip neighbour adds.
         whole_mean: on the complete graph it runs a chunked all-reduce, so neighbours add no memory.
@@ -124,7 +124,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         stepped=True,
         replans=True,
         options=("overlap_sync", "max_group", "connect_within", "wait"),
-        footprint=Footprint(1.2, 1.2, 1.2),  # the means of the slices; the rest is the carrier's
+        footprint=Footprint(1.2, 1.2, 1.2),  # the means of the slices; the transport's memory is counted separately
     ),
     "adpsgd": SynchroniserEntry(
         entry_point="pipeline.sync.factory:adpsgd",
@@ -387,7 +387,7 @@ COMPRESSING = FilteredNames(SYNCHRONISERS, lambda sync: sync.compresses or sync.
 BUCKETING = FilteredNames(SYNCHRONISERS, lambda sync: sync.buckets)
 LOCAL = FilteredNames(SYNCHRONISERS, lambda sync: sync.local)
 STREAMING_OUTERS = ("diloco", "sparseloco")  # the outer optimisers that compress the changes of the weights
-LOCAL_STEPS = 4  # default of the algorithms that do not gossip
+LOCAL_STEPS = 4  # default for the algorithms that do not gossip
 SYNC_FIELDS = frozenset({"sync", "kvstore", *SWITCHES})  # the options that choose the synchroniser
 STORE_OPTIONS = ("--kvstore", "--kv-store")
 STORES = ("local", "device", "nccl", "dist")  # MXNet's kvstore types, matched as substrings
@@ -407,9 +407,9 @@ def takes_codecs(given: Given) -> bool:
 
 
 def nearest(name: str, candidates: Iterable[str]) -> list[str]:
-    """Return the registered `candidates`, those most like the synchroniser `name` first, and one name for each.
+    """Return the registered `candidates`, sorted by similarity to the synchroniser `name`, without aliases.
 
-    All-reduce is the default, and so says nothing of what the user wants: its nearest are the first in the registry.
+    All-reduce is the default, and so says nothing about what the user wants: for it, the candidates keep their order.
 
     >>> nearest("d_psgd", ["ef_sgd", "preduce", "parallel_choco", "parallel_choco_v"])
     ['parallel_choco', 'preduce', 'ef_sgd']

@@ -6,8 +6,8 @@
     in background   U5 X5  F6 B6 U6 X6          X5 starts a round on a copy of the weights. The first X after its end
                        '------------^           adds (result - copy), which preserves the mean, and starts the next
     alongside       the same, but X6 waits for the round to end, so that every update has its own round
-    in parts        in background, but each part of the weights is read when it travels: `replicas/background_mixer.py`
-    delayed         a fixed number of updates later; it has no policy here, but `replicas/delayed_mixer.py`
+    in parts        in background, but each part of the weights is read when it is sent: `replicas/background_mixer.py`
+    delayed         a fixed number of updates later; implemented in `replicas/delayed_mixer.py`, with no policy here
 
 The reply to J arrives during the update, or during the preceding backward if J is placed there (`with_mixing`).
 """

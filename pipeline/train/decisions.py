@@ -1,4 +1,4 @@
-"""What a run was asked to do, and what start-up has decided where that left a choice.
+"""The options that a run was given, and the values that start-up has decided where they left a choice.
 
     Settings ─► Decisions(asked) ─► add(microbatches=8) ─► add(pipeline="zb-v") ─► ... ─► RunPlan
 
@@ -26,7 +26,7 @@ class Decided(TypedDict, total=False):
     macrobatch_size: int
     every_sample: bool
 
-    # Its micro-batches.
+    # The micro-batches.
     microbatches: int | tuple[int, ...] | None
     microbatch_counts: None
     nominal_microbatches: int
@@ -76,7 +76,7 @@ class Decided(TypedDict, total=False):
     overlap_steps: None
     sync_momentum: str
 
-    # What a preset sets, and the data or the resumed job do not allow.
+    # Options that a preset sets, but that the data or the resumed job do not allow.
     fast_decode: bool
     eval_steps: None
     metric_for_best_model: None
@@ -93,7 +93,7 @@ class Decisions:
         asked: the user's flags and arguments.
         by_launcher: under --replan, the layout of this attempt and its division of the batch.
         by_startup: what this rank's start-up has decided so far.
-        settings: the options in effect, which follow from the other three. Checkpoints and summaries store them.
+        settings: the options in effect, derived from the three fields above. Checkpoints and summaries store them.
 
     Raises:
         UserError: a decided value conflicts with an option.
@@ -109,13 +109,13 @@ class Decisions:
 
     @staticmethod
     def of(options: Settings | Decisions) -> Decisions:
-        """Return the decisions of a caller, who has made none if it gives plain settings."""
+        """Return `options` as `Decisions`; plain settings have no decided values."""
         if isinstance(options, Decisions):
             return options
         return Decisions(options)
 
     def add(self, **decided: Unpack[Decided]) -> Decisions:
-        """Return these decisions with further ones of start-up."""
+        """Return a copy with further decisions of start-up."""
         if not decided:
             return self
         return replace(self, by_startup=self.by_startup | decided)
@@ -127,7 +127,7 @@ class Decisions:
 
     @property
     def reported(self) -> Settings:
-        """What `Result.settings` and `Pipeline.settings` show: of start-up's decisions, only the micro-batches."""
+        """The settings that `Result` and `Pipeline` show: the micro-batches are the only start-up decision in them."""
         shown = Decided()
         if "microbatches" in self.by_startup:
             shown["microbatches"] = self.by_startup["microbatches"]

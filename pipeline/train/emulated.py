@@ -42,7 +42,7 @@ from pipeline.train.plan import EmulatedTiming, RunPlan, Task, microbatch_size
 from pipeline.transport.protocol import Transport, WorkerId
 
 STEPS = 100  # updates per epoch without --max-steps
-SAMPLE_BYTES = 8  # sent between two stages
+SAMPLE_BYTES = 8  # bytes per sample that are sent between two stages
 
 
 @dataclass(frozen=True, eq=False)
@@ -117,7 +117,7 @@ def emulated_profile(settings: Settings, *, parts: int | None = None) -> Profile
     """Return the first device and the links of the profile that --emulate names, scaled to the run's micro-batches.
 
     Args:
-        parts: scale it to one of so many equal parts of the largest batch instead.
+        parts: if given, scale the profile to the largest batch divided by `parts` instead.
 
     Raises:
         UserError: the file is not a profile, or conflicts with --emulate-blocks.
@@ -153,7 +153,7 @@ def emulated_device(timing: EmulatedTiming, plan: RunPlan, *, pipeline: int, wor
     """Return a worker's device, on which each stage takes as long as its blocks together."""
     settings = plan.settings
     share = settings.relative_microbatch_size(pipeline)
-    if timing.by_block:  # they are scaled to the profile of the run
+    if timing.by_block:  # these durations are scaled to the run's micro-batch size
         samples = settings.batch_size_of(pipeline) / settings.microbatches_of(pipeline)
         share = samples / microbatch_size(settings)
     by_block = timing.by_block or [timing.seconds] * sum(plan.counts)
@@ -173,7 +173,7 @@ def emulated_device(timing: EmulatedTiming, plan: RunPlan, *, pipeline: int, wor
 
 
 def emulated_replica_link(settings: Settings, world: World) -> ReplicaLink | None:
-    """Return this worker's link to its replicas, or None if --hetero slows that of no worker."""
+    """Return this worker's link to its replicas, or None if --hetero slows no worker's replica link."""
     if not settings.hetero:
         return None
     slowdowns = read_profile(settings.hetero).on(world.places, seed=settings.seed)
@@ -192,7 +192,7 @@ def with_emulated_links(transport: Transport, settings: Settings, world: World) 
 
 
 def emulates_nccl(plan: RunPlan, world: World) -> bool:
-    """Return whether workers without NCCL stand for GPUs that have it, and so follow its order."""
+    """Return whether workers without NCCL emulate GPUs that use it, and so follow NCCL's launch order."""
     settings = plan.settings
     if not settings.emulates_profile or world.num_stages == 1 or plan.spec.ordered:
         return False
@@ -218,7 +218,7 @@ def with_emulated_nccl(transport: Transport, plan: RunPlan, task: Task, world: W
 
 
 def _link_rates(settings: Settings, world: World) -> dict[tuple[int, int], float]:
-    """Return the profile's bytes per second from each worker of this pipeline to each other one."""
+    """Return the profile's bytes per second for each ordered pair of this pipeline's workers."""
     profile = emulated_profile(settings)
     rates = {}
     for source, to in permutations(world.row, 2):
@@ -244,7 +244,7 @@ def emulated_block_costs(settings: Settings, names: Sequence[str], *, parts: int
 
 
 def _warm_up(emulation: Emulation) -> None:
-    """Run two steps, since torch's first ones take longer than an emulated step."""
+    """Run two steps, since torch's first steps take longer than an emulated step."""
     block = EmulatedBlock(emulation)
     inputs = torch.zeros(1, 2)
     optimizer = make_optimizer("sgd", learning_rate=0.1)(block.parameters())

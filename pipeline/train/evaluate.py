@@ -17,9 +17,9 @@ logger = get_logger(__name__, rank_zero_only=True)
 
 
 def evaluate(settings: Settings | Decisions, task: Task, world: World, *, hooks: RunHooks = NO_HOOKS) -> None:
-    """Validate the weights of --resume, else those of --init, else the model's own, as this rank of `world`.
+    """Validate the weights from --resume, else from --init, else the model's own weights, as this rank of `world`.
 
-    Every pipeline takes its share of the samples. With --export the weights are also written there.
+    Every pipeline takes its share of the samples. With --export the weights are also written to that path.
 
     Raises:
         UserError: the weights cannot be read or are another model's, or there is nothing to validate on.
@@ -28,7 +28,7 @@ def evaluate(settings: Settings | Decisions, task: Task, world: World, *, hooks:
         raise UserError("evaluation needs validation samples: give a data set that has a validation split")
     decisions = Decisions.of(settings)
     settings = decisions.settings
-    decisions = decisions.add(resume=settings.resume_directory, checkpoint=None)  # nothing is written there
+    decisions = decisions.add(resume=settings.resume_directory, checkpoint=None)  # evaluation writes no checkpoint
     collectives = StaticCollectives(world)
     worker, _ = open_worker(FitLoop, decisions, task, collectives, hooks=hooks, trains=False)
     worker.checkpoints.load()

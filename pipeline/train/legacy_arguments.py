@@ -34,7 +34,7 @@ def defaults_of_ignored_options(settings: Settings) -> Decided:
 def with_log_lines(task: Task, settings: Config) -> Task:
     """Return the task with a criterion that has a `log_format`.
 
-    An older criterion calls it `wording`. One that has neither logs the metrics of its script's built-in criterion.
+    Older criteria call it `wording`. A criterion with neither logs the metrics of its script's built-in criterion.
     """
     criterion = task.criterion
     log_format = getattr(criterion, "log_format", None)

@@ -83,7 +83,7 @@ def sampler_order(split: Split | None) -> SamplerOrder | None:
 
 
 def shard_shuffle(split: Split | None) -> ShardShuffle | None:
-    """Return the order in which a split that lies in shards is fast to read."""
+    """Return the order in which a split that is stored in shards is fast to read."""
     return getattr(split, "shard_shuffle", None)
 
 
@@ -98,8 +98,8 @@ class EmulatedTiming:
     """The minimum duration of a block's operations under --emulate, and the clock that measures it.
 
     Attributes:
-        by_block: in place of `seconds`, if the blocks differ.
-        host: this rank's, if its transport emulates NCCL.
+        by_block: the durations for each block, in place of `seconds`, if the blocks differ.
+        host: this rank's emulated host, if its transport emulates NCCL.
     """
 
     seconds: Mapping[Op, float]
@@ -110,7 +110,7 @@ class EmulatedTiming:
 
 @dataclass(frozen=True, kw_only=True)
 class Evaluation:
-    """What is computed beside the validation loss, and who is told; the fields are arguments of `heturun.fit`.
+    """The metrics besides the validation loss, their data, and the callbacks; fields are arguments of `heturun.fit`.
 
     Attributes:
         named: the validation sets, if they have names. `Task.val` is the first.
@@ -143,8 +143,8 @@ class Task:
         make_writer: pipeline number -> an additional writer for the events of that pipeline's last stage.
         on_epoch_end: called after every epoch, on the stages of the writer pipeline, with the number of epochs done and
             the stage's weights, named as in `Stage.model_state`.
-        optimizer: the user's optimiser and scheduler, in place of those that the settings describe.
-        chooses_schedule: whether the settings' schedule is only a default (`schedule_choice.py`).
+        optimizer: the user's optimiser and scheduler, which replace the built-in ones that the settings describe.
+        chooses_schedule: whether the settings' schedule is only a default (`choices/schedule.py`).
         model_files: returns the bytes of the configs and the tokenizer by file name, for checkpoints.
         own_batch_size: the samples in the first of a loop's own batches, which --batch-size does not describe.
         own_accumulate: the batches in a step of such a loop, as under Trainer's gradient accumulation.
@@ -184,7 +184,7 @@ class Task:
 
     @property
     def validation_sets(self) -> Mapping[str, Split]:
-        """Name -> validation set; a single one has the name ""."""
+        """Name -> validation set; a single unnamed set has the name ""."""
         if self.evaluation.named:
             return self.evaluation.named
         if self.val is None:
@@ -215,7 +215,7 @@ class BatchPlan:
         sizes: the samples in a batch of each pipeline.
         microbatches: the micro-batches in a batch of each pipeline.
         global_size: the samples of one step of the job, before accumulation.
-        per_step: the batches of that step. Under partial reduce, a relaunch keeps the number of the first attempt.
+        per_step: the batches in that step. Under partial reduce, a relaunch keeps the first attempt's number.
         has_own_counts: whether each pipeline was given its number of micro-batches.
         has_shares: whether the sizes are shares of the global batch, by which the pipelines are weighted.
     """
@@ -229,7 +229,7 @@ class BatchPlan:
 
     @staticmethod
     def of(config: ScheduleConfig, pipelines: int) -> BatchPlan:
-        global_size = config.global_batch_size(pipelines)  # which checks that there is one share per pipeline
+        global_size = config.global_batch_size(pipelines)  # also checks that there is one share per pipeline
         is_divided_anew = bool(config.batch_sizes and config.nominal_batch_sizes)
         return BatchPlan(
             sizes=tuple(config.batch_size_of(pipeline) for pipeline in range(pipelines)),
@@ -254,7 +254,7 @@ class BatchPlan:
 class RunPlan:
     """All that start-up has decided: the `batch`, the layout (`schedule`, `partitions`), and what to `resume`.
 
-    `counts`, `spec` and `ties` are those of this rank's pipeline; the rest is the same on all.
+    `counts`, `spec` and `ties` describe this rank's pipeline; the other fields are the same on all pipelines.
     """
 
     decisions: Decisions
@@ -267,10 +267,10 @@ class RunPlan:
     global_batch: int | None = None  # the samples of an update, for checkpoints
     min_samples: int = 1  # the fewest samples in a micro-batch
     resume: ResumeState | None = None
-    fingerprint: list[Any] | None = None  # of the training data, for checkpoints; only first stages have it
+    fingerprint: list[Any] | None = None  # the training data's fingerprint, for checkpoints; only first stages have it
     unequal: Partitions = ()  # the `counts` of each pipeline, unless all are the same
-    unequal_ties: tuple[tuple[Tie, ...], ...] = ()  # and their `ties`
-    peak_samples_per_s: float | None = None  # of a pipeline that never waits, if its blocks were measured
+    unequal_ties: tuple[tuple[Tie, ...], ...] = ()  # the `ties` of each pipeline, if they are unequal
+    peak_samples_per_s: float | None = None  # speed of a pipeline that never waits, if its blocks were measured
 
     @property
     def settings(self) -> Settings:
@@ -288,7 +288,7 @@ class RunPlan:
         return self.step_schedule
 
     def updates_after(self, batches: int) -> int:
-        """Return the updates after `batches` batches; a caller's loop makes one for each."""
+        """Return the updates after `batches` batches; a caller's loop makes one update per batch."""
         if self.step_schedule is None:
             return batches
         return self.step_schedule.updates_after(batches)
@@ -344,7 +344,7 @@ class RunPlan:
         """Whether clipping depends on the gradient norms of earlier updates, which are then part of the state."""
         return self.spec.lagged_norm and self.settings.clip_grad_norm is not None
 
-    # --- for a loop of the caller's, which says only later what to load and where to save
+    # --- for a caller's own loop, which says only later what to load and where to save
 
     def continuing(self, resume: ResumeState, *, microbatches: int | None) -> RunPlan:
         """Return the plan with a checkpoint's rule for the last batch, and with its `microbatches` unless None."""
@@ -355,7 +355,7 @@ class RunPlan:
         return replace(self, decisions=decisions.add(microbatches=microbatches), spec=spec)
 
     def saving_to(self, directory: str) -> RunPlan:
-        """Return the plan of a save that adds a checkpoint to those in `directory`."""
+        """Return the plan for a save that adds a checkpoint to `directory`."""
         return replace(self, decisions=self.decisions.add(checkpoint=directory, resume=directory))
 
 
@@ -374,8 +374,8 @@ def plan_run(
 
     Args:
         counts: the blocks per stage.
-        pipeline: the one whose programs are planned.
-        elastic: whether the coordinator dispatches the batches and a synchroniser keeps the replicas together.
+        pipeline: the pipeline whose programs are planned.
+        elastic: whether the coordinator dispatches the batches and a synchroniser keeps the replicas consistent.
         resume: the checkpoint that the run resumes.
         unequal: the `counts` of every pipeline, which may differ.
 
@@ -405,7 +405,7 @@ def plan_run(
     schedule = schedule_of(settings.pipeline)
     step_schedule = None
     global_batch = None
-    if task.train is None:  # the caller's steps will show both
+    if task.train is None:  # the caller's steps determine the step schedule and the global batch
         _check_batch_can_be_split(settings, pipelines=pipelines, min_samples=min_samples)
     else:
         global_batch = settings.global_batch_size(pipelines) * settings.accumulate
@@ -518,7 +518,7 @@ def stored_batching(settings: Settings, stored: Mapping[str, Any]) -> Decided:
 
 
 def _epochs_for_steps(settings: Settings, schedule: StepSchedule, *, endless: bool) -> int | None:
-    """Return the epochs that --max-steps needs, if that is the run's length. An `endless` stream has no other."""
+    """Return the epochs that --max-steps needs, if it sets the run's length, as it does for an `endless` stream."""
     if settings.max_steps is None or not (settings.steps_set_length or (endless and settings.task == FIT)):
         return None
     warmup = settings.warmup_updates(schedule.updates_per_epoch)
@@ -593,7 +593,7 @@ def check_stream(settings: Settings, train: Split) -> None:
 
 def _checked(plan: RunPlan) -> RunPlan:
     """Return the plan, unless its programs can deadlock."""
-    batches = 1  # in each program of a caller's loop
+    batches = 1  # batches in each program of a caller's loop
     if plan.step_schedule is not None:
         batches = plan.step_schedule.total_batches - plan.step_schedule.start
     if plan.unequal and plan.spec.replicas > 1 and not plan.settings.evaluate:
@@ -612,7 +612,7 @@ def with_launch_order(plan: RunPlan, ordered: bool) -> RunPlan:
 
 
 def check_data_partition(settings: Settings, task: Task, *, elastic: bool) -> None:
-    """Raise `UserError` if each pipeline has its own data, but the synchroniser lets fast ones take over batches."""
+    """Raise `UserError` if each pipeline has its own data, but the synchroniser lets fast pipelines take batches."""
     if task.order is not None:
         partitioned = f"--dataset {settings.dataset}"
     elif settings.partition_data != "random":
@@ -651,7 +651,7 @@ def _step_schedule(
     if not validates and settings.validation_options:
         name = settings.validation_options[0]
         raise UserError(f"{option(name)} needs validations, and this run makes none; give validation data (val=)")
-    may_pause = schedule_of(settings.pipeline).flushes and not syncs_at_epoch_end  # then that changes no result
+    may_pause = schedule_of(settings.pipeline).flushes and not syncs_at_epoch_end  # a pause then changes no result
     return StepSchedule(
         batches_per_epoch=data.batches_per_epoch,
         epochs=settings.epochs,
@@ -682,7 +682,7 @@ def _pipeline_spec(
     acts_on = sync.acts_on if elastic else frozenset({"gradients"})
     norm = settings.clip_grad_norm is not None or settings.amp == "fp16"
     workers = len(counts) // settings.num_stages_per_worker
-    batches_per_epoch = None  # unless a program runs across epochs
+    batches_per_epoch = None  # stays None unless a program runs across epochs
     if step_schedule is not None and not step_schedule.syncs_at_epoch_end:
         batches_per_epoch = step_schedule.batches_per_epoch
     return replace(
@@ -742,7 +742,7 @@ def partitioned_order(
         if settings.shuffle == "rows":
             return sampler_order(train)
         return sampler_order(train) or shard_shuffle(train)
-    if settings.partition_data == "fixed":  # which does not look at the labels
+    if settings.partition_data == "fixed":  # "fixed" does not look at the labels
         labels = torch.zeros(train.size, dtype=torch.int64)
     else:
         first_label = train.targets[0][0]
@@ -790,7 +790,7 @@ def make_sampler(
 
 
 def _nominal_tail(settings: ScheduleConfig, *, pipelines: int) -> Tail | None:
-    """Return the rule for the last batch that holds before the global batch is divided anew; None if it never is."""
+    """Return the rule for the last batch from before the global batch was redivided; None if it never is redivided."""
     sizes = settings.nominal_batch_sizes
     microbatches = settings.nominal_microbatches
     if not sizes or not microbatches:

@@ -6,10 +6,10 @@
     partial reduce      --batch-size, as before                as many batches as the first attempt had pipelines
 
 The script runs again with the same options, so the first global batch follows from them and the first pipeline count.
-A single pipeline has nobody to average with, and under any synchroniser trains the whole global batch at once.
+A single pipeline has no replica to average with, and under any synchroniser trains the whole global batch at once.
 
 The plan keeps the batch sizes as they were typed. The step schedule, the rule for an epoch's last batch and the
-learning rate follow those. `--microbatches 24,8` divides a batch in the same way.
+learning rate follow the typed sizes. `--microbatches 24,8` divides a batch in the same way.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def attempt_decisions(settings: Settings, world: World) -> Decisions:
         UserError: the job cannot be planned again, or the layout does not fit it.
     """
     attempt = current_attempt(os.environ)
-    if settings.attempt is not None:  # as in a `Result`, which has them applied
+    if settings.attempt is not None:  # the attempt's values are already applied, as in a `Result`
         return Decisions(settings)
     if attempt is None:
         return Decisions(settings, by_launcher=fitted_batch_size(settings, pipelines=world.num_pipelines))
@@ -64,7 +64,7 @@ def decided_by(attempt: Attempt, settings: Settings, *, depths: tuple[int, ...])
     decided = _batches(settings, attempt, _first_batch_sizes(settings, attempt), pipelines=len(depths))
     if settings.emulate is not None and attempt.partitions:  # the model stays as it is, whatever the depth
         decided["emulate_blocks"] = settings.emulate_blocks or sum(attempt.partitions[0])
-    if attempt.only_measures:  # its layout never trains, so it need not fit, and is not described
+    if attempt.only_measures:  # this layout never trains, so it need not fit in memory, and is not logged
         decided |= Decided(no_memory_check=True, log_level="error")
     return decided | Decided(
         attempt=attempt.number,
@@ -85,7 +85,7 @@ def _first_batch_sizes(settings: Settings, attempt: Attempt) -> tuple[int, ...]:
 
 
 def _batches(settings: Settings, attempt: Attempt, first: tuple[int, ...], *, pipelines: int) -> Decided:
-    """Return the fields that divide the `first` attempt's batches among the pipelines and into micro-batches."""
+    """Return the fields that divide the first attempt's batches, `first`, among pipelines and into micro-batches."""
     global_batch = sum(first)
     nominal_microbatches = settings.nominal_microbatches or settings.num_microbatches * len(first)
     shares = attempt.microbatches or (1,) * pipelines
@@ -102,7 +102,7 @@ def _batches(settings: Settings, attempt: Attempt, first: tuple[int, ...], *, pi
             f"--replan: a global batch of {global_batch} leaves one of {pipelines} pipelines without a sample; "
             "give a larger --batch-size"
         )
-    if not attempt.microbatches:  # none is larger than in the first attempt
+    if not attempt.microbatches:  # no micro-batch is larger than in the first attempt
         shares = tuple(math.ceil(size * nominal_microbatches / global_batch) for size in sizes)
     counts = tuple(map(min, shares, sizes))
     splits = (attempt.schedule or settings.pipeline) in SPLITTING or settings.num_microbatches > 1

@@ -1,4 +1,4 @@
-"""How the identity of a worker differs from its job's, in words; `job_identity.py` builds both."""
+"""Describe how a worker's identity differs from its job's identity; `job_identity.py` builds both."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def difference(job: Identity, own: Identity) -> str | None:
 
 
 def model_difference(job: Identity, own: Identity) -> UserError | None:
-    """Return the first parameter or layer that differs."""
+    """Return an error that names the first parameter or layer that differs, or None."""
     respelt = own.get("respelt", {})
     for theirs, ours in zip_longest(job["model"], own["model"], fillvalue="nothing"):
         if theirs not in (ours, respelt.get(ours)):
@@ -35,7 +35,7 @@ def model_difference(job: Identity, own: Identity) -> UserError | None:
 
 
 def data_difference(job: Identity, own: Identity) -> UserError | None:
-    """Return the first data set that differs."""
+    """Return an error that names the first data set that differs, or None."""
     for name in {**job["data"], **own["data"]}:
         size, theirs = job["data"].get(name, (0, []))
         own_size, ours = own["data"].get(name, (0, []))
@@ -54,10 +54,10 @@ def data_difference(job: Identity, own: Identity) -> UserError | None:
 
 
 def options_difference(job: Identity, own: Identity) -> UserError | None:
-    """Return the first option that differs."""
+    """Return an error that names the first option that differs, or None."""
     for name in {**job["options"], **own["options"]}:
         is_known_to_both = name in job["options"] and name in own["options"]
-        if name.startswith("--") and not is_known_to_both:  # another release has stopped the job
+        if name.startswith("--") and not is_known_to_both:  # the job was stopped under another release
             continue
         if name == "--overlap-sync" and own["options"]["--sync"] == "preduce":  # each attempt's leader decides for all
             continue

@@ -1,7 +1,7 @@
 """Under --max-restarts, a restarted worker compares its program with the one that it first started with.
 
-The launcher keeps a record for each rank, since the ranks of a fixed layout need not be alike, and for each of the
-script's trainings. Other data cause only a warning. So that they cannot hide an edit of the model, a record holds the
+The launcher keeps a record for each rank, since the ranks of a fixed layout may differ, and for each of the script's
+trainings. Changed data cause only a warning. So that changed data cannot hide an edit of the model, a record holds the
 batch on which the model's computation was compared.
 """
 
@@ -51,7 +51,7 @@ class _Record(NamedTuple):
 
 
 class _Comparison(NamedTuple):
-    """What keeps a worker out of its job, and what deserves only a warning."""
+    """The error that keeps a worker out of its job, and the difference that causes only a warning."""
 
     error: UserError | None = None
     warning: str | None = None
@@ -63,8 +63,8 @@ def compare_with_first_start(
     """Record this training, or compare it with its record if this worker has been restarted.
 
     Args:
-        is_users_loop: such a loop may set up its model by the epoch that it resumes. So a difference causes only a
-            warning, unless a file was edited.
+        is_users_loop: the user writes the loop, which may set up its model according to the epoch that it resumes. A
+            difference then causes only a warning, unless a file was edited.
 
     Raises:
         UserError: the model or the options have changed, or the worker has lost its GPU.
@@ -76,7 +76,7 @@ def compare_with_first_start(
     records = list(_records(world, world.rank, run))
     if records and records[0].device_type == "cuda" and world.device.type != "cuda":
         raise UserError(f"the GPUs of {world.host} cannot be used as at the job's start; check nvidia-smi")
-    if not records and world.incarnation:  # it was lost before it had made one
+    if not records and world.incarnation:  # this rank was lost before it had written a record
         records = [record for rank in range(world.size) for record in _records(world, rank, run)][:1]
     if not records:
         world.control.publish(_key(world.rank, run), json.dumps(_record(identity, program, describe, world)))
@@ -134,7 +134,7 @@ def _compare(
     if error is not None:
         return _Comparison(error=error)
     other_data = data_difference(record.identity, identity)
-    if rejoins and _sizes(record.identity) != _sizes(identity):  # it would count other steps than the live pipelines
+    if rejoins and _sizes(record.identity) != _sizes(identity):  # its step count would differ from the live pipelines'
         return _Comparison(error=other_data)
     warning = None if other_data is None else other_data.problem
     earlier = Program(*record.program)

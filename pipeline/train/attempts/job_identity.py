@@ -1,12 +1,12 @@
 """What a host must share with its job: the version, the model and what it computes, the data and the options.
 
     the first attempt    rank 0 publishes the job's identity
-    every attempt        one worker of each other host, and later of every host, compares its own with it
+    every attempt        one worker of each other host, and later of every host, compares its identity with the job's
     a newcomer           its command first runs alone, with `PROBE` set: it compares, measures its devices, and exits
     --max-restarts       without --replan, see `first_start.py`
 
-No path is compared, no weight that a snapshot restores, and nothing that depends on the layout. Stopped jobs store
-their identity. That of 0.3.0 has no "format", and lists the model by its blocks; that of 0.2.0 also has no computation.
+Paths, weights that a snapshot restores, and whatever depends on the layout are not compared. Stopped jobs store their
+identity. An identity from 0.3.0 has no "format", and lists the model by its blocks; 0.2.0 also stores no computation.
 
 An attempt compares in the worker that is about to train, so no edit can come between the check and the training.
 """
@@ -81,7 +81,7 @@ logger = get_logger(__name__)
 Measure = Callable[..., list[list[float]]]  # (workers=, gpus=) -> the speed and the memory of each worker
 
 FORMAT = 2
-COMPARED_SAMPLES = 2  # in the batch on which hosts compare what their models compute
+COMPARED_SAMPLES = 2  # size of the batch on which hosts compare what their models compute
 _OF_LAYOUT = "placement partition microbatches batch_size min_replicas resume emulate_blocks"
 _OF_SYNC = "sync preduce adpsgd local_sgd kvstore"  # ways to name the synchroniser
 _GIVEN_OR_NOT = ("checkpoint", "init", "export")  # paths that all hosts must have, or none
@@ -93,7 +93,7 @@ _TRAINING_ARGUMENTS = (
     "lr_scheduler_kwargs optim_args neftune_noise_alpha metric_for_best_model greater_is_better"
 )
 _TRL_IGNORED = ("chat_template_path", "dataset_num_proc", "model_init_kwargs", "trust_remote_code")
-_identified: list[Identity] = []  # that of this worker's first run; a later one, such as an evaluation, may differ
+_identified: list[Identity] = []  # identity of this worker's first run; a later run, such as an evaluation, may differ
 
 
 def identify_task(settings: Settings, task_of: Callable[[], Task], world: World) -> None:
@@ -121,7 +121,7 @@ def identify_task(settings: Settings, task_of: Callable[[], Task], world: World)
             warn_of_unread_samples()
             columns = []
         if job and "computation" not in job and isinstance(task.model, CutModel):
-            # Release 0.2.0 has stopped the job. The last column counts labels, which it guessed on the meta device.
+            # The job was stopped under release 0.2.0, which guessed the last column (label counts) on the meta device.
             columns = columns[:-1]
         training = [list(fingerprint(task.training_data)), *columns]
         data = {"training": [task.training_data.size, training]}
@@ -167,7 +167,7 @@ def identify_task(settings: Settings, task_of: Callable[[], Task], world: World)
 def identify_loop(settings: Settings, model: CutModel, optimizer: torch.optim.Optimizer, world: World) -> None:
     """Under --max-restarts, compare a `heturun.Pipeline` with its first start.
 
-    Its data and its optimiser's numbers are left out: the loop changes them, and its checkpoint has them.
+    The data and the optimiser's hyperparameters are left out: the loop changes them, and its checkpoint stores them.
     """
     if COMPARES not in os.environ or world.control is None:
         return
@@ -184,7 +184,7 @@ def identify_loop(settings: Settings, model: CutModel, optimizer: torch.optim.Op
 
 
 class Loaders(Protocol):
-    """A Trainer's loaders, in whose kind of process its samples are read."""
+    """A Trainer's data loaders; `read` reads samples in the same kind of process as the loaders do."""
 
     @property
     def are_known_in_constructor(self) -> bool: ...
@@ -202,7 +202,8 @@ def identify_trainer(
     """Begin to publish or compare the identity of a transformers Trainer, in its constructor.
 
     Returns:
-        The rest, to call before it trains or evaluates: only then has a subclass set all that its loss needs.
+        A function that does the rest. Call it before training or evaluation: only then has a subclass set
+        everything that its loss needs.
     """
 
     def measure(**host: int) -> list[list[float]]:
@@ -281,18 +282,18 @@ def _job_identity() -> Identity:
 
 
 def _note_frozen_weights(model: nn.Module) -> None:
-    """Tell the host of a worker or of a probe which frozen weights its script builds."""
+    """Record in the host's snapshot store which frozen weights the script of this worker or probe builds."""
     store = local_store(os.environ)
     if PROBE in os.environ:
         directory = _probe_request().get("directory")
         store = None if directory is None else SnapshotStore(Path(directory, FOLDER))
     if store is not None:
-        prepare_for_training(model)  # which may convert a quantised layer's tensors
+        prepare_for_training(model)  # this may convert a quantised layer's tensors
         note_built_weights(store, model)
 
 
 def _forward_of(task: Task, count: int, *, skip_damaged: int) -> Forward:
-    """Return the task's model and loss on its first `count` training samples, or on those that stand in for them."""
+    """Return the task's model and loss on its first `count` training samples; damaged samples are replaced."""
     keys = [(0, index) for index in range(count)]
     if skip_damaged:
         stand_ins = WithStandIns(task.training_data.inputs, skip_damaged)
@@ -313,7 +314,7 @@ def _conditions(settings: Settings, world: World) -> Conditions:
 def _add_computation(
     identity: Identity, describe: Callable[[Conditions], Computation], settings: Settings, world: World
 ) -> None:
-    """Add what the model computes to an identity, and warn if newcomers cannot be compared by that."""
+    """Add what the model computes to an identity, and note there if the computation is not repeatable."""
     computation = describe(_conditions(settings, world))
     identity["computation"] = computation
     _, samples = identity["data"]["training"]
@@ -322,7 +323,7 @@ def _add_computation(
 
 
 def _identity(settings: Settings, world: World, *, options: Mapping[str, Any], **model_and_data: Any) -> Identity:
-    """Return an identity without its "computation". "data" has sizes and some samples, and "values" all the rest."""
+    """Return an identity without its "computation". "data" covers sizes and some samples, "values" all the rest."""
     schedule = None if is_plugin(settings.pipeline) else settings.pipeline
     shared = {**_options(settings, world.num_pipelines), **options}
     return {"format": FORMAT, "version": version_string(), "schedule": schedule, "options": shared, **model_and_data}
@@ -331,11 +332,11 @@ def _identity(settings: Settings, world: World, *, options: Mapping[str, Any], *
 def _identify(
     identity: Identity, world: World, code: Any, add_computation: Callable[[Identity], None], measure: Measure
 ) -> None:
-    """Publish the identity of a job, or compare it with the job's. A newcomer's probe then answers, and exits.
+    """Publish `identity` as the job's, or compare it with the job's. A newcomer's probe then answers, and exits.
 
     Args:
-        code: the objects on which the computation depends. While they are unchanged, it is not run again.
-        add_computation: completes `identity`, given the job's as far as that is known.
+        code: the objects on which the computation depends. While they are unchanged, the model is not run again.
+        add_computation: completes `identity`, given as much of the job's identity as is known.
 
     Raises:
         UserError: this worker's host no longer agrees with the job.
@@ -352,7 +353,7 @@ def _identify(
         add_computation({})
         job_text = json.dumps(identity)
         if is_relayed():
-            check_translation()  # now, and not when the first host joins
+            check_translation()  # fail now, not when the first host joins
         world.control.publish(IDENTITY, job_text)
         _log_limits(identity)
     else:
@@ -374,9 +375,9 @@ def _first_identity(world: World) -> str:
 
 
 def _check_agreement(job: Identity, identity: Identity, edited: Sequence[str], world: World) -> None:
-    """Raise `UserError` if a worker differs from its job, and warn if it agrees although these files were edited."""
+    """Raise `UserError` if a worker differs from its job; warn if it agrees although the files `edited` changed."""
     assert world.control is not None
-    identity["options"][TUNNEL_VARIABLE] = job["options"][TUNNEL_VARIABLE]  # a cluster file gives it for each host
+    identity["options"][TUNNEL_VARIABLE] = job["options"][TUNNEL_VARIABLE]  # a cluster file sets it per host
     problem = difference(job, json.loads(json.dumps(identity)))
     changed = f"{', '.join(edited)} changed since the last attempt"
     if problem is not None:
@@ -391,7 +392,7 @@ def _check_agreement(job: Identity, identity: Identity, edited: Sequence[str], w
 
 
 def _log_limits(identity: Identity) -> None:
-    """Say by what the hosts of this job cannot be compared."""
+    """Log which comparisons between the hosts of this job are impossible or incomplete."""
     computation = identity.get("computation", {})
     if "failure" in computation:
         logger.warning(
@@ -424,7 +425,7 @@ def _answer_probe(identity: Identity, program: Program | None, measure: Measure)
     if not problem and program is not None and request.get("directory"):
         write_program(Path(request["directory"]), request["identity"], program)
     if not problem and is_recording():
-        import_dynamo()  # as the workers will for their optimisers; it takes as long as torch
+        import_dynamo()  # the workers import it for their optimisers, which takes as long as importing torch
         end_recording()
     Path(os.environ[PROBE]).write_text(json.dumps({"problem": problem, "devices": devices}))
     raise SystemExit(0)
@@ -450,7 +451,7 @@ def _why_in_clear(options: Mapping[str, Any]) -> str | None:
 
 
 def _options(settings: Settings, pipelines: int) -> dict[str, Any]:
-    """Return the options that all hosts must share; of a plug-in or a file only the name counts."""
+    """Return the options that all hosts must share; a plug-in or a file is compared without its path."""
     values = settings.to_values()
     ignored = [*_OF_LAYOUT.split(), *_OF_SYNC.split(), *OPTIONS_OF_HOST]
     sizes = settings.nominal_batch_sizes or settings.batch_sizes or (settings.batch_size,) * pipelines
@@ -471,7 +472,7 @@ def _options(settings: Settings, pipelines: int) -> dict[str, Any]:
         options[option(flag.field)] = value
     switches = {"--require-encryption": settings.requires_encryption, "--no-encryption": not settings.encrypts}
     switches[TUNNEL_VARIABLE] = bool(os.environ.get(TUNNEL_VARIABLE))
-    # The workers then form other process groups.
+    # Under this setting the workers form different process groups.
     switches["--hetero between=replicas"] = bool(settings.hetero and read_profile(settings.hetero).replica_links)
     for name, is_given in switches.items():
         options[name] = "given" if is_given else "not given"
@@ -490,7 +491,7 @@ def _training_arguments(args: Any) -> dict[str, str]:
 
 
 def _optimizer_options(optimizer: torch.optim.Optimizer | None, scheduler: Any) -> dict[str, Any]:
-    """Return the class of a user's optimiser, the numbers of each of its groups, and their schedule."""
+    """Return the class of a user's optimiser, the hyperparameters of each parameter group, and their schedule."""
     if optimizer is None:
         return {}
     options: dict[str, Any] = {"the optimiser": type(optimizer).__name__}

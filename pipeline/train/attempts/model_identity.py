@@ -1,7 +1,7 @@
 """The part of a job's identity that describes its model: the parameters, and a digest of the layers' settings.
 
-The settings are those that torch prints. Of a norm layer, 2.14 prints whether it has a bias, and 2.9 does not. A job
-may have begun under either, so a worker accepts the digests of both spellings.
+The settings are what torch prints. For a norm layer, torch 2.14 prints whether it has a bias, and 2.9 does not. A job
+may have begun under either release, so a worker accepts the digests of both spellings.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from torch import nn
 
 from pipeline.torch_internals import NormBase
 
-Blocks = Sequence[tuple[str, nn.Module]]  # each with the prefix of its parameters' names
+Blocks = Sequence[tuple[str, nn.Module]]  # (prefix of the block's parameter names, block)
 
 
 def describe_model(blocks: Blocks, further_lines: Sequence[str] = ()) -> dict[str, Any]:
-    """Return two entries of a job's identity.
+    """Return the "model" and "respelt" entries of a job's identity.
 
     "model" has a line for each parameter, one with the layers' digest, and `further_lines`. "respelt" maps the digest's
     line to what it would be under a version of torch that prints norm layers the other way.

@@ -1,4 +1,4 @@
-"""Warnings about BatchNorm: few samples in a share or micro-batch, and cuDNN's kernel beside --nccl-duplex."""
+"""Warnings about BatchNorm: few samples in a share or micro-batch, and cuDNN's kernel under --nccl-duplex."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def _small_share_warning(plan: RunPlan, task: Task) -> str:
 
 
 def _small_microbatch_warning(plan: RunPlan, task: Task) -> str:
-    is_trainer = task.keeps_batches_whole is not None  # which has its own warning
+    is_trainer = task.keeps_batches_whole is not None  # Trainer has its own warning
     if is_trainer or plan.decisions.asked.microbatches is not None:
         return ""
     batches = zip(plan.batch.sizes, plan.batch.microbatches, strict=True)
@@ -70,7 +70,7 @@ def _small_microbatch_warning(plan: RunPlan, task: Task) -> str:
 
 
 def warn_of_cudnn_batch_norm(blocks: Iterable[nn.Module], who: str) -> None:
-    """Watch the first training forward of each BatchNorm, and warn once. Only then is torch's choice of kernel known.
+    """Warn once if a BatchNorm uses cuDNN's channels-last kernel, which is known only after a training forward.
 
     Args:
         who: the worker that holds these blocks, such as "stage 1".

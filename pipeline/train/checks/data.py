@@ -1,4 +1,4 @@
-"""Check at the start of a job that all ranks have the same data, and that these are the data of its checkpoint.
+"""Check at the start of a job that all ranks have the same data, and that its checkpoint was trained on these data.
 
 Every rank loads the data set by itself, and an index must mean the same sample on all of them. They compare the size of
 each split and a digest of some labels. Inputs are compared only where labels travel with them, as in `heturun.fit`.
@@ -37,13 +37,13 @@ logger = get_logger(__name__)
 
 StoredFingerprint = list[Any]  # a `DataFingerprint` for each tensor of a sample; None where it is not repeatable
 
-COMPARED_LABELS = 100  # per split
-STORED_SAMPLES = 32  # in a checkpoint's fingerprint
+COMPARED_LABELS = 100  # labels compared per split
+STORED_SAMPLES = 32  # samples in a checkpoint's fingerprint
 STORED_STREAM_SAMPLES = 16
-GLIMPSED_SAMPLES = 4  # of a stream, whose inputs are compared roughly
-GLIMPSED_VALUES = 16  # of each of their tensors
-ROUGH_TOLERANCE = 0.1  # of the largest of those values; hosts may decode and resize an image slightly differently
-TOLERANCE = 1e-4  # of fractional labels, which two hosts may compute with different rounding
+GLIMPSED_SAMPLES = 4  # leading samples of a stream whose inputs are compared roughly
+GLIMPSED_VALUES = 16  # values compared per tensor of such a sample
+ROUGH_TOLERANCE = 0.1  # relative to the largest value; hosts may decode and resize an image slightly differently
+TOLERANCE = 1e-4  # tolerance for floating-point labels, which two hosts may compute with different rounding
 _REMEDY = (
     "all ranks need the same samples in the same order: copy the same files to every host, and in a data set of your "
     "own sort listings and sets, and seed every generator that it creates; in a script, seed what makes, splits "
@@ -55,17 +55,17 @@ _STREAM_REMEDY = (
     "seed= to the data set and to .shuffle, or use detshuffle), and do not divide it by rank, as split_dataset_by_node "
     "does; to read only a share on each pipeline, give the batches of your own loader to Pipeline.step"
 )
-_trained: dict[str, list[StoredFingerprint]] = {}  # by run id, the data that this process has trained it on
+_trained: dict[str, list[StoredFingerprint]] = {}  # run id -> the data on which this process has trained the run
 
 
 class DataFingerprint(NamedTuple):
-    """What ranks compare of one split.
+    """The summary of one split that ranks compare.
 
     Attributes:
         size: the number of samples.
-        digest: a hash of the shapes of some labels, and of the values of those with an integer dtype.
-        checksum: a weighted sum of those with a floating-point dtype.
-        magnitude: the same sum of their absolute values.
+        digest: a hash of the shapes of some labels, and of the values of the integer labels among them.
+        checksum: a weighted sum of the floating-point labels among them.
+        magnitude: the sum of the absolute values of the checksum's terms.
     """
 
     size: int
@@ -85,7 +85,7 @@ def _compared_labels(split: Split) -> Iterator[tuple[int, Tensor]]:
     targets = split.targets
     read = targets.compared if isinstance(targets, Comparable) else lambda index: targets[0, index]
     size = split.size
-    if is_stream(split):  # it is read in order, so only its start is compared
+    if is_stream(split):  # a stream is read in order, so only its start is compared
         size = min(size, COMPARED_LABELS)
     for index in _compared_indices(size):
         try:
@@ -117,7 +117,7 @@ def _summarise(size: int, tensors: Iterable[tuple[int, Tensor]]) -> DataFingerpr
 
 
 def _compared_indices(size: int, count: int = COMPARED_LABELS) -> list[int]:
-    """Return all indices of a small split; of a large one both ends, and pseudo-random ones in between."""
+    """Return all indices of a small split; for a large split, both ends and pseudo-random indices in between."""
     if size <= count:
         return list(range(size))
     drawn = [draw(number) % size for number in range(count - 2)]
@@ -125,7 +125,7 @@ def _compared_indices(size: int, count: int = COMPARED_LABELS) -> list[int]:
 
 
 def same_labels(one: DataFingerprint, other: DataFingerprint) -> bool:
-    """Whether the compared labels are equal; floating-point ones up to rounding."""
+    """Whether the compared labels are equal; floating-point labels may differ by rounding."""
     tolerance = TOLERANCE * one.magnitude / COMPARED_LABELS
     return one.digest == other.digest and math.isclose(one.checksum, other.checksum, abs_tol=tolerance)
 
@@ -134,7 +134,7 @@ def check_same_data(task: Task, collectives: Collectives) -> None:
     """Compare this rank's data with the job's; all ranks call it, after `collectives.connect()`.
 
     A rank that joins a running job waits for nobody, and needs only the sizes that the job started with, which decide
-    its steps; `attempts/first_start.py` has warned of other samples.
+    its steps; `attempts/first_start.py` has already warned if the samples differ.
 
     Raises:
         UserError: on all ranks, if the data of any rank differ; in a running job only on the rank that joins.
@@ -148,7 +148,7 @@ def check_same_data(task: Task, collectives: Collectives) -> None:
     splits["test"] = task.evaluation.test
 
     stream = task.train if task.train is not None and is_stream(task.train) else None
-    glimpse = [] if stream is None else _glimpse(stream)  # first, while the stream's start is still kept
+    glimpse = [] if stream is None else _glimpse(stream)  # read first, while the stream's start is still buffered
 
     report: dict[str, Any] = {"rank": world.rank, "host": world.host}
     for name, split in splits.items():
@@ -156,7 +156,7 @@ def check_same_data(task: Task, collectives: Collectives) -> None:
     draws = getattr(task.train, "draws", None)
     of_draws = {} if draws is None else {"draws": [world.pipeline, draws]}
     reference = collectives.reference_value(report | of_draws)
-    # One pipeline trains its first stage's stream, whatever the others have, unless the script has divided it.
+    # A single pipeline trains on its first stage's stream, whatever other stages have, unless the script divides it.
     may_differ = stream is not None and world.num_pipelines == 1 and not world.uses_script_group and not size_read()
     only_sizes = ["training"] if may_differ else []
     if collectives.joined_late:
@@ -168,7 +168,7 @@ def check_same_data(task: Task, collectives: Collectives) -> None:
     if stream is not None:
         labels = DataFingerprint(*reference["training"]), DataFingerprint(*report["training"])
         _warn_of_other_samples(glimpse, collectives, has_other_labels=may_differ and not same_labels(*labels))
-    if "draws" in reference:  # on all ranks
+    if "draws" in reference:  # true on all ranks or on none
         _warn_of_copies(draws, *reference["draws"], collectives=collectives)
 
 
@@ -201,12 +201,12 @@ def _glimpse(stream: Split) -> list[list[float]]:
 
 
 def _warn_of_other_samples(glimpse: list[list[float]], collectives: Collectives, *, has_other_labels: bool) -> None:
-    """Warn if ranks have other inputs for the same labels, as two shares of a stream that is sorted by class do.
+    """Warn if ranks have different inputs for the same labels, as two shards of a stream sorted by class do.
 
-    It is no error, since a stream may augment its samples with a generator of its own.
+    This is no error, since a stream may augment its samples with a generator of its own.
 
     Args:
-        has_other_labels: whether even those differ, which only the stages of a single pipeline may.
+        has_other_labels: whether the labels differ too, which is allowed only between the stages of a single pipeline.
     """
     warning = None
     for mine, theirs in zip(glimpse, collectives.reference_value(glimpse), strict=False):
@@ -258,7 +258,7 @@ def stored_fingerprint(train: Split, samples: int | None = None) -> StoredFinger
     """Return the fingerprint of the training data for checkpoints, or None if one of its samples cannot be read.
 
     Args:
-        samples: how many it covers, in place of the split's size.
+        samples: the number of samples to cover, in place of the split's size.
     """
     size = train.size if samples is None else samples
     if is_stream(train):
@@ -276,7 +276,7 @@ def stored_fingerprint(train: Split, samples: int | None = None) -> StoredFinger
         indices = _compared_indices(size, STORED_SAMPLES)
         first_reading = [read(index) for index in indices]
         second_reading = [read(index) for index in indices]
-    except Exception as error:  # the stage that needs the sample reports it, if the error lasts
+    except Exception as error:  # the stage that needs the sample reports the error if it persists
         logger.debug(f"the training data have no fingerprint: {error!r}")
         return None
     first_columns = zip(*first_reading, strict=False)
@@ -294,7 +294,7 @@ class SampleColumns(SampleWalker):
     """A sample in any format, as tensors and without its paths.
 
     Attributes:
-        values: its numbers, and its texts that have spaces.
+        values: the sample's numbers, and its texts that contain spaces.
         unspaced_text: its other texts, such as labels or Chinese. Identities of 0.4.0 and earlier lack this column.
     """
 
@@ -325,16 +325,16 @@ class SampleColumns(SampleWalker):
 
     @override
     def add_other(self, value: Any, column: str) -> None:
-        with suppress(TypeError, ValueError):  # it holds no numbers
+        with suppress(TypeError, ValueError):  # the value holds no numbers
             self.values.append(torch.tensor(np.array(value)))
 
 
 def summarise_samples(size: int, read: Callable[[int], SampleColumns]) -> StoredFingerprint:
-    """Return the fingerprint of `size` samples in any format; `read` returns one."""
+    """Return the fingerprint of `size` samples in any format; `read` returns the sample at an index."""
     try:
         values, text = _summarise_columns(size, read)
         values_again, text_again = _summarise_columns(size, read)
-    except Exception as error:  # training reports it, if the error lasts
+    except Exception as error:  # training reports the error if it persists
         warn_of_unread_samples()
         logger.debug(f"the data have no fingerprint: {error!r}")
         return []
@@ -346,7 +346,7 @@ def summarise_samples(size: int, read: Callable[[int], SampleColumns]) -> Stored
 
 
 def warn_of_unread_samples() -> None:
-    """Say that the identity of a job lacks the fingerprint of a data set's samples."""
+    """Warn that the identity of a job lacks the fingerprint of a data set's samples."""
     logger.warning(
         "warning: the samples by which hosts and restarts are compared cannot all be read, so other data may go "
         "unnoticed; give all of them the same data"
@@ -384,12 +384,12 @@ def note_trained_data(run: str, data: StoredFingerprint | None) -> None:
 def check_resumed_data(
     stored: StoredFingerprint | None, data: StoredFingerprint | None, *, directory: str, run: str
 ) -> None:
-    """Warn if the checkpoint `directory` of `run` was trained on other data, or say that this cannot be told.
+    """Warn if the checkpoint `directory` of `run` was trained on different data, or log that this is unknown.
 
     A fingerprint is None if its samples could not be read, and in old checkpoints.
 
     Raises:
-        UserError: this process has trained it on those other data, as in a loop over folds.
+        UserError: this process itself has trained the run on the checkpoint's different data, as in a loop over folds.
     """
     if data is None:
         logger.warning(
@@ -413,11 +413,11 @@ def check_resumed_data(
 
 
 def same_samples(one: StoredFingerprint, other: StoredFingerprint) -> bool:
-    """Whether two fingerprints are of the same samples, as far as these are repeatable."""
+    """Whether two fingerprints describe the same samples; columns that are not repeatable are ignored."""
     if _same_columns(one, other):
         return True
-    # A sample whose structure is not the example's has one more column, its description, before the counts. That
-    # depends on the size of the micro-batches, since padding gives an example of several samples an attention mask.
+    # A sample whose structure differs from the example's has one more column, its description, before the counts.
+    # The example's structure depends on the micro-batch size: padding several samples adds an attention mask.
     shorter, longer = sorted((one, other), key=len)
     return len(longer) == len(shorter) + 1 and _same_columns(shorter, [*longer[:-2], longer[-1]])
 

@@ -1,4 +1,4 @@
-"""The sample efficiency of a job that is about to start, and the warning if it will learn little from a sample."""
+"""Estimate the sample efficiency of a job that is about to start, and warn if it is low."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def efficiency_at_start(settings: Settings, depths: Sequence[int]) -> Efficiency
 
 
 def _known_bound(settings: Settings, depths: Sequence[int]) -> float:
-    """Return the efficiency if it is measured, else that of a milder setting that is; 1 if nothing is known."""
+    """Return the measured efficiency of this setting, or else of a milder setting; 1 if neither is measured."""
     efficiency = efficiency_at_start(settings, depths)
     if efficiency.is_measured:
         return efficiency.value
@@ -36,16 +36,16 @@ def _known_bound(settings: Settings, depths: Sequence[int]) -> float:
 
 
 def efficiency_warning(settings: Settings, *, stages: int, pipelines: int) -> str:
-    """Return a warning if gradients are too old or the sample efficiency is low, else ""."""
+    """Return a warning if gradients are too stale or the sample efficiency is low, else ""."""
     stale = staleness_warning(settings, settings, stages=stages)
     if stale:
         return stale
-    # The table's optimisers have more momentum, and suffer more from PipeDream's delay.
+    # The efficiency table was measured with optimisers of more momentum, which suffer more from PipeDream's delay.
     is_tolerant = settings.pipeline in STALE_SCHEDULES and tolerates_old_gradients(settings) and settings.preset is None
     depth = 1 if is_tolerant else stages
     of_schedule = _known_bound(settings, [depth])
     efficiency = min(of_schedule, _known_bound(settings, [depth] * pipelines))
-    # 2BW is above the limit only at the lower learning rate that the table gives it.
+    # 2BW exceeds `LOW_EFFICIENCY` only at the lower learning rate with which it was measured.
     if efficiency >= LOW_EFFICIENCY and settings.pipeline != "2bw":
         return ""
 

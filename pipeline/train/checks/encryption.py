@@ -24,7 +24,7 @@ def check_encryption(settings: Settings, collectives: Collectives) -> None:
             "HETURUN_KEY, e.g. from `openssl rand -hex 32`, or start it with heturun"
         )
     collectives.connect()
-    if is_relayed():  # it encrypts all that leaves a host
+    if is_relayed():  # the relay encrypts everything that leaves a host
         return
     traffic = f"the activations of pipeline {world.pipeline}" if collectives.is_elastic else "gradients or activations"
     check_tunnels(traffic, [peer.host for peer in world.peers], [peer.tunnel for peer in world.peers])

@@ -13,17 +13,18 @@ from pipeline.sync.compression import make_compressor
 from pipeline.sync.config import SyncConfig
 from pipeline.sync.factory import compressor_name
 
-# The synchronisers that send each replica's message to every other, and their default compressors.
+# The synchronisers that send each replica's message to all other replicas, and their default compressors.
 GATHERING = {"ef_sgd": "sign", "ef21": "sign", "dgc": "top-k", "signum": "sign", "sign_sgd": "sign"}
-PROBE_SHAPE = (128, 256)  # of the gradient whose message is measured; a larger one would have Numba compile kernels
+# shape of the gradient whose message is measured; a larger gradient would make Numba compile kernels
+PROBE_SHAPE = (128, 256)
 
 
 def describe_excess_traffic(settings: SyncConfig, places: Sequence[Place]) -> str:
-    """Return the line, which is a warning if the traffic is between hosts; "" if compression saves traffic."""
+    """Return the start-up line, as a warning if the traffic is between hosts; "" if compression saves traffic."""
     if settings.synchroniser not in GATHERING:
         return ""
     compressor = compressor_name(settings) or GATHERING[settings.synchroniser]
-    if is_plugin(compressor) or compressor.startswith("low-rank"):  # their share may depend on the shapes
+    if is_plugin(compressor) or compressor.startswith("low-rank"):  # their compression ratio may depend on the shapes
         return ""
     hosts_by_stage: defaultdict[int, list[str]] = defaultdict(list)
     for place in places:
@@ -56,7 +57,7 @@ def describe_excess_traffic(settings: SyncConfig, places: Sequence[Place]) -> st
 
 
 def _message_share(name: str, settings: SyncConfig) -> float:
-    """Return the size of a compressor's message, over that of the float32 gradient."""
+    """Return the size of a compressor's message, divided by the size of the float32 gradient."""
     compressor = make_compressor(name, settings)
     gradient = torch.randn(PROBE_SHAPE, generator=torch.Generator().manual_seed(0), dtype=torch.float32, device="cpu")
     payload, _ = compressor.encode(gradient.flatten(), compressor.init(gradient))

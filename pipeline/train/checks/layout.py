@@ -1,4 +1,4 @@
-"""The options that must fit the layout, in a real job and in a simulated one."""
+"""Check that the options fit the layout, in a real or a simulated job."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def check_layout(settings: Settings, placement: Placement) -> None:
             f"--pipeline dp trains replicas of the whole model, but the layout has {max(depths)} stages; "
             "choose a layout of one stage (as device_8dp, local_1x2), or another --pipeline"
         )
-    settings.global_batch_size(pipelines)  # one share per pipeline
+    settings.global_batch_size(pipelines)  # raises unless there is one share per pipeline
     if not settings.chooses_microbatches:
         for pipeline, depth in enumerate(depths):
             schedule_of(settings.pipeline).check_microbatches(settings.microbatches_of(pipeline), workers=depth)

@@ -49,10 +49,10 @@ def rank_outputs(settings: Settings, *, pipeline: int, stage: int, last_worker: 
 
 
 def check_outputs_writable(outputs: Iterable[Output], *, rank: int | None = None, host: str = "") -> None:
-    """Write and remove a trial file for each output; directories that are created stay.
+    """Write and remove a trial file for each output; directories that the check creates are kept.
 
     Args:
-        rank, host: name this process in the error, in a job of several.
+        rank, host: identify this process in the error, if the job has several processes.
 
     Raises:
         UserError: an output cannot be written.
@@ -81,7 +81,7 @@ def _try_folder(path: Path) -> None:
 
 
 def _try_file(path: Path, *, whole: bool) -> None:
-    """Check the directory for a file that is new or will be replaced `whole`, else the file itself."""
+    """Check write access: to the directory if the file is new or will be replaced `whole`, else to the file."""
     if path.is_dir():
         raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR))
     if whole or not path.exists():
@@ -106,9 +106,9 @@ def rescue_weights(
     Args:
         state: 'model.NAME' -> tensor.
         ties: name of a tied copy -> its owner's name; the stage that holds the owner writes both.
-        folder: the parent directory, if not the system's temporary one.
-        metadata: of the safetensors file.
-        what: their name in the message.
+        folder: the parent directory; by default the system's temporary directory.
+        metadata: the metadata to store in the safetensors file.
+        what: the word for the weights in the returned message.
     """
     weights = {name.removeprefix("model."): tensor for name, tensor in state.items()}
     weights |= {alias: weights[owner] for alias, owner in ties.items() if owner in weights}

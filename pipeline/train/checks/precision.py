@@ -25,9 +25,9 @@ from pipeline.train.plan import AMP, Task
 logger = get_logger(__name__)
 
 CPUINFO = Path("/proc/cpuinfo")
-CPU_BFLOAT16_FLAGS = frozenset({"avx512_bf16", "amx_bf16", "bf16"})  # of x86 and of ARM
+CPU_BFLOAT16_FLAGS = frozenset({"avx512_bf16", "amx_bf16", "bf16"})  # the x86 and ARM flags
 AMPERE = (8, 0)
-AMP_SPELLINGS = {"flag": "--amp {}", "keyword": 'amp="{}"', "trainer": "{}=True"}  # by `World.amp_source`
+AMP_SPELLINGS = {"flag": "--amp {}", "keyword": 'amp="{}"', "trainer": "{}=True"}  # `World.amp_source` -> template
 # Ratios of an optimiser's steps on float16 and on float32 weights. Adam has 10 with eps=1e-4, and 50,000 by default.
 NOTABLE_OVERSHOOT = 2.0
 DIVERGING_OVERSHOOT = 200.0
@@ -73,7 +73,7 @@ def lacks_bfloat16(device: torch.device) -> bool:
 
 
 def warn_of_emulated_bfloat16(task: Task, amp: str, world: World, collectives: Collectives | None) -> None:
-    """Warn once for the job if a device lacks the bfloat16 it computes in. All ranks call it, except in a dry run."""
+    """Warn once per job if it computes in bfloat16 on a device that lacks it. All ranks call it, except in dry runs."""
     with GENERATOR_LOCK:
         warning = _bfloat16_warning(task.model.skeletons, amp, world)
     if collectives is not None:
@@ -116,7 +116,7 @@ def _bfloat16_warning(modules: Sequence[nn.Module], amp: str, world: World) -> s
 
 
 def check_16_bit_updates(bound: BoundOptimizer | None, weights: Weights, world: World) -> None:
-    """Warn if a user's optimiser updates 16-bit weights badly. If it would diverge, set its `refusal`.
+    """Warn if a user's optimiser updates 16-bit weights badly. If it would diverge, set `bound.refusal`.
 
     The error waits for the first step because a Trainer or `Pipeline` that only evaluates has an optimiser too.
     """
@@ -167,7 +167,7 @@ def _try_on_16_bits(bound: BoundOptimizer, weights: Weights, narrow: Slot, world
 
 
 def _largest_overshoot(bound: BoundOptimizer, weights: Weights) -> float:
-    """Try each group on its smallest float16 weight, since 8-bit optimisers keep plain state for small ones."""
+    """Try each group on its smallest float16 weight, since 8-bit optimisers do not quantise small weights' state."""
     group_of_slot = bound.groups()
     overshoots = [1.0]
     for number, group in enumerate(bound.optimizer.param_groups):
@@ -180,7 +180,7 @@ def _largest_overshoot(bound: BoundOptimizer, weights: Weights) -> float:
 
 
 def _float32_remedy(dtype: torch.dtype, world: World) -> str:
-    """Return how to train without weights of `dtype`, and keep its speed where the device has any to offer."""
+    """Return advice on training without weights of `dtype`, with mixed precision where the device supports it."""
     remedy = "load the trained weights with dtype=torch.float32"
     spelling = AMP_SPELLINGS[world.amp_source]
     if dtype is torch.bfloat16 and not lacks_bfloat16(world.device):

@@ -18,11 +18,11 @@ def check_weights(settings: Settings, task: Task, *, pipelines: int | None = Non
     """Log which weights a run with these settings would start from.
 
     Args:
-        pipelines: those of the job, if they are known.
-        elsewhere: whether the job will run on other hosts, which may have files that this one lacks.
+        pipelines: the job's number of pipelines, if known.
+        elsewhere: whether the job will run on other hosts, which may have files that this host lacks.
 
     Raises:
-        UserError: the weights cannot be read or do not fit, as that run would find.
+        UserError: the weights cannot be read or do not fit the model; the real run would fail in the same way.
     """
     directory, _, warnings = select_checkpoint(settings)
     for warning in warnings:

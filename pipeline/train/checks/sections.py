@@ -16,18 +16,18 @@ from pipeline.replicas.collectives import Collectives
 from pipeline.stage.sections import StageSection
 
 REMEDY = "build the same model, with the same frozen parameters, on all ranks"
-MAX_LINES = 200  # of a section in one message
+MAX_LINES = 200  # most lines of a section's description in one message
 
 
 class _SectionLayouts(NamedTuple):
-    digests: Annotated[dict[str, str | None], Fold.SAME]  # by section; None where the pipelines differ
+    digests: Annotated[dict[str, str | None], Fold.SAME]  # section -> digest; None if the pipelines differ
 
 
 def check_sections(sections: Sequence[StageSection], collectives: Collectives) -> None:
-    """Compare this worker's sections with those of the other pipelines; all ranks call it.
+    """Compare this worker's sections with the other pipelines' sections; all ranks call it.
 
     Raises:
-        UserError: on all ranks, if names, shapes, strides or types differ; on a rank that joins late, if its own do.
+        UserError: on all ranks, if names, shapes, strides or types differ; a rank that joins late raises alone.
     """
     descriptions = {str(part.section.number): part.describe() for part in sections}
     local_digests: dict[str, str | None] = {}
@@ -61,7 +61,7 @@ def check_sections(sections: Sequence[StageSection], collectives: Collectives) -
 
 
 def _first_difference(pipelines: Sequence[Any]) -> str:
-    """Describe the first line in which one of these [pipeline, lines] differs from the first; "" if none does."""
+    """Describe the first line in which a [pipeline, lines] entry differs from the first entry; "" if none does."""
     if not pipelines:
         return ""
     first_pipeline, first_lines = pipelines[0]

@@ -76,14 +76,14 @@ def check_stages(plan: RunPlan, task: Task, collectives: Collectives | None) -> 
 
 
 def _check_cuts(model: CutModel, first_blocks: list[int]) -> str:
-    """Run `CutModel.check`, unless these very stages have passed it in an earlier attempt."""
+    """Run `CutModel.check`, unless the same stages have passed the check in an earlier attempt."""
     recipe = model.recipe
     check = partial(model.check, first_blocks)
     if not keeps_findings():
         return check()
     try:
         trace = json.dumps(plan_to_values(recipe.plan))
-    except ValueError:  # it could not be compared with another attempt's
+    except ValueError:  # the trace cannot be compared with another attempt's
         return check()
     return reuse(
         "the check of these stages",

@@ -1,4 +1,4 @@
-"""The options that pipelines of unequal depth or partition cannot have."""
+"""Reject the options that do not work with pipelines of unequal depth or partition."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pipeline.sync.registry import ALLREDUCE, SECTIONED, nearest
 
 
 def check_unequal(settings: Settings, placement: Placement) -> None:
-    """Raise `UserError` if the pipelines are unequal, and these settings need equal ones."""
+    """Raise `UserError` if the pipelines are unequal, and these settings need equal pipelines."""
     partition_of(settings.partition, placement.depths, 0)  # raises if --partition does not fit the layout
     if not are_unequal(settings.partition, placement.depths):
         return

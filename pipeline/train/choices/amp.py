@@ -14,7 +14,7 @@ from pipeline.train.decisions import Decided
 logger = get_logger(__name__, rank_zero_only=True)
 
 VOLTA = (7, 0)  # the first GPUs with tensor cores
-REASONS = {  # a device that has one format has those before it too
+REASONS = {  # a device that supports a format also supports all earlier entries
     "off": "float32, since a worker has no GPU with tensor cores",
     "fp16": "fp16, since a GPU lacks bfloat16",
     "bf16": "bf16",
@@ -24,11 +24,11 @@ REASONS = {  # a device that has one format has those before it too
 def choose_amp(
     settings: Settings, world: World, collectives: Collectives | None, *, elsewhere: bool = False
 ) -> Decided:
-    """Return the value that takes the place of `auto`. All ranks call it; one that joins late gets the job's.
+    """Return the value that replaces `auto`. All ranks call it; a rank that joins late gets the job's value.
 
     Args:
         collectives: None in a dry run, where this rank decides alone.
-        elsewhere: the dry run is for other hosts, whose GPUs are taken to have bfloat16.
+        elsewhere: the dry run is for other hosts, whose GPUs are assumed to have bfloat16.
     """
     if settings.amp != "auto":
         return Decided()

@@ -20,7 +20,7 @@ logger = get_logger(__name__, rank_zero_only=True)
 
 
 def max_logit_bytes(settings: ComputeConfig, device: torch.device) -> float:
-    """Return the size from which the logits of the start-up's example are chunked, before memory is estimated."""
+    """Return the size of the example's logits from which start-up chunks the loss, before memory is estimated."""
     if settings.chunked_loss == "on":
         return 0
     if settings.chunked_loss == "auto":
@@ -29,7 +29,7 @@ def max_logit_bytes(settings: ComputeConfig, device: torch.device) -> float:
 
 
 def choose_chunked_loss(settings: ComputeConfig, model: LayeredModel, *, is_short: bool = False) -> bool:
-    """Chunk the loss if the option says so, or leaves it open and memory `is_short`; return whether it is chunked."""
+    """Chunk the loss under `on`, or under `auto` if memory `is_short`; return whether the loss is chunked."""
     is_requested = settings.chunked_loss == "on"
     is_chunked_already = isinstance(model, CutModel) and model.recipe.head.path is not None
     is_needed = is_short and settings.chunked_loss == "auto" and _has_embeddings(model)
@@ -48,7 +48,7 @@ def choose_chunked_loss(settings: ComputeConfig, model: LayeredModel, *, is_shor
 
 
 def chunk_loss_if_short(settings: Settings, memory: MemoryModel, collectives: Collectives | None) -> None:
-    """Under `auto`, chunk the loss if the estimate demands it. All ranks call it; a dry run has no `collectives`."""
+    """Under `auto`, chunk the loss if estimated memory is short. All ranks call it; a dry run has no `collectives`."""
     model = memory.task.model
     if settings.chunked_loss != "auto" or not isinstance(model, CutModel) or not _has_embeddings(model):
         return

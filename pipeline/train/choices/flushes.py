@@ -1,7 +1,7 @@
 """Whether a run drains its pipelines once per update, or after each accumulated batch, which needs less memory.
 
-Every start chooses anew. That changes no result, except for the rounding of a large tied weight's gradient where one
-worker holds both its uses.
+Every start chooses anew. The choice changes no result, except for the rounding of a large tied weight's gradient where
+one worker holds both uses of the weight.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ FLUSHES_EACH_BATCH = (
 
 
 def must_flush_each_batch(*, load_per_update: float, load_per_batch: float) -> bool:
-    """Decide by the share of its memory that the fullest device needs, with a flush per update and one per batch."""
+    """Return whether to flush per batch, given the share of its memory that the fullest device needs either way."""
     return load_per_update > max(MAX_LOAD, load_per_batch)
 
 
 def choose_flushes(
     settings: Settings, memory: MemoryModel, collectives: Collectives | None, *, resume: ResumeState | None
 ) -> Decided:
-    """Return the leader's choice. All ranks call it; a dry run has no `collectives`."""
+    """Return the leader's choice of `flushes_each_batch`. All ranks call it; a dry run has no `collectives`."""
     if memory.batches_per_flush(settings) == 1:
         return Decided()
     if settings.num_microbatches == 1 and memory.task.own_accumulate is None:
@@ -65,12 +65,12 @@ def choose_flushes(
 
 
 def changing_tensor(settings: Settings, model: LayeredModel) -> str:
-    """Return a tensor that a forward may write to, other than a norm layer's statistics; "" if there is none."""
+    """Return the name of a tensor that a forward may write to, other than a norm layer's statistics; "" if none."""
     if isinstance(model, CutModel):
         return min(model.recipe.plan.written | model.recipe.plan.written_state, default="")
     if settings.task != FIT and not is_plugin(settings.model):
         return ""
-    with GENERATOR_LOCK:  # a user's own blocks are never traced, so any buffer may be one
+    with GENERATOR_LOCK:  # a user's own blocks are never traced, so a forward may write to any buffer
         for block, skeleton in zip(model.blocks, model.skeletons, strict=True):
             for name, buffer in skeleton.named_buffers():
                 owner = skeleton.get_submodule(name.rpartition(".")[0])
@@ -80,9 +80,9 @@ def changing_tensor(settings: Settings, model: LayeredModel) -> str:
 
 
 def highest_load(settings: Settings, memory: MemoryModel, resume: ResumeState | None = None) -> float:
-    """Return the share of the fullest device that a run needs; a generous guess if its model cannot be measured.
+    """Return the share of its memory that the fullest device needs; a generous guess if the model cannot be measured.
 
-    Where the partition is still open, it is the one that needs the least.
+    If the partition is not chosen yet, the partition that needs the least memory is assumed.
     """
     task = memory.task
     world = memory.world

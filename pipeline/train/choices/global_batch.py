@@ -30,7 +30,7 @@ def with_global_batch(decisions: Decisions, *, pipelines: int) -> Decisions:
 
 
 def log_global_batch(decisions: Decisions, *, pipelines: int) -> None:
-    """State the global batch of a run with --preset or --global-batch, and warn if it is not the one asked for."""
+    """Log the global batch of a run with --preset or --global-batch, and warn if it is not the requested size."""
     asked = decisions.asked
     settings = decisions.settings
     if asked.global_batch is None and asked.preset is None:

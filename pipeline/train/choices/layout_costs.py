@@ -1,4 +1,4 @@
-"""Describe a run to the planner's cost model. Training, --dry-run, `heturun simulate` and `heturun plan` all do so."""
+"""Describe a run to the planner's cost model, for training, --dry-run, `heturun simulate` and `heturun plan`."""
 
 from __future__ import annotations
 
@@ -32,7 +32,8 @@ from pipeline.sync.registry import (
 from pipeline.train.checks.unequal import allows_unequal
 from pipeline.train.choices.measured_options import has_linear_updates, is_variant
 
-VALUE_BYTES = {"none": 4, "fp16": 2, "bf16": 2, "int8": 1.016}  # by compressor; any other is taken to be like int8
+# compressor -> bytes per value; other compressors count as int8
+VALUE_BYTES = {"none": 4, "fp16": 2, "bf16": 2, "int8": 1.016}
 
 
 def strategy_of(settings: Settings) -> Strategy:
@@ -87,7 +88,7 @@ def shares_counts(settings: Settings) -> bool:
 
 
 def allows_nccl(settings: Settings) -> bool:
-    """Return whether the options let stages on GPUs, or on emulated ones, send as NCCL does."""
+    """Return whether the options let stages on real or emulated GPUs send as NCCL does."""
     return settings.backend in ("auto", "nccl") and (settings.device != "cpu" or settings.emulates_profile)
 
 
@@ -98,7 +99,7 @@ def runs_over_nccl(settings: Settings, placement: Placement, profile: Profile) -
 
 
 def _streamed_share(settings: Settings) -> float:
-    """Return the bytes of a round of Streaming DiLoCo or SparseLoCo, as a share of those of float32 weights."""
+    """Return the bytes of a round of Streaming DiLoCo or SparseLoCo, as a fraction of the float32 weights' size."""
     name, _, number = (settings.compressor or "none").partition(":")
     if name == "top-k":
         return 2 * float(number or SPARSELOCO_DENSITY)  # values and indices
@@ -121,7 +122,7 @@ def layout_costs(
 
     Args:
         by_rank: the costs on each worker's device; by default as the layout and the profile suggest.
-        pipeline: the only one to consider, if it has a partition of its own.
+        pipeline: the only pipeline to consider, if it has a partition of its own.
     """
     by_rank = by_rank or costs_by_rank(placement, profile)
     replicas = placement.num_pipelines
@@ -165,10 +166,10 @@ def own_partitions(
     by_rank: Sequence[DeviceCosts],
     balance: Callable[[int | None], tuple[LayoutCosts, tuple[int, ...]]],
 ) -> Partitions | None:
-    """Return a partition for each pipeline, if their kinds of card differ and that is clearly faster than one.
+    """Return a partition for each pipeline, if their GPU types differ and a common partition is clearly slower.
 
     Args:
-        balance: a pipeline, or None for all -> its costs, and its best partition.
+        balance: given a pipeline, or None for all pipelines, returns the costs and the best partition.
     """
     cards = [
         tuple(by_rank[rank].conditions.device for rank in placement.ranks_of(pipeline))

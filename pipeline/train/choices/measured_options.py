@@ -1,4 +1,4 @@
-"""The options of the synchronisers under which their sample efficiency is known. Any other makes it unknown."""
+"""The synchronisers' options under which sample efficiency was measured. Under other options it is unknown."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from pipeline.settings import Settings
 from pipeline.sync.config import SyncConfig
 from pipeline.sync.registry import ALLREDUCE, EF_SIGN_SGD
 
-# These change nothing that is learnt, or the estimate takes them into account.
+# Options that do not affect what is learnt, or that the estimate takes into account.
 ANY_VALUE = (
     *("consensus_every", "min_replicas", "replica_transport", "check_staleness", "sync_buffers"),
     *("server_balance", "server_replicas", "slice_bytes", "local_steps", "overlap_sync"),
 )
-# By synchroniser and field; all others were measured at their defaults.
+# (synchroniser, field) -> the measured values. All other fields were measured at their defaults.
 MEASURED_VALUES: Mapping[tuple[str, str], tuple[object, ...]] = {
     (ALLREDUCE, "compressor"): (None, "none", *CODECS),
     ("preduce", "compressor"): (None, "none", *CODECS),  # measured with int8, and bf16 rounds less
@@ -50,8 +50,8 @@ def is_variant(settings: Settings) -> bool:
 def has_linear_updates(settings: Settings) -> bool:
     """Return whether local SGD with one local step would compute all-reduce's updates.
 
-    SGD's step is linear in the gradients, unless they are clipped. Only the loss of images is known to be a mean over
-    the samples, by which the replicas' weights are averaged.
+    SGD's step is linear in the gradients, unless they are clipped. The replicas' weights are averaged by their numbers
+    of samples, and only the image task's loss is known to be a mean over the samples.
     """
     is_linear = settings.optimizer == "sgd" and settings.clip_grad_norm is None and settings.task == "resnet"
     return is_linear and settings.synchroniser == "local_sgd" and not is_variant(settings)

@@ -27,7 +27,7 @@ def with_measured_speed(
 
     def measure() -> float | None:
         samples_per_s = attempt(lambda: _peak_samples_per_s(plan, memory, profile))
-        if isinstance(samples_per_s, UserError):  # training needs no costs
+        if isinstance(samples_per_s, UserError):  # training does not need the costs, so ignore the error
             return None
         return samples_per_s
 

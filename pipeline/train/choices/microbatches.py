@@ -6,9 +6,9 @@
     BatchNorm, or loss= without count=  4 in place of either range
     a Trainer with coupled samples      1
 
-A small batch may allow fewer, and scarce memory may need more. A checkpoint or an existing --profile keeps its count.
+A small batch may force fewer, and scarce memory more. A checkpoint or an existing --profile keeps its count.
 
-The scripts take 4, but cut a preset's batch only as far as accumulation leaves the pipeline short of micro-batches.
+The scripts use 4, but split a preset's batch only as far as needed to give each update enough micro-batches.
 """
 
 from __future__ import annotations
@@ -46,8 +46,9 @@ logger = get_logger(__name__, rank_zero_only=True)
 # Tokens or rows whose matrix products take as long as reading the weights and adding up their gradients.
 OVERHEAD_ROWS = {"cpu": 64, "cuda": 512}
 PIXELS_PER_ROW = 3 * 16 * 16  # a vision transformer's patch
-MAX_PER_STAGE = 4  # micro-batches that are worth having for a smaller bubble (Huang et al., 2019)
-ENOUGH_PER_STAGE = 2  # micro-batches in an update; with these, cutting a preset's batch costs more than it saves
+MAX_PER_STAGE = 4  # most micro-batches per stage that still pay off through a smaller bubble (Huang et al., 2019)
+# micro-batches per stage and update, beyond which splitting a preset's batch costs more than it saves
+ENOUGH_PER_STAGE = 2
 
 Choice = tuple[int, str]  # a count, and the reason for it
 
@@ -55,7 +56,7 @@ Choice = tuple[int, str]  # a count, and the reason for it
 def choose_microbatches(
     settings: Settings, memory: MemoryModel, collectives: Collectives | None, stored: Mapping[str, Any]
 ) -> int:
-    """Return the count that the leader chooses. All ranks call it; a dry run has no `collectives`.
+    """Return the micro-batch count that the leader chooses. All ranks call it; a dry run has no `collectives`.
 
     Args:
         stored: the settings of the checkpoint that the run resumes, or {}.
@@ -129,7 +130,7 @@ def _log_count(count: int, reason: str) -> None:
 
 
 def kept_microbatches(decisions: Decisions, stored: Mapping[str, Any], *, workers: int) -> int | None:
-    """Return the count of a checkpoint's `stored` settings; None if one is given, or this run cannot use it."""
+    """Return the micro-batch count in a checkpoint's `stored` settings; None if a count is given, or it is unusable."""
     settings = decisions.before_startup
     if not settings.chooses_microbatches:
         return None
@@ -141,7 +142,7 @@ def kept_microbatches(decisions: Decisions, stored: Mapping[str, Any], *, worker
 
 
 def _checkpoint_count(settings: Settings, stored: Mapping[str, Any], *, workers: int) -> Choice | None:
-    """Return the checkpoint's count, if this run can use it."""
+    """Return the checkpoint's micro-batch count, if this run can use it."""
     if not stored or settings.nominal_batch_sizes:  # with nominal sizes, the pipelines' shares have changed
         return None
     count = stored_microbatches(stored)
@@ -151,7 +152,7 @@ def _checkpoint_count(settings: Settings, stored: Mapping[str, Any], *, workers:
 
 
 def _count_for_checkpoint_size(settings: Settings, stored: Mapping[str, Any], *, workers: int) -> Choice | None:
-    """Under another --batch-size, keep the size of the micro-batches, on which memory and BatchNorm depend."""
+    """Return the count that keeps the checkpoint's micro-batch size, on which memory and BatchNorm depend."""
     count = stored_microbatches(stored) if stored else None
     if count is None or stored["batch_size"] == settings.batch_size or stored["batch_sizes"] or settings.batch_sizes:
         return _checkpoint_count(settings, stored, workers=workers)
@@ -175,7 +176,7 @@ def _choose(settings: Settings, memory: MemoryModel) -> Choice:
     count, reason = _for_speed(
         settings, task, workers=max(memory.world.placement.depths), device=memory.world.device.type
     )
-    flushing = settings.trying_flushes(each_batch=True)  # which saves memory without changing the weights
+    flushing = settings.trying_flushes(each_batch=True)  # saves memory without changing the weights
     if not memory.is_ample(flushing):
         needed = _for_memory(flushing, memory, count)
         if needed > count:
@@ -229,7 +230,7 @@ def _for_memory(settings: Settings, memory: MemoryModel, fewest: int) -> int:
         return next((count for count in range(fewest, most) if load(count) <= MAX_LOAD), most)
     count = fitting_count(task.own_batch_size or settings.batch_size, range(fewest, most + 1), load=load)
     if count > usual and depends_on_batch(task) and load(usual) <= MAX_LOAD:
-        return usual  # it fits too, and smaller micro-batches may train worse
+        return usual  # the usual count fits too, and smaller micro-batches may train worse
     return count
 
 
@@ -290,7 +291,7 @@ def _profiled_count(settings: Settings, preferred: Sequence[int]) -> int | None:
     if not path.exists():
         return None
     profile = attempt(lambda: read_profile_file(path))
-    if profile is None or isinstance(profile, UserError):  # whoever needs it reports that
+    if profile is None or isinstance(profile, UserError):  # the code that needs the profile reports the error
         return None
     size = profile.conditions.batch
     for candidate in (*preferred, settings.batch_size // size):

@@ -1,7 +1,7 @@
 """The outer optimiser's options that suit DiLoCo in a run of few rounds.
 
 The defaults are the paper's. Their momentum of 0.9 applies each round's change 7 times over, during about ten further
-rounds, and a short run ends before it has recovered from that. The advised options apply it twice.
+rounds, and a short run ends before it has recovered from the overshoot. The advised options apply each change twice.
 They were tuned with `bench/diloco.py bytes`, and checked with `bench/diloco.py lora`.
 """
 
@@ -16,7 +16,7 @@ logger = get_logger(__name__, rank_zero_only=True)
 
 ADVISED_OUTER_OPTIONS = (("outer_momentum", 0.5), ("outer_learning_rate", 1))
 MEASUREMENTS = "docs/algorithms/local-sgd.md"
-FEW_ROUNDS = 100  # ten times the default momentum's memory; the measured runs have 24 and 48
+FEW_ROUNDS = 100  # ten times the default momentum's time constant; the measured runs have 24 and 48 rounds
 
 
 def has_outer_defaults(settings: AveragingConfig) -> bool:
@@ -25,7 +25,7 @@ def has_outer_defaults(settings: AveragingConfig) -> bool:
 
 
 def warn_of_few_rounds(settings: AveragingConfig, *, updates: int | None, pipelines: int) -> None:
-    """Warn if a run of so many `updates`, None if unknown, is too short for DiLoCo's defaults."""
+    """Warn if a run of this many `updates` (None if unknown) is too short for DiLoCo's defaults."""
     if settings.outer != "diloco" or not has_outer_defaults(settings) or pipelines == 1 or updates is None:
         return
     rounds = (updates - settings.initial_steps) // resolve_local_steps("local_sgd", settings.local_steps)

@@ -37,7 +37,7 @@ def why_rounds_block(
         load: None if memory is ample, or is not known yet.
         is_own_loop: the run is a `heturun.Pipeline`.
     """
-    is_parsed = bool(settings.typed)  # `Settings` that a program builds itself mean what they say
+    is_parsed = bool(settings.typed)  # `Settings` that a program builds itself are taken literally
     if "overlap_sync" in settings.typed or not is_parsed:
         return "" if settings.overlap_sync else AS_GIVEN
     if chosen(stored.get) == "preduce" and not stored["overlap_sync"]:
@@ -67,7 +67,7 @@ def with_overlap(settings: Settings, *, overlaps: bool) -> Settings:
 
 
 def describe_rounds(why_block: str) -> str:
-    """Return the line that tells the result of `why_rounds_block`."""
+    """Return the log line for a result of `why_rounds_block`."""
     if why_block:
         return f"partial reduce: each update waits for its round, {why_block}"
     return "partial reduce: rounds overlap training; with --no-overlap-sync, each update would wait for its round"
@@ -81,11 +81,11 @@ def choose_overlap(
     resume: ResumeState | None,
     stored: Mapping[str, Any],
 ) -> Decided:
-    """Return the leader's choice, and log it. All ranks call it; a dry run has no `collectives`."""
+    """Return and log the leader's choice of `overlap_sync`. All ranks call it; a dry run has no `collectives`."""
     if settings.synchroniser != "preduce":
         return Decided()
     is_own_loop = memory.task.train is None
-    if memory.world.num_pipelines == 1:  # it has no rounds, but a resumed run with replicas keeps its choice
+    if memory.world.num_pipelines == 1:  # one pipeline has no rounds, but a resumed run with replicas keeps this choice
         return Decided(overlap_sync=not why_rounds_block(settings, stored, is_own_loop=is_own_loop))
 
     def load(candidate: Settings) -> float:
@@ -104,14 +104,14 @@ def predicted_rounds(settings: Settings, load: Load | None = None) -> tuple[Sett
         return settings, ""
     stored: Mapping[str, Any] = {}
     if settings.resume_directory is not None:
-        with suppress(UserError):  # there may be no checkpoint yet, or on another host
+        with suppress(UserError):  # the checkpoint may not exist yet, or be on another host
             _, stored = checkpoint_partition(settings.resume_directory)
     why_block = why_rounds_block(settings, stored, load)
     return with_overlap(settings, overlaps=not why_block), why_block
 
 
 def with_least_memory(settings: Settings) -> Settings:
-    """Return the settings by which a planner judges what fits: where overlapped rounds do not, the job blocks."""
+    """Return the settings by which a planner judges what fits: a job blocks if overlapped rounds do not fit."""
     if settings.synchroniser != "preduce" or not settings.typed or settings.is_chosen("overlap_sync"):
         return settings
     return with_overlap(settings, overlaps=False)

@@ -84,7 +84,7 @@ def resolve_partitions(
 
     profile.devices.gather(collectives)
     partitions = memory.ask_leader(collectives, check_and_choose)
-    return tuple(tuple(counts) for counts in partitions)  # JSON has made lists of them
+    return tuple(tuple(counts) for counts in partitions)  # JSON has turned the tuples into lists
 
 
 def choose_partitions(
@@ -121,13 +121,13 @@ def choose_partitions(
         by_cards = _partitions_by_cards(settings, memory, profile)
         if by_cards is not None:
             return by_cards
-    if len(partitions) == 1:  # all pipelines share it
+    if len(partitions) == 1:  # all pipelines share one partition
         partitions *= world.num_pipelines
     return tuple(partitions)
 
 
 def _may_get_own_partitions(settings: Settings, task: Task, world: World) -> bool:
-    """Return whether equally deep pipelines may be cut differently; a typed partition holds for all."""
+    """Return whether equally deep pipelines may be cut differently; a typed partition applies to all pipelines."""
     if world.num_pipelines == 1 or world.num_stages == 1 or world.identity.threads or not allows_unequal(settings):
         return False
     return static_partition(settings, task, world) is None or _defaults_to_reference(settings, task, world, None)
@@ -136,7 +136,7 @@ def _may_get_own_partitions(settings: Settings, task: Task, world: World) -> boo
 def _resumed_own_partitions(
     settings: Settings, task: Task, world: World, resume: ResumeState | None
 ) -> Partitions | None:
-    """Return the checkpoint's partitions, if they differ between the pipelines and all can keep theirs."""
+    """Return the checkpoint's partitions, if they differ between the pipelines and every pipeline can keep its own."""
     partitions = []
     for pipeline in range(world.num_pipelines):
         counts = resumed_partition(settings, task, world, pipeline, resume=resume)
@@ -150,7 +150,7 @@ def _resumed_own_partitions(
 
 
 def _partitions_by_cards(settings: Settings, memory: MemoryModel, profile: ProfileCache) -> Partitions | None:
-    """Return `own_partitions`, whose tables then replace that of the common partition."""
+    """Return the result of `own_partitions`; if there is one, its tables replace the common partition's table."""
     world = memory.world
     measured = measured_profile(settings, memory.task, world, profile)
     balance_of = cache(lambda pipeline: balance(settings, memory, profile=profile, pipeline=pipeline))
@@ -184,7 +184,7 @@ def _defaults_to_reference(settings: Settings, task: Task, world: World, pipelin
 def static_partition(
     settings: Settings, task: Task, world: World, pipeline: int | None = None
 ) -> tuple[int, ...] | None:
-    """Return the blocks per stage of one pipeline, or of all alike, if no measuring is needed for that; else None."""
+    """Return the blocks per stage of one pipeline, or of all equal pipelines; None if that needs a measurement."""
     rows = world.placement.rows_of(pipeline or 0)
     per_worker = settings.num_stages_per_worker
     spec = partition_of(settings.partition, world.placement.depths, pipeline or 0)
@@ -206,7 +206,7 @@ def static_partition(
 
 
 def _counted_model(model: LayeredModel, blocks: int | None) -> LayeredModel:
-    """Return the model whose blocks a partition counts: `model`, or the same with each level of layers as one block."""
+    """Return the model whose blocks a partition counts: `model`, or a variant with each level of layers as a block."""
     if isinstance(model, CutModel) and blocks is not None and blocks != len(model.blocks):
         coarse = model.with_whole_levels()
         if coarse is not None and len(coarse.blocks) == blocks:
@@ -215,7 +215,7 @@ def _counted_model(model: LayeredModel, blocks: int | None) -> LayeredModel:
 
 
 def _converted(counts: Sequence[int], counted: LayeredModel, task: Task) -> tuple[int, ...]:
-    """Return a partition of the blocks of `counted` as one of the task's, with the same cuts."""
+    """Convert a partition of the blocks of `counted` into a partition of the task's blocks, with the same cuts."""
     if len(counted.blocks) == len(task.model.blocks):
         return tuple(counts)
     names = [f"{block.name}." for block in task.model.blocks]
@@ -245,8 +245,8 @@ def balanced_partition(
     A resumed run keeps its checkpoint's partition, on which the results of asynchronous schedules depend.
 
     Args:
-        profile: gets the tables of the blocks and stages.
-        pipeline: the one to balance, if each has a partition of its own.
+        profile: receives the tables of the blocks and stages.
+        pipeline: the pipeline to balance, if each has a partition of its own.
     """
     _write_missing_profile(settings, task, world, profile)
     whose = "" if pipeline is None else f" of pipeline {pipeline}"
@@ -271,7 +271,7 @@ def _table(
 def balance(
     settings: Settings, memory: MemoryModel, *, profile: ProfileCache, pipeline: int | None = None
 ) -> tuple[LayoutCosts, tuple[int, ...]]:
-    """Return the costs of the layout, and the best partition of the profile's blocks; they are measured only once."""
+    """Return the costs of the layout, and the best partition of the profile's blocks, which are measured only once."""
     task = memory.task
     world = memory.world
     _write_missing_profile(settings, task, world, profile)
@@ -300,7 +300,7 @@ def measured_profile(settings: Settings, task: Task, world: World, profile: Prof
 
 
 def costs_of_ranks(settings: Settings, measured: Profile, world: World, profile: ProfileCache) -> list[DeviceCosts]:
-    """Return the costs on each rank's device; emulated devices are all alike."""
+    """Return the costs on each rank's device; emulated devices are identical."""
     if settings.emulates_profile:
         return [measured.all_devices[0]] * world.size
     return profile.devices.costs_by_rank(measured, world)
@@ -341,7 +341,7 @@ def resumed_partition(
     if directory is None:
         return None
     stored = attempt(lambda: checkpoint_partition(directory, pipeline))
-    if isinstance(stored, UserError):  # resuming reports it
+    if isinstance(stored, UserError):  # resuming reports the error
         return None
     counts, old_settings = stored
     new_settings = settings.to_values()

@@ -67,7 +67,8 @@ def _candidates(settings: Settings, memory: MemoryModel) -> list[str]:
     with GENERATOR_LOCK:
         if not tied_size(model):
             return []
-        if isinstance(model, CutModel) and model.recipe.plan.outer_changes:  # a worker would make them twice
+        # a worker with two stages would apply them twice
+        if isinstance(model, CutModel) and model.recipe.plan.outer_changes:
             return []
     names = ["1f1b-v"]
     if not settings.compile and _may_split(model):
@@ -100,7 +101,7 @@ def _fastest(settings: Settings, names: list[str], memory: MemoryModel, profile:
         seconds = costs.step_times.seconds(counts)
         if seconds <= limit_s and not costs.step_times.separates_ties(counts):
             fits = memory.is_ample(candidate)
-            if not fits and blocks == len(memory.task.model.blocks):  # else `counts` are of other blocks
+            if not fits and blocks == len(memory.task.model.blocks):  # else `counts` refer to coarser blocks
                 load = memory.load(candidate, counts) or 1.0  # an unknown load counts as full
                 fits = load <= MAX_LOAD
             if fits:

@@ -1,6 +1,6 @@
 """Momentum, learning rate and momentum order of a run whose user did not set them.
 
-Each comes from the first of these that has it:
+Each value comes from the first of these sources that has it:
 
     1. the command line, its preset, or a value passed to `Settings`
     2. the checkpoint that is resumed, unless the run changes to a synchroniser with another default
@@ -52,7 +52,7 @@ def choose_sgd_defaults(
     stored_sync_defaults = synchroniser_defaults(stored, pipelines=pipelines) if stored else {}
     final: dict[str, Any] = {}
     of_checkpoint = {}
-    lowered = {}  # for the synchroniser
+    lowered = {}  # values lowered to the synchroniser's defaults
     for name, option_default in _unset(settings).items():
         new_run_value = option_default
         if synchronised and name in sync_defaults:
@@ -64,7 +64,7 @@ def choose_sgd_defaults(
             new_run_value = new_run_value or REDUCED_MOMENTUM
             value = new_run_value
         if value == option_default and is_plugin(settings.optimizer):
-            continue  # it stays unset, so that the plugin's default holds
+            continue  # the option stays unset, so that the plugin's default applies
         final[name] = value
         if value != new_run_value:
             of_checkpoint[name] = value

@@ -1,4 +1,4 @@
-"""Say at start-up which options the cost model predicts to make a run much faster. None of them is applied."""
+"""Log at start-up which options the cost model predicts to make a run much faster. None of them is applied."""
 
 from __future__ import annotations
 
@@ -29,17 +29,18 @@ from pipeline.train.profiling.profile_cache import ProfileCache
 
 logger = get_logger(__name__)
 
-WORTH_SAYING = 1.2  # the least predicted speed-up
-WORTH_BLOCKING = 1.01  # the least predicted gain in progress; a smaller one rounds to nothing
-LONG_RUN_UPDATES = 1000  # from here on, a few seconds of measuring are worth their time
-MAX_MIXED_SPEED = 2.0  # over float32; layers that are limited by memory gain no more from half the bytes
+WORTH_SAYING = 1.2  # smallest predicted speed-up that is logged
+WORTH_BLOCKING = 1.01  # smallest predicted gain in progress that is logged; a smaller gain rounds to nothing
+LONG_RUN_UPDATES = 1000  # a run of at least this length is worth a few seconds of measuring
+MAX_MIXED_SPEED = 2.0  # largest speed-up over float32; memory-bound layers gain no more from half the bytes
 Gains = dict[str, float]  # an option as it is typed -> its predicted speed-up
 
 
 def log_speed_advice(plan: RunPlan, memory: MemoryModel, *, profile: ProfileCache) -> None:
-    """Log the options that are predicted to do better. Only long runs on GPUs measure anything for it."""
+    """Log the options that are predicted to do better. Only long runs on GPUs measure anything for this advice."""
     gains = attempt(lambda: _gains_of_run(plan, memory, profile))
-    if not isinstance(gains, UserError) and (line := describe_gains(gains)):  # training needs no costs
+    # errors are ignored: training needs no costs
+    if not isinstance(gains, UserError) and (line := describe_gains(gains)):
         logger.info(line)
     gain = attempt(lambda: _blocking_gain_of_run(plan, memory, profile))
     if not isinstance(gain, UserError) and gain > WORTH_BLOCKING:
@@ -58,13 +59,13 @@ def _repays_measuring(plan: RunPlan, world: World) -> bool:
 
 
 def costs_of_plan(plan: RunPlan, memory: MemoryModel, profile: ProfileCache) -> Profile | None:
-    """Return the costs of the blocks of equal pipelines, if they are known or the run repays measuring them."""
+    """Return the costs of the blocks of equal pipelines, if they are known or the run is worth measuring them for."""
     settings = plan.settings
     has_costs = settings.emulates_profile or profile.quick is not None or isinstance(attempt(profile.read), Profile)
     if plan.unequal or not (has_costs or _repays_measuring(plan, memory.world)):
         return None
     measured = measured_profile(settings, memory.task, memory.world, profile)
-    if len(measured.costs) != sum(plan.counts):  # a profile of whole levels
+    if len(measured.costs) != sum(plan.counts):  # the profile has whole levels as blocks
         return None
     return measured
 
@@ -78,7 +79,7 @@ def _gains_of_run(plan: RunPlan, memory: MemoryModel, profile: ProfileCache) -> 
     with GENERATOR_LOCK:
         tied = tied_size(profile.model)
     best_counts = plan.counts
-    if not profile.tables:  # else the partition is the balanced one
+    if not profile.tables:  # else the partition is already balanced
         _, best_counts = balance(settings, memory, profile=profile)
 
     def fits(candidate: Settings) -> bool:
@@ -123,7 +124,7 @@ def blocking_gain(
     tied: Sequence[TiedSize],
     by_rank: Sequence[DeviceCosts],
 ) -> float:
-    """Return partial reduce's progress with blocking rounds, over that with overlapped ones; 1 if it is unknown."""
+    """Return partial reduce's progress with blocking rounds, relative to overlapped rounds; 1 if unknown."""
     progress = {}
     for overlaps in (False, True):
         costs = layout_costs(with_overlap(settings, overlaps=overlaps), placement, profile, tied, by_rank)
@@ -135,7 +136,7 @@ def blocking_gain(
 
 
 def _mixed_precision(settings: Settings, memory: MemoryModel) -> tuple[str, float] | None:
-    """Return the option for mixed precision on this GPU and the speed of its matrix products, if the run has none."""
+    """Return this GPU's option for mixed precision and its matrix products' speed-up, if the run uses float32."""
     device = memory.world.device
     with GENERATOR_LOCK:
         if compute_dtype(memory.task.model.skeletons, settings.amp) is not torch.float32:
@@ -166,7 +167,7 @@ def predicted_gains(
     """Return the speed-up of each option that the run could add, taken alone.
 
     Args:
-        counts, best_counts: the run's partition, and the balanced one.
+        counts, best_counts: the run's partition, and the balanced partition.
         mixed: the option for mixed precision, and how many times as fast it multiplies matrices.
         fits: whether the run's memory suffices under other settings.
     """
@@ -204,7 +205,7 @@ def _in_half_precision(device: DeviceCosts, speed: float) -> DeviceCosts:
 
 
 def describe_gains(gains: Gains) -> str:
-    """Return the line that names the options which are worth it, the best first; "" if none is.
+    """Return the line that names the worthwhile options, the best first; "" if there are none.
 
     >>> describe_gains({"--amp bf16": 1.1, "--overlap-sync": 1.84})
     'this run is predicted to be faster with --overlap-sync (1.8 times)'

@@ -10,7 +10,7 @@ from pipeline.train.choices.sgd_defaults import synchroniser_defaults
 
 
 def describe_differences(settings: Settings, *, pipelines: int) -> str:
-    """Return the line; "" if nothing differs, or if a plug-in's rule is not known."""
+    """Return the start-up line; "" if nothing differs, or for a plug-in, whose update rule is unknown."""
     entry = SYNCHRONISERS.get(settings.synchroniser)
     replicas = pipelines // settings.team
     if entry is None or not settings.elastic or replicas == 1:

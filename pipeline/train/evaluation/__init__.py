@@ -1,1 +1,1 @@
-"""Validation and metrics, and what follows them: the best weights, early stopping and callbacks."""
+"""Validation and metrics, and what depends on them: the best weights, early stopping and callbacks."""

@@ -1,4 +1,4 @@
-"""Follow one validation metric, for the best checkpoint and for early stopping. The rules are those of Trainer."""
+"""Track one validation metric, for the best checkpoint and for early stopping, by the same rules as Trainer."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from typing import Any, NamedTuple
 from pipeline.core.config.evaluation import EvaluationConfig
 from pipeline.errors import UserError
 
-REMEMBERED = 8  # improvements; an earlier one stands in if the best one's checkpoint could not be written
+REMEMBERED = 8  # improvements kept; an earlier one is used if the best one's checkpoint could not be written
 
 
 class BestMetric(NamedTuple):
-    """The course of the metric so far.
+    """The history of the tracked metric.
 
     Attributes:
         improvements: (step, value, all metrics) of the last validations that were the best so far, the best first.
         reference, waited: the best value of the periodic validations, and how many have not improved on it since. The
-            extra one at the end of a run is left out, so that a run which is extended stops where a long one does.
+            extra validation at the end of a run is left out, so that an extended run stops where a long run does.
     """
 
     improvements: tuple[tuple[int, float, dict[str, Any]], ...] = ()

@@ -22,10 +22,10 @@ class BestWeights:
 
     Args:
         guard: held while the weights change, or another thread reads the state.
-        average: the moving average of the weights, which is kept with them.
+        average: the moving average of the weights, which is copied with them.
 
     Attributes:
-        step: at which the copy was made; None if there is none.
+        step: the step at which the copy was made; None if there is no copy.
     """
 
     name = "best weights"
@@ -36,12 +36,12 @@ class BestWeights:
         self._stage = stage
         self._guard = guard
         self._weights = weights_with_average(stage, average)
-        self._values: dict[str, dict[str, Any]] = {}  # of those states
+        self._values: dict[str, dict[str, Any]] = {}  # copy of `self._weights.values()`
         self._copies: dict[str, Tensor] = {}
         self.step: int | None = None
 
     def keep(self, step: int) -> None:
-        """Copy the stage's weights and those that it borrows, in place of the earlier copy."""
+        """Copy the stage's own and borrowed weights, replacing the earlier copy."""
         with self._guard:
             self._copies.clear()  # first, so that two copies are never in memory
             borrowed = self._stage.borrowed_state() | self._stage.frozen_copies()
@@ -65,7 +65,7 @@ class BestWeights:
         return kind.startswith(BEST)
 
     def load_targets(self, shapes: Shapes) -> dict[str, Tensor]:
-        """Leave out the weights of other stages' modules, which a snapshot also has."""
+        """Return the tensors to load, without the weights of other stages' modules, which a snapshot also has."""
         stage = self._stage
         offered = [name for name in shapes if name.startswith(BEST)]
         if not offered:

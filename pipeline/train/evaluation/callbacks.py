@@ -22,13 +22,13 @@ EVENTS = ("on_train_begin", "on_log", "on_evaluate", "on_save", "on_train_end")
 
 @dataclass(frozen=True, kw_only=True)
 class TrainerState:
-    """What a callback is told of the run.
+    """The state of the run that a callback receives.
 
     Attributes:
-        epoch: the epochs done, with the fraction of the current one.
-        best_metric, best_global_step, best_model_checkpoint: in `on_evaluate`, of the validations before this one.
+        epoch: the number of epochs done, including the fraction of the current epoch.
+        best_metric, best_global_step, best_model_checkpoint: in `on_evaluate`, they exclude the current validation.
         is_world_process_zero: whether this is the rank that logs.
-        log_history: what `on_log` has been given on this rank since the job began, each with its `step`.
+        log_history: the logs that `on_log` has received on this rank since the job began, each with its `step`.
     """
 
     global_step: int
@@ -44,7 +44,7 @@ class TrainerState:
 
 @dataclass
 class TrainerControl:
-    """What a callback may ask for, on any rank; all ranks then do it together."""
+    """The requests that a callback may make, on any rank; all ranks then carry them out together."""
 
     should_training_stop: bool = False
     should_save: bool = False
@@ -78,7 +78,7 @@ def checked_callbacks(callbacks: Any) -> tuple[Any, ...]:
     """Return the callbacks as objects; a class is called without arguments.
 
     Raises:
-        UserError: one handles no event, or an event that would never come, or has state that cannot be stored.
+        UserError: a callback handles no event, or an unsupported event, or has state that cannot be stored.
     """
     if not isinstance(callbacks, list | tuple | None):
         raise UserError(f"callbacks is a {type(callbacks).__name__}; give a list, as in callbacks=[MyCallback()]")
@@ -104,7 +104,7 @@ def checked_callbacks(callbacks: Any) -> tuple[Any, ...]:
 def call(
     callbacks: Sequence[Any], event: str, args: Any, state: TrainerState, control: TrainerControl, **more: Any
 ) -> None:
-    """Call each callback's method for an event, with those of `more` that it takes."""
+    """Call each callback's method for an event, with the keywords in `more` that the method accepts."""
     for callback in callbacks:
         method = getattr(callback, event, None)
         if not method:

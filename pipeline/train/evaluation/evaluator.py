@@ -1,7 +1,7 @@
 """Evaluate a whole data set: every live pipeline runs a shard, and the last stages join the results in order.
 
     pipeline 0   samples 0-4 ──┐
-    pipeline 1   samples 5-9 ──┴─► compute_metrics on the first one's last stage ──► metrics on all ranks
+    pipeline 1   samples 5-9 ──┴─► compute_metrics on the first pipeline's last stage ──► metrics on all ranks
 
 If a pipeline is lost meanwhile, the others divide the samples again. Only last stages take part in these decisions, and
 pass them on within their pipelines, so the stages of one pipeline never disagree.
@@ -27,7 +27,7 @@ from pipeline.torch_internals import tree_map_only
 from pipeline.train.evaluation.last_stages import last_stages, transfer
 from pipeline.train.plan import Split, Task
 
-MAX_ATTEMPTS = 20  # of one evaluation
+MAX_ATTEMPTS = 20  # most attempts at one evaluation
 
 
 class EvalPrediction(NamedTuple):
@@ -59,9 +59,9 @@ class Evaluated(NamedTuple):
     """The result for a whole data set.
 
     Attributes:
-        sums: of the criterion.
-        metrics: the criterion's means and the values of `compute_metrics`; none for data without labels.
-        outputs: if they were asked for.
+        sums: the criterion's sums.
+        metrics: the criterion's means and the values of `compute_metrics`; empty for data without labels.
+        outputs: the predictions and labels, if they were requested.
     """
 
     sums: dict[str, float]
@@ -79,7 +79,7 @@ class _ShardResults(NamedTuple):
 
 
 class _ComputedMetrics(NamedTuple):
-    """Their second agreement, on what the first pipeline has computed from all outputs."""
+    """The last stages' second agreement, on the metrics that the first pipeline has computed from all outputs."""
 
     metrics: Annotated[dict[str, Any] | None, Fold.FIRST] = None
     lacks_outputs: Annotated[bool, Fold.ANY] = False
@@ -87,11 +87,11 @@ class _ComputedMetrics(NamedTuple):
 
 
 class _Outcome(NamedTuple):
-    """What a last stage tells its pipeline after an attempt; nothing if the pipeline is cut off.
+    """A last stage's message to its pipeline after an attempt; all fields are None if the pipeline is cut off.
 
     Attributes:
         result: the sums and the metrics.
-        next_shard: for another attempt, the number of shards and this pipeline's.
+        next_shard: the number of shards and this pipeline's shard number, if another attempt is needed.
     """
 
     result: tuple[dict[str, float], dict[str, float]] | None = None
@@ -138,10 +138,10 @@ class Evaluator:
         self._world = collectives.world
         self._others = last_stages(collectives)
         self.has_failed = False  # whether `join` has raised on all ranks
-        self._error: Exception | None = None  # what the user's functions have raised on this rank
+        self._error: Exception | None = None  # the error that the user's functions have raised on this rank
 
     def evaluate(self, data: Split, count: int, number: int, *, predicts: bool = False) -> Evaluated | None:
-        """Run shard `number` of `count`, and `join` it with the others."""
+        """Run shard `number` of `count`, and `join` it with the other shards."""
         shard = self.run(data, count, number, predicts=predicts)
         assert shard is not None
         return self.join(shard, predicts=predicts)
@@ -173,7 +173,8 @@ class Evaluator:
             outputs = None
             if world.is_last_stage:
                 try:
-                    with suppress(*DEFERRED_ERRORS):  # all stages meet these again at their next request for a batch
+                    # all stages get these errors again at their next request for a batch
+                    with suppress(*DEFERRED_ERRORS):
                         outcome, outputs = self._exchange(shard, predicts)
                 finally:
                     self._others.offer(None)
@@ -234,10 +235,10 @@ class Evaluator:
         return _Outcome(result=(total.sums, computed.metrics | means)), outputs
 
     def _computed(self, parts: list[Any] | None, *, computes: bool, labelled: bool) -> tuple[Any, _ComputedMetrics]:
-        """Return the joined outputs, and this last stage's message to the others."""
+        """Return the joined outputs, and this last stage's message to the other last stages."""
         if parts is None:  # a pipeline was lost
             return None, _ComputedMetrics(lacks_outputs=True)
-        if not parts:  # another pipeline has collected them
+        if not parts:  # another pipeline has collected the outputs
             return None, _ComputedMetrics()
         compute_metrics = self._task().evaluation.compute_metrics
         metrics = {}

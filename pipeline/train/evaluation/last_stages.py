@@ -22,18 +22,18 @@ STREAM = "evaluation"
 
 
 class StaticLastStages:
-    """The exchange of a job that needs all its ranks. All last stages make the same calls."""
+    """The exchange between the last stages of a static job. All last stages make the same calls."""
 
     def __init__(self, collectives: StaticCollectives) -> None:
         self._collectives = collectives
         self._offered: Any = None
 
     def offer(self, value: Any) -> None:
-        """Set this pipeline's nested host tensors, before an agreement that `collect` follows."""
+        """Offer this pipeline's nested host tensors; call it before the agreement that precedes `collect`."""
         self._offered = value
 
     def collect(self, pipelines: Sequence[int], *, everywhere: bool) -> list[Any] | None:
-        """Return what these pipelines offer, on all of them or on the first; [] elsewhere, None if one was lost."""
+        """Return these pipelines' offers, on all of them or on the first; [] elsewhere, None if a pipeline was lost."""
         world = self._collectives.world
         if len(pipelines) == 1:
             return [self._offered]
@@ -49,7 +49,7 @@ class StaticLastStages:
 
 
 class ElasticLastStages:
-    """As `StaticLastStages`, but no pipeline waits for one that is lost."""
+    """As `StaticLastStages`, but no pipeline waits for a lost pipeline."""
 
     def __init__(self, collectives: ElasticCollectives) -> None:
         self._group = collectives.elastic_group
@@ -111,7 +111,7 @@ def as_bytes(value: Any) -> torch.Tensor:
     """Return nested host tensors as one tensor of bytes.
 
     Raises:
-        UserError: there is an object among them that cannot be sent.
+        UserError: `value` contains an object that cannot be sent.
     """
     payload = bytearray().join(packing.pack(boundary.pack(value, STREAM)))
     return torch.frombuffer(payload, dtype=torch.uint8)

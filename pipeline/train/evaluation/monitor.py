@@ -1,10 +1,10 @@
-"""What follows a run's metrics: the best checkpoint, early stopping, callbacks and experiment trackers.
+"""The consumers of a run's metrics: the best checkpoint, early stopping, callbacks and experiment trackers.
 
     progress line ──► on the logging rank:  trackers, on_log
     validation ─────► the same, then on all ranks:  on_evaluate, best metric ──► `agree`: stop? save?
     checkpoint ─────► on all ranks:  on_save ──► `agree`
 
-All ranks get the same validation metrics, and so agree on the best one. What callbacks ask for is put to a vote.
+All ranks get the same validation metrics, and so agree on the best. A callback's request on any rank applies to all.
 """
 
 from __future__ import annotations
@@ -49,8 +49,8 @@ class Monitor(ValuesOnly):
     """Tracks the best metric and calls the callbacks and trackers on one rank. Its state is part of checkpoints.
 
     Attributes:
-        metrics: of the last validation, or of the best one once its weights are loaded.
-        control: what this rank's callbacks have asked for.
+        metrics: the last validation's metrics, or the best validation's once its weights are loaded.
+        control: the requests of this rank's callbacks.
     """
 
     name = "evaluation"
@@ -82,7 +82,7 @@ class Monitor(ValuesOnly):
         self.best = BestMetric()
         self.metrics: dict[str, Any] = {}
         self.control = TrainerControl()
-        self._states: list[list[Any]] = []  # of the callbacks, as the last stage had them at the last sync point
+        self._states: list[list[Any]] = []  # the callbacks' states, as the last stage had them at the last sync point
         self._is_new_best = False
         self._history: list[dict[str, Any]] = []
         self._run = ""  # the id of the run in the trackers
@@ -97,12 +97,12 @@ class Monitor(ValuesOnly):
         self._wait_for_callbacks()
 
     def name_run(self) -> None:
-        """Give the trackers' run an id, unless the checkpoint has one. Elastic replicas copy the first one's."""
+        """Give the trackers' run an id, unless the checkpoint has one. Elastic replicas copy the first replica's id."""
         if self._settings.report_to:
             self._run = self._collectives.from_last_stage(self._run or secrets.token_hex(8))
 
     def log_window(self, batches: int, values: Mapping[str, Any]) -> None:
-        """Take the values of a progress line; called on last stages alone."""
+        """Log the values of a progress line; called on last stages only."""
         self.log(batches, {RENAMED.get(name, name): value for name, value in values.items() if name != "samples"})
 
     def log(self, batches: int, logs: Mapping[str, Any]) -> None:
@@ -119,16 +119,16 @@ class Monitor(ValuesOnly):
             self._call("on_log", batches, logs=logs)
 
     def check(self, metrics: Mapping[str, Any]) -> None:
-        """Raise `UserError` unless a validation's metrics have the one that is followed, and can meet a target."""
+        """Raise `UserError` unless a validation's metrics include the tracked metric, and can meet a target."""
         metric_value(metrics, self._key)
         if self._target is not None:
             self._target.check_metric(self._by_bare_names(metrics))
-            # A model that computes its own loss may have a negative one.
+            # A model that computes its own loss may return a negative loss.
             if FRACTIONS.fullmatch(self._target.metric) and not self._has_users_metrics:
                 self._target.check_range()
 
     def evaluated(self, batches: int, metrics: dict[str, Any]) -> None:
-        """Take the metrics of a validation."""
+        """Log and track the metrics of a validation."""
         self.metrics = metrics
         step = self._schedule.updates_after(batches)
         self.log(batches, metrics)
@@ -150,7 +150,7 @@ class Monitor(ValuesOnly):
         return self._target.is_met_by(self._by_bare_names(self.metrics))
 
     def _by_bare_names(self, metrics: Mapping[str, Any]) -> dict[str, Any]:
-        """Return a validation's metrics without `eval_`; those of the first set also without its name."""
+        """Return a validation's metrics without `eval_`; the first set's metrics also appear without the set's name."""
         renamed = {}
         for prefix in (f"eval_{self._first_set}_", "eval_"):
             for name, value in metrics.items():
@@ -168,7 +168,7 @@ class Monitor(ValuesOnly):
         return self.control.should_training_stop or self.control.should_save
 
     def agree(self, before: TrainerControl) -> TrainerControl:
-        """Return what was agreed `before`, with what the metric demands and any rank has asked for since."""
+        """Return the requests agreed `before`, plus what the metric demands and what any rank has requested since."""
         asked = replace(self.control)
         collectives = self._collectives
         self.control.should_training_stop = False
@@ -196,7 +196,7 @@ class Monitor(ValuesOnly):
 
     @property
     def awaits_checkpoints(self) -> bool:
-        """Whether a checkpoint must be complete before training goes on."""
+        """Whether a checkpoint must be complete before training continues."""
         return callbacks.handles(self._callbacks, "on_save")
 
     def saved(self, batches: int, before: TrainerControl, find: Callable[[int], Path | None]) -> TrainerControl:
@@ -286,7 +286,7 @@ class Monitor(ValuesOnly):
         return None
 
     def loaded(self, step: int) -> None:
-        """Note that the weights are those of the improvement at `step` again."""
+        """Note that the weights of the improvement at `step` have been restored."""
         self.metrics = next(metrics for at, _, metrics in self.best.improvements if at == step)
 
     # --- state

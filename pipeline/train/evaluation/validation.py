@@ -14,7 +14,7 @@ from pipeline.stage.executor import Executor
 from pipeline.stage.protocols import Hooks
 from pipeline.transport.protocol import Transport
 
-PART_BATCHES = 16  # per worker, between two chances to give up a validation; the pipeline drains there
+PART_BATCHES = 16  # batches per worker between two chances to abandon a validation; the pipeline drains at each
 
 
 def validation_hooks(inputs: Feed | None, targets: Feed | None, *, device: torch.device) -> Hooks:

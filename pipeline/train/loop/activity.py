@@ -1,7 +1,7 @@
-"""What a worker that stands still is doing, for hang reports.
+"""Find out what a stalled worker is doing, for hang reports.
 
-Its action does not tell: a load also exchanges counts with the replicas, callbacks follow an update, and a save lies
-between two programs. So the training thread's stack is read when the launcher asks, which costs a step nothing.
+The current action is not enough: a load also exchanges counts with the replicas, callbacks follow an update, and a save
+runs between two programs. So the training thread's stack is read when the launcher asks, which costs a step nothing.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from pipeline.core.progress import is_in_users_code
 from pipeline.core.worker_status import STILL_S, Activity, WorkerStatus
 from pipeline.stage.gpu_progress import GpuProgress
 
-# The innermost frame in one of these packages or modules decides. The user's model, data set and callbacks are in none,
-# and so count as the code that has called them.
+# The innermost frame in one of these packages or modules decides. The user's model, data set and callbacks are in none
+# of them, and so count as the code that has called them.
 ACTIVITIES = {
     "pipeline.checkpointing": Activity.SAVES,
     "pipeline.cluster": Activity.WAITS,
@@ -46,18 +46,18 @@ ACTIVITIES = {
 
 
 def with_activity(status: WorkerStatus, thread: int, gpu: GpuProgress | None) -> WorkerStatus:
-    """Add what the training `thread` and its GPU are doing, if the worker stands still. Any thread may call it."""
+    """Add what the training `thread` and its GPU are doing, if the worker is stalled. Any thread may call it."""
     if status.seconds < STILL_S:
         return status
     frame = sys._current_frames().get(thread)
     if frame is None:
         return status
     activity = Activity.WAITS if _has_lost_a_peer(thread) else activity_of(frame)
-    if activity is not Activity.WAITS and is_in_users_code(thread):  # which may save, or load data
+    if activity is not Activity.WAITS and is_in_users_code(thread):  # the user's code may itself save or load data
         activity = Activity.CALLS_BACK
     status = status._replace(activity=activity, line=f"{frame.f_code.co_filename}:{frame.f_lineno}")
     if gpu is not None:
-        with suppress(RuntimeError):  # an error of the GPU, which the training thread meets too
+        with suppress(RuntimeError):  # a GPU error, which the training thread gets too
             is_busy, begun = gpu.read()
             return status._replace(is_gpu_busy=is_busy, begun=begun)
     return status
@@ -66,7 +66,7 @@ def with_activity(status: WorkerStatus, thread: int, gpu: GpuProgress | None) ->
 def activity_of(innermost: FrameType) -> Activity:
     """Return the activity of a stack."""
     frames = [frame for frame, _ in traceback.walk_stack(innermost)]
-    if any(map(_imports_torch, frames)):  # such as `torch.distributed`, which then waits for nobody
+    if any(map(_imports_torch, frames)):  # a frame that imports `torch.distributed`, say, waits for nobody
         return Activity.OTHER
     for frame in frames:
         module = _module_of(frame)
@@ -86,7 +86,7 @@ def _imports_torch(frame: FrameType) -> bool:
 
 
 def _has_lost_a_peer(thread: int) -> bool:
-    """Return whether a thread is cleaning up after a wait in vain, as when it closes its loaders after a timeout."""
+    """Return whether a thread is cleaning up after a failed wait, as when it closes its loaders after a timeout."""
     handled: object = sys._current_exceptions().get(thread)  # type: ignore[attr-defined,unused-ignore]
     if isinstance(handled, tuple):  # before Python 3.12
         handled = handled[1]

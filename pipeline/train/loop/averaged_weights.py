@@ -14,7 +14,7 @@ from pipeline.stage.stage import Stage
 from pipeline.stage.weight_average import WeightAverage, average_rate
 from pipeline.train.plan import RunPlan
 
-LONG_SPAN = 0.25  # of the run; 2 % of such an average are still the weights that it began with
+LONG_SPAN = 0.25  # fraction of the run; with this span, the initial weights still make up 2 % of the final average
 USUAL_SPAN = 0.04  # torchvision's default on ImageNet
 
 
@@ -46,7 +46,7 @@ def make_weight_average(plan: RunPlan, stage: Stage, guard: AbstractContextManag
 
 
 def describe_average(plan: RunPlan, *, info: Callable[[str], None], warning: Callable[[str], None]) -> None:
-    """Log the decay that the options amount to, and warn if the average would stay near the first weights."""
+    """Log the decay that the options amount to, and warn if the average would stay near the initial weights."""
     settings = plan.settings
     if not settings.model_ema:
         return

@@ -1,4 +1,4 @@
-"""Build the replicas of a rank from the plan: static ones, or elastic ones through `ReplicaBuilder`."""
+"""Build a rank's `Replicas` from the plan: static replicas, or elastic replicas through `ReplicaBuilder`."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ from pipeline.transport.protocol import Transport
 
 logger = get_logger(__name__, rank_zero_only=True)
 
-BACKGROUND_TIMEOUTS = 3  # the deadline of a background job, in timeouts: it may wait several times
+BACKGROUND_TIMEOUTS = 3  # a background job's deadline, as a multiple of the timeout; the job may wait several times
 
 
 @dataclass(frozen=True)
@@ -72,11 +72,11 @@ class SyncComponents:
     replicas: Replicas
     stateful: tuple[Stateful, ...] = ()
     health: ReplicaHealth = NO_CHECKS
-    sections: tuple[StageSection, ...] = ()  # of the stage, if they have separate elastic rounds
+    sections: tuple[StageSection, ...] = ()  # the stage's sections, if they have separate elastic rounds
 
 
 def plan_batches(plan: RunPlan, task: Task, collectives: Collectives) -> tuple[TrainSampler, int]:
-    """Return the sampler that maps a global batch index to its samples, and the indices in one step of the job."""
+    """Return the sampler that maps a global batch index to its samples, and the number of indices per job step."""
     pipelines = plan.batch.per_step
     dispatched = isinstance(collectives, ElasticCollectives)
     per_index = plan.settings.team if dispatched else pipelines  # pipelines that share one global batch index
@@ -95,19 +95,19 @@ def plan_batches(plan: RunPlan, task: Task, collectives: Collectives) -> tuple[T
         order=order,
     )
     if interleaved:
-        # The pipelines then read the same samples as those of a static job.
+        # The pipelines then read the same samples as in a static job.
         sampler = interleaved_sampler(sampler, team=per_index, keep_tail=plan.settings.elastic)
     return sampler, pipelines // per_index
 
 
 def _all_make_last_update(plan: RunPlan, task: Task) -> bool:
-    """Return whether elastic pipelines divide an epoch's last samples among all, so that none skips that update."""
+    """Return whether all elastic pipelines share an epoch's last samples, so that no pipeline skips that update."""
     sync = make_synchroniser(plan.settings)
     if not sync.equal_batches:
         return False
     if averages_gradients(sync) or plan.batch.has_shares:
         return True
-    # After a skipped vote, the sync point averages the weights, but the optimisers' states would stay apart.
+    # After a skipped vote, the sync point averages the weights, but the optimisers' states would still differ.
     return is_in_lockstep(sync) and not _is_sgd_without_momentum(plan, task)
 
 
@@ -206,7 +206,7 @@ def make_sync_components(
 
 
 def _log_rounding(plan: RunPlan, world: World, codec: str, matrices: Sequence[tuple[int, int]]) -> None:
-    """Say what elastic replicas round."""
+    """Log which weights the codec of elastic replicas rounds."""
     hosts_by_section = []
     for section in plan.sections():
         ranks = [world.rank_of(*place) for place in enumerate(section.workers)]
@@ -232,12 +232,12 @@ def _wide(matrices: Sequence[tuple[int, int]]) -> list[tuple[int, int]]:
 
 
 def _agree_on_loss_scale(scaler: LossScaler, collectives: Collectives) -> None:
-    """Give a pipeline one loss scale after a rejoin, in which its stages have copied theirs at different times."""
+    """Give a pipeline one loss scale after a rejoin, in which its stages have copied the scale at different times."""
     scaler.scale, scaler.good_steps = collectives.from_last_stage([scaler.scale, scaler.good_steps])
 
 
 def _min_overlapped_bytes(plan: RunPlan) -> float:
-    """Return the size of weights from which a blocking round runs on a thread."""
+    """Return the smallest size of weights, in bytes, for which a blocking round runs on a thread."""
     if plan.settings.sync_buffers:  # forwards change the statistics
         return inf
     return MIN_SLICE_BYTES
@@ -303,7 +303,7 @@ def _make_builder(
 def _section_parts(
     plan: RunPlan, stage: Stage, group: ElasticGroup, section: StageSection | None, endpoint: Endpoint, exact_limit: int
 ) -> SectionParts:
-    """Return the parts of one section; None stands for the whole stage. A codec spares matrices up to `exact_limit`."""
+    """Return the parts of one section (None: the whole stage). A codec leaves matrices up to `exact_limit` exact."""
     settings = plan.settings
     sync = make_synchroniser(settings)
     vector = StageVector(

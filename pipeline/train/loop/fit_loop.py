@@ -68,7 +68,7 @@ logger = get_logger(__name__)
 
 TRAFFIC = {"bytes": "mixed_bytes", "payload_bytes": "payload_bytes"}  # key in the log -> key in `Replicas.sync_stats`
 
-TIMELINE_MARGIN = 4  # a pipeline may be so many times slower than the others, and still record its last steps
+TIMELINE_MARGIN = 4  # a pipeline may be this many times slower than the others, and still record its last steps
 
 
 class FitLoop(Worker):
@@ -77,22 +77,23 @@ class FitLoop(Worker):
     @override
     def build(self) -> None:
         self.step_schedule = self.plan.steps
-        self.batches = self.step_schedule.start  # done at the last sync point
-        self._validated = self.batches  # and at the last validation
-        self._has_validated = False  # whether one has succeeded since this start
-        self.assignment: BatchAssignment  # of the current segment
+        self.batches = self.step_schedule.start  # batches done at the last sync point
+        self._validated = self.batches  # batches done at the last validation
+        self._has_validated = False  # whether a validation has succeeded since this start
+        self.assignment: BatchAssignment  # the current segment's batches
         self.job_ended = False  # whether the job has ended without this rank
         self._supplied: MicrobatchSampler | None = None  # the sampler that the data loaders follow
-        self._hand_back: HandBack | None = None  # of the current segment
-        self._stop_position: DataPosition | None = None  # if batches were handed back from among trained ones
-        self._bytes_logged: Mapping[str, float] = {}  # sent to other replicas, up to the last sync point
+        self._hand_back: HandBack | None = None  # the current segment's hand-back of batches
+        self._stop_position: DataPosition | None = None  # set if batches were handed back from among trained ones
+        self._bytes_logged: Mapping[str, float] = {}  # bytes sent to other replicas, up to the last sync point
         self._segment_start = 0.0
         self._seen_overflows = 0
-        self._unreported_overflows = 0  # those that another replica has reported
-        self._is_first_loss_due = self.settings.task == FIT  # SDPipe has no such line
-        if self.settings.logs_steps:  # unless the first step gets a progress line anyway
+        self._unreported_overflows = 0  # overflows that another replica has reported
+        self._is_first_loss_due = self.settings.task == FIT  # SDPipe logs no first loss
+        if self.settings.logs_steps:  # log the first loss, unless the first step gets a progress line anyway
             self._is_first_loss_due = self.settings.disp_batches > self.step_schedule.accumulate
-        self._imitates_other_system = self.task.criterion.log_format == NO_LOG_LINES  # whose script has other flags
+        # the imitated system's script has different flags
+        self._imitates_other_system = self.task.criterion.log_format == NO_LOG_LINES
         self.monitor = Monitor(self.plan, self.task, self.collectives)
         self.test_output = PredictionOutput(None, None, {})
         super().build()
@@ -102,7 +103,7 @@ class FitLoop(Worker):
         self._forecast = DurationForecast(
             self.step_schedule,
             self.settings,
-            info=logger.debug if self.settings.logs_steps else self.log.info,  # each of those lines has the time left
+            info=logger.debug if self.settings.logs_steps else self.log.info,  # progress lines show the time left
             warning=self.log.warning,
         )
         self._interrupts = Interrupts(
@@ -155,7 +156,7 @@ class FitLoop(Worker):
 
     @override
     def own_states(self) -> list[Stateful]:
-        may_move = self.settings.snapshot_every is not None  # to hosts that cannot read the best checkpoint
+        may_move = self.settings.snapshot_every is not None  # the job may move to hosts without the best checkpoint
         in_memory = self.settings.load_best_model_at_end and (self.settings.checkpoint is None or may_move)
         self._best_weights: BestWeights | None = None
         self._average = make_weight_average(self.plan, self.stage, self.guard)
@@ -188,7 +189,7 @@ class FitLoop(Worker):
         try:
             with replicas.rejoin_if_fenced():
                 replicas.initial_sync(self.replica_state)
-            while segments.has(replicas.segment):  # an unscheduled checkpoint adds one
+            while segments.has(replicas.segment):  # an unscheduled checkpoint adds a segment
                 with replicas.rejoin_if_fenced():
                     self.train_segment(replicas.begin_segment())
                     replicas.final_sync()
@@ -196,7 +197,7 @@ class FitLoop(Worker):
                         continue
                     self.on_sync_point(replicas.segment)
                     replicas.next_segment()
-            report_first_step(self.world)  # if no step was left, what fails from here on is no obstacle to a start
+            report_first_step(self.world)  # even if no step was left: later failures are no start-up failures
             self._finish()
         except JobOver:
             self.job_ended = True
@@ -255,7 +256,7 @@ class FitLoop(Worker):
         self.replicas.after_update(assignment, microbatch)
         report_first_step(self.world)
         self.checkpoints.poll()
-        if self.world.is_last_stage:  # only it has a loss
+        if self.world.is_last_stage:  # only the last stage has a loss
             batch_index = assignment.batch_index(batch)
             batches_done = self.segments.batch(batch_index) + 1
             self.batches_left = self.step_schedule.total_batches - batches_done
@@ -281,7 +282,7 @@ class FitLoop(Worker):
         scope = ""
         if not self.collectives.is_elastic:
             totals = self.collectives.sum_over_pipelines(totals)
-        elif self.world.num_pipelines > 1:  # they need not be at the same step
+        elif self.world.num_pipelines > 1:  # elastic pipelines need not be at the same step
             scope = f" in pipeline {self.world.pipeline}"
         loss = self.task.criterion.means(totals)["loss"]
         self.log.metrics(batches, {"loss": loss}, remark=scope)
@@ -346,7 +347,8 @@ class FitLoop(Worker):
 
     def _save_before_first_validation(self, is_due: bool) -> bool:
         """Write a checkpoint that is due now, since a start's first validation may fail; return whether one was due."""
-        may_be_first = not self._has_validated or self.collectives.is_elastic  # where a pipeline may have joined since
+        # an elastic job may have gained a pipeline
+        may_be_first = not self._has_validated or self.collectives.is_elastic
         if self.settings.checkpoint is None or not may_be_first:
             return False
         vote = self.session.vote(Vote(has_validated=self._has_validated))
@@ -359,7 +361,7 @@ class FitLoop(Worker):
         return True
 
     def _count_damaged_samples(self) -> None:
-        """Hold the samples that all pipelines have skipped against the limit."""
+        """Count the damaged samples that all pipelines have skipped against the limit."""
         if self.damage is not None:
             self.damage.add(self.collectives.agree(self.damage.skipped, if_cut_off=self.damage.skipped))
 
@@ -382,7 +384,7 @@ class FitLoop(Worker):
             accumulate=self.step_schedule.accumulate,
             depth=world.num_stages,
             has_fixed_order=is_stream(self.task.training_data) or batching_of(self.settings, self.task).sets_order,
-            # If the job goes on, the other pipelines train the batches of one that has not left in time.
+            # If the job continues, the other pipelines train the batches of a pipeline that has not left in time.
             is_out_of_time=lambda work_s: (watch.whole_job or not may_leave_alone) and watch.is_out_of_time(work_s),
         )
         return self.replicas.make_hand_back(assignment, terms)
@@ -415,7 +417,7 @@ class FitLoop(Worker):
         self.session.stop_if_signalled(vote, live=pipelines, progress=f"{updates} updates")
 
     def _leave_out(self, untrained: frozenset[int], segment: int) -> int:
-        """Note the position in the data without these batches; return the batches that the trained ones count as."""
+        """Record the data position without the `untrained` batches; return the batch count at which to save."""
         first, stop = self.segments.batch_indices(segment)
         self._stop_position = self.sampler.position_without(untrained, range(first, stop))
         self.log.handed_back(stop, untrained)
@@ -428,20 +430,20 @@ class FitLoop(Worker):
     # --- validation
 
     def _may_give_up_validation(self) -> bool:
-        """Return whether a signal ends a validation; not if pipelines that may stay need its result."""
+        """Return whether a signal may abandon a validation; not if the pipelines that stay may need its result."""
         settings = self.settings
         callbacks = self.task.evaluation.callbacks
         is_needed = self.lr_scheduler.stateful or settings.keeps_best or settings.early_stopping_patience or callbacks
         return settings.saves_state and not (self.collectives.is_elastic and is_needed)
 
     def _own_shard(self) -> tuple[int, int]:
-        """Return the number of live pipelines as far as this one knows, and its index among them."""
+        """Return the number of live pipelines as far as this pipeline knows, and its index among them."""
         known_live = sorted({*self.replicas.participants().live, self.world.pipeline})
         live = self.collectives.from_last_stage(known_live)
         return len(live), live.index(self.world.pipeline)
 
     def _run_validation(self, pipelines: int, index: int, interruptible: bool = False) -> dict[str, Shard] | None:
-        """Run this pipeline's shard of each validation set; None if a signal has ended that."""
+        """Run this pipeline's shard of each validation set; None if a signal has ended the validation."""
         sets = dict(self.task.validation_sets)
         if self._average is not None and self.task.val is not None:
             val = self.task.val
@@ -478,7 +480,7 @@ class FitLoop(Worker):
                 if self.evaluator.has_failed:
                     self._save_unvalidated()
                 raise
-            if evaluated is None:  # this pipeline meets the reason at its next request
+            if evaluated is None:  # this pipeline is cut off, and gets the error at its next request
                 return
             results.append(evaluated)
             metrics |= prefixed(evaluated.metrics, "eval", name)
@@ -508,7 +510,7 @@ class FitLoop(Worker):
             self.collectives.barrier()
 
     def _begin(self) -> None:
-        """Tell the callbacks, and make the validation that the resumed checkpoint lacks."""
+        """Call `on_train_begin`, and run the validation that the resumed checkpoint lacks."""
         describe_average(self.plan, info=self.log.info, warning=self.log.warning)
         self.monitor.begin(self.batches)
         asked = TrainerControl(should_training_stop=self.monitor.ends_run)
@@ -521,11 +523,11 @@ class FitLoop(Worker):
         self.checkpoints.trains_on = self.segments.has(0)
 
     def _save_validated(self, asked: TrainerControl) -> TrainerControl:
-        """Make the save that would have followed that validation, and return what the callbacks ask for then."""
+        """Make the save that would have followed the missed validation; return the callbacks' requests after it."""
         is_due = self.step_schedule.checkpoints(self.batches) or self.was_already_complete
         is_wanted = asked.should_save or asked.should_training_stop
         if self.settings.checkpoint is not None and self._has_validated and (is_due or is_wanted):
-            with suppress(Fenced):  # this pipeline meets that again
+            with suppress(Fenced):  # this pipeline gets the error again later
                 self.checkpoints.save_validated(self.batches)
                 return self.monitor.saved(self.batches, asked, self.checkpoints.find)
         return asked
@@ -534,7 +536,7 @@ class FitLoop(Worker):
         """Collect the final checkpoint if hosts share no directory; load the best weights if asked to; predict."""
         snapshots = self.checkpoints.snapshots
         if snapshots is not None and not snapshots.is_shared:
-            with suppress(Fenced):  # this pipeline meets that again
+            with suppress(Fenced):  # this pipeline gets the error again later
                 saved = self.checkpoints.save_collected(self.batches, snapshots.final_directory)
                 if saved:
                     logger.info(f"the final checkpoint is {saved} on {self.world.host}")
@@ -611,7 +613,7 @@ class FitLoop(Worker):
         for split in (self.task.training_data, *self.task.validation_sets.values()):
             options = loader_options_of(split)
             persistent = None if options is None else options.persistent
-            is_renewed_by_feed = split is self.task.train  # at each epoch
+            is_renewed_by_feed = split is self.task.train  # the feed itself restarts the processes at each epoch
             if persistent or (not may_change and (persistent is None or is_renewed_by_feed)):
                 yield split
 
@@ -623,7 +625,7 @@ class FitLoop(Worker):
         self._feeds.close()
 
     def _updates(self) -> Updates:
-        """Return how the micro-batches form updates, and how much of one the first stage may hold."""
+        """Return how the micro-batches form updates, and how much of an update the first stage may hold."""
         most_bytes = HOST_MEMORY_SHARE * host_memory() / max(1, len(input_ranks(self.world)))
         return Updates(
             ends=lambda microbatch: self._spec.ends_update(microbatch),
@@ -713,7 +715,7 @@ class FitLoop(Worker):
         )
 
     def _loss_scale(self) -> tuple[float, int]:
-        """Return the loss scale, and the overflows to report. Of replicas that share gradients, only one has any."""
+        """Return the loss scale, and the overflows to report. If replicas share gradients, only one reports them."""
         scaler = self.stage.scaler
         if self.plan.spec.mixing:
             reports = self.world.pipeline % self.settings.team == 0

@@ -1,7 +1,7 @@
-"""How `fit` reaches a sync point that its step schedule does not foresee: after a signal, by the clock, or on request.
+"""How `fit` reaches a sync point that is not in its step schedule: after a signal, by the clock, or on request.
 
 The segment is cut short, and at its end the ranks vote (`session.py`). A static job cuts a segment with
-`pipeline.replicas.early_stop`, an elastic job asks the coordinator to.
+`pipeline.replicas.early_stop`; an elastic job asks the coordinator to cut it.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ class Interrupts:
 
     @contextmanager
     def _asking_coordinator(self, replicas: ElasticReplicas) -> Iterator[None]:
-        """Repeat the request while it holds, since it may reach the coordinator between two segments."""
+        """Repeat the request for a sync point while one is needed: it may reach the coordinator between segments."""
         finished = threading.Event()
 
         def ask() -> None:
@@ -90,7 +90,7 @@ class Interrupts:
             thread.join()
 
     def pipeline_is_signalled(self) -> bool:
-        """Return whether any stage of this pipeline knows of a signal; called by all of them."""
+        """Return whether any stage of this pipeline knows of a signal; called by all its stages."""
         known = bool(self._watch.number) or (self._early_stop is not None and self._early_stop.signalled)
         world = self._world
         group = world.pipeline_group()

@@ -1,4 +1,4 @@
-"""The lines with which the loop of `fit` and the scripts begins and ends a run."""
+"""The log lines at the beginning and end of a run of `fit` or the scripts."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ Log = TrainingLog | NullTrainingLog
 
 
 def log_changed_options(log: Log, plan: RunPlan) -> None:
-    """List the options that differ from those of the resumed checkpoint or snapshot, unless only the layout can."""
+    """Log the options that differ from the resumed checkpoint or snapshot, unless a relaunch changed the layout."""
     if plan.resume is None:
         return
     is_snapshot = local_snapshot(plan.resume.folder) is not None
@@ -40,7 +40,7 @@ def log_changed_options(log: Log, plan: RunPlan) -> None:
 
 
 def log_schedule(log: Log, plan: RunPlan, scheduler: LRScheduler | UserLRScheduler, *, warns: bool) -> None:
-    """State the length of the run and its learning rates, and warn if they do not fit together."""
+    """Log the length of the run and its learning rates, and warn if they do not fit together."""
     settings = plan.settings
     if isinstance(scheduler, UserLRScheduler):
         log.info(f"{steps_line(plan.steps)}; the learning rate follows the script's optimiser")
@@ -55,7 +55,7 @@ def log_schedule(log: Log, plan: RunPlan, scheduler: LRScheduler | UserLRSchedul
 
 
 def log_export_command(log: Log, plan: RunPlan, *, best: str | None) -> None:
-    """Say how to export the weights of a run that has written only checkpoints; `best` is the one that it ends with."""
+    """Log how to export the weights of a run that has written only checkpoints; `best` is its best checkpoint."""
     settings = plan.settings
     is_measurement = settings.emulate is not None or is_switched_on(os.environ, TRIAL)
     if settings.checkpoint is None or plan.decisions.asked.export is not None or is_measurement:

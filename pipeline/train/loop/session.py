@@ -4,7 +4,7 @@
     a signal ────────────┼─► vote ──► snapshot, save ─┼─► some pipelines of an elastic job were: they leave
     the clocks ──────────┘                            └─► else all stop
 
-`fit` votes at its sync points, which `interrupts.py` brings forward. A loop of the caller's votes at every call.
+`fit` votes at its sync points, which `interrupts.py` brings forward. A caller's own loop votes at every call.
 """
 
 from __future__ import annotations
@@ -43,16 +43,16 @@ class Vote(NamedTuple):
     """One rank's vote, or the fold of all. The loop gives the fields before `signal`, and the session adds the rest.
 
     Attributes:
-        calls: the ranks that are about to make each call of a caller's loop, such as "save".
+        calls: the number of ranks that are about to make each call of a caller's loop, such as "save".
         exports: the paths to which ranks are about to export.
         merge: whether that export merges the adapters.
-        rebuild: whether the model has other trained parameters than the stage.
+        rebuild: whether the model's trained parameters differ from the stage's.
         buffers_changed: whether the replicas must compare their buffers before the step.
         wishes: what a Trainer's callbacks have asked for, such as "should_log".
-        record: an encoded record of the loop's, which thus needs no agreement of its own.
-        unvalidated: whether a validation was given up because of a signal.
+        record: an encoded record that the loop sends with the vote, to save a separate agreement.
+        unvalidated: whether a validation was abandoned because of a signal.
         has_validated: whether a rank has finished a validation since its start.
-        signal: the one that a rank has received.
+        signal: the number of the signal that a rank has received.
         leaving: the pipelines that were signalled.
         whole_job: whether the signal is for all pipelines.
     """
@@ -84,7 +84,7 @@ class Vote(NamedTuple):
 
 
 class SaveClock:
-    """Counts the time to the next checkpoint or snapshot. Until it is started with an interval, none is ever due."""
+    """Counts the time to the next checkpoint or snapshot. No save is due until it is started with an interval."""
 
     def __init__(self, now: Callable[[], float] = monotonic) -> None:
         self._now = now
@@ -102,16 +102,16 @@ class SaveClock:
         self._rings_at = self._now() + self._interval_s
 
     def pause(self) -> None:
-        """Stay silent until `restart`, during a save."""
+        """Stop the clock during a save, until `restart`."""
         self._rings_at = inf
 
     @property
     def is_ringing(self) -> bool:
-        """Whether the time has come, and no vote has taken that up yet; safe to read from any thread."""
+        """Whether the interval has passed, and no vote has noted that yet; safe to read from any thread."""
         return self._now() >= self._rings_at
 
     def vote(self) -> bool:
-        """Return whether a save is due. It stays due until `restart`, since not every vote is followed by one."""
+        """Return whether a save is due. It stays due until `restart`, since not every vote is followed by a save."""
         if self.is_ringing:
             self.restart()
             self._is_due = True
@@ -119,7 +119,7 @@ class SaveClock:
 
 
 class _LoopState(ValuesOnly):
-    """The caller's own values, for saving; it reads them from the checkpoint itself."""
+    """The caller's own values, only for saving; the caller reads them from the checkpoint itself."""
 
     name = LOOP_STATE
     shared = True
@@ -138,7 +138,7 @@ class Session:
     """One worker's votes, signals, clocks and saving. Unless noted, all live ranks call each method."""
 
     def __init__(self, worker: Worker) -> None:
-        end_recording()  # start-up is over, and with it the imports
+        end_recording()  # start-up is over, so all imports are done
         self._worker = worker
         self._world = worker.world
         self._collectives = worker.collectives
@@ -172,7 +172,7 @@ class Session:
         """Add this rank's signal and clocks to its loop's vote, and return the fold of all ranks' votes.
 
         A rank that is cut off from an elastic job gets `of_loop` back, since the other stages of its pipeline may not
-        know of the rest.
+        know of its signal and clocks.
         """
         local_vote = self._with_signal(of_loop)
         if self._keeps_time():
@@ -185,7 +185,7 @@ class Session:
         watch = current_watch()
         if not watch.number:
             return vote
-        team = self._worker.settings.team  # which trains, and leaves, together
+        team = self._worker.settings.team  # a team trains and leaves together
         first = self._world.pipeline - self._world.pipeline % team
         can_leave = self._collectives.is_elastic and not self._world.identity.threads
         return vote._replace(
@@ -198,7 +198,7 @@ class Session:
         """Carry out the vote of `live` pipelines, once the state is saved.
 
         Args:
-            progress: for the message, such as "40 updates".
+            progress: how far the run has come, for the message, such as "40 updates".
 
         Raises:
             Preempted: this pipeline stops.
@@ -229,7 +229,7 @@ class Session:
             self._collectives.agree(Done(True), if_cut_off=Done(True))
 
     def keep_time_to_save(self) -> None:
-        """After a signal, give up an elastic job's average if it would leave no time to save; any thread, alone."""
+        """After a signal, abandon an elastic average that would leave no time to save. Not collective; any thread."""
         watch = current_watch()
         worker = self._worker
         replicas = worker.replicas
@@ -244,7 +244,7 @@ class Session:
         """Write the emergency checkpoint of an elastic job; `validated` as in `CheckpointManager.save_emergency`.
 
         Raises:
-            Preempted: the error comes from `keep_time_to_save`.
+            Preempted: `error` was caused by `keep_time_to_save`.
         """
         replicas = self._worker.replicas
         may_be_cut_off = isinstance(error, CoordinatorLost)
@@ -298,7 +298,7 @@ class Session:
         return checkpoints
 
     def raise_on_all(self, outcome: object) -> None:
-        """Raise `UserError` on all ranks if that is the `outcome` on any."""
+        """Raise `UserError` on all ranks if `outcome` is a `UserError` on any rank."""
         local_problem = str(outcome) if isinstance(outcome, UserError) else None
         problem = self._collectives.first_problem(local_problem)
         if problem is not None:

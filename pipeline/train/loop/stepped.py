@@ -5,8 +5,8 @@
 
 Each pass over a data set is one segment. Its length is known only when it begins, and so is the number of passes.
 
-A step of static replicas returns once its loss is known. A GPU is then still in the backward pass, which hides the
-caller's work, the next batch and the next vote.
+A step of static replicas returns once its loss is known. A GPU is then still in the backward pass, which overlaps the
+caller's work, the loading of the next batch and the next vote.
 """
 
 from __future__ import annotations
@@ -60,8 +60,8 @@ from pipeline.train.plan import RunPlan, Split, Task, untrimmed_size
 from pipeline.transport import device_waiter
 from pipeline.transport.protocol import Tensors, Transport
 
-HOST_CHANNEL = "N"  # carries a step's weights before its gradient norm, and its loss after it
-SHARED_ELEMENTS = 4096  # of the largest tensor in an attribute that all stages get after a step
+HOST_CHANNEL = "N"  # carries a step's sample weights before its gradient norm, and its loss after the norm
+SHARED_ELEMENTS = 4096  # largest tensor in a module's attribute that all stages get after a step
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -81,7 +81,7 @@ class PassPlan:
     even: bool
 
     def steps_around(self, batch_index: int) -> tuple[float, float]:
-        """Return the job's steps in this pass before and after a global batch; unless `even`, it is part of a step."""
+        """Return the job's steps in this pass before and after a global batch; fractional unless `even`."""
         before = batch_index - self.first
         if self.even:
             return before // self.per_step, before // self.per_step + 1
@@ -112,7 +112,8 @@ class WholeBatches:
     count = None
 
     def keys(self, k: int) -> list[tuple[int, int]]:
-        if self.stage:  # the first stage announces one batch more, and its step ends only when that was received
+        # the first stage announces one batch more, and its step ends only when that announcement is received
+        if self.stage:
             self.assignment.batch_indices.batch_index(k + 1)
         sampler = self.assignment.plan
         index = self.assignment.batch_indices.batch_index(k)
@@ -141,20 +142,20 @@ class SteppedWorker(Worker):
     """One rank of a loop that the caller runs. Unless noted, all ranks call each method; `load` comes first.
 
     Attributes:
-        steps: the job's steps before the current pass, plus this pipeline's in it.
+        steps: the job's steps before the current pass, plus this pipeline's steps in the pass.
         position: where in the data the next pass begins.
         least_samples: the smallest micro-batch that the model accepts.
-        max_microbatches: of a step; random numbers are keyed by it.
+        max_microbatches: the most micro-batches in a step; random numbers are keyed by this count.
     """
 
     replicas: StaticReplicas | ElasticReplicas
-    assignment: SegmentBatches  # of the current pass
+    assignment: SegmentBatches  # the current pass's batches
 
     def __init__(
         self, plan: RunPlan, task: Task, collectives: Collectives, transport: Transport, slowdowns: Slowdowns
     ) -> None:
-        self._order: SamplerOrder | None = None  # of the last pass
-        self.least_samples = task.least_samples  # while the model is still whole
+        self._order: SamplerOrder | None = None  # sample order of the last pass
+        self.least_samples = task.least_samples  # computed while the model is still whole
         super().__init__(plan, task, collectives, transport, slowdowns)
         self.session = Session(self)
         self.steps = 0
@@ -167,8 +168,8 @@ class SteppedWorker(Worker):
         self._own_segment: tuple[int, BatchIndexSource] | None = None
         self._is_averaged = True  # whether static replicas have the same running statistics
         self._checked_lengths = {plan.microbatches}
-        self._forwards_left = 0  # of the step
-        self._sums: dict[str, torch.Tensor] = {}  # the step's, in host memory once `_sums_copied` has happened
+        self._forwards_left = 0  # forwards left in the current step
+        self._sums: dict[str, torch.Tensor] = {}  # the step's sums, in host memory once `_sums_copied` has happened
         self._sums_copied: torch.Event | None = None
 
     @property
@@ -211,7 +212,7 @@ class SteppedWorker(Worker):
         """Return the highest rate that the caller has set, which some synchronisers need."""
         assert self.stage.user_optimizer is not None
         groups = self.stage.user_optimizer.optimizer.param_groups
-        return max(float(group.get("lr") or 0.0) for group in groups)  # None in an optimiser that chooses its own
+        return max(float(group.get("lr") or 0.0) for group in groups)  # "lr" is None if the optimiser chooses the rate
 
     @override
     def data_position(self, batches: int) -> DataPosition:
@@ -240,7 +241,7 @@ class SteppedWorker(Worker):
         return PassPlan(sampler=sampler, first=first, stop=stop, end=end, per_step=per_step, even=even)
 
     def begin_pass(self, planned: PassPlan, order: SamplerOrder | None) -> SegmentBatches:
-        """Begin a segment, and return this pipeline's batches in it. `order` is that of a user's sampler."""
+        """Begin a segment, and return this pipeline's batches in it. `order` comes from a user's sampler."""
         self._order = order
         self.segments.add(planned.first, planned.stop, steps=self.steps + planned.steps)
         self.replicas.mixer.step = self.steps
@@ -269,7 +270,7 @@ class SteppedWorker(Worker):
 
         Returns:
             This pipeline's further batches, if all loops have `finished` but a lost pipeline has left some untrained.
-            The pass then goes on.
+            The pass then continues.
         """
         if self.collectives.is_elastic:
             while self.assignment.batch_indices.batch_index(self._counted) is not None:
@@ -293,14 +294,14 @@ class SteppedWorker(Worker):
         return None
 
     def begin_own_batches(self) -> None:
-        """Before a step on the caller's own batch, give elastic replicas a segment, in which none is dispatched."""
+        """Before a step on the caller's own batch, give elastic replicas a segment without dispatched batches."""
         if self.collectives.is_elastic and self._own_segment is None:
             self.segments.add(0, 0, steps=self.steps)
             self.replicas.mixer.step = self.steps
             self._own_segment = self.replicas.open_segment()
 
     def end_own_batches(self) -> None:
-        """End that segment, if there is one, and average the replicas' weights."""
+        """End the segment of `begin_own_batches`, if there is one, and average the replicas' weights."""
         if self._own_segment is not None:
             first, batch_indices = self._own_segment
             batch_indices.batch_index(first)  # learns that the segment has ended
@@ -310,7 +311,7 @@ class SteppedWorker(Worker):
             self._own_segment = None
 
     def average_statistics(self) -> None:
-        """Give static replicas the same buffers, if there was a step since the last time."""
+        """Give static replicas the same buffers, if there was a step since the last call."""
         if not self._is_averaged and not self.collectives.is_elastic:
             self._wait_for_device()
             self.replicas.final_sync()
@@ -322,18 +323,18 @@ class SteppedWorker(Worker):
         """Make one update, and return the criterion's means on every stage; called by all stages of a pipeline.
 
         Args:
-            inputs, weights: of each micro-batch. Only the first stage's are used, since stages may have drawn different
-                random masks.
+            inputs, weights: each micro-batch's inputs and sample weights. Only the first stage's are used, since stages
+                may have drawn different random masks.
         """
         self._check_may_train()
         self._check_has_resumed()
         started = perf_counter()
         self.live_stats.begin(self.samples)
-        if self.collectives.is_elastic:  # static replicas have shared theirs after their vote on the step
+        if self.collectives.is_elastic:  # static replicas have already shared buffers, after their vote on the step
             self.replicas.share_buffers()
         weights = self._from_stage(0, weights)
         numbers = self._supply_step(inputs, weights)
-        self.executor.share_tied_weight(numbers.start)  # only now, since the caller may have changed them
+        self.executor.share_tied_weight(numbers.start)  # only now, since the caller may have changed the weights
         spec = replace(self._spec, ties_sent_before=True)
         self.executor.run(schedules.program(self.plan.schedule, spec, self.world.stage, numbers))
         means = self._step_means()
@@ -350,7 +351,7 @@ class SteppedWorker(Worker):
 
     @override
     def _stop_clocks(self, started: float) -> None:
-        is_timed = bool(self.settings.trace) or self.settings.attempt is not None  # the latter under --replan
+        is_timed = bool(self.settings.trace) or self.settings.attempt is not None  # an attempt exists under --replan
         if is_timed or self.collectives.is_elastic:  # elastic replicas report the batch as done
             super()._stop_clocks(started)
             return
@@ -363,8 +364,8 @@ class SteppedWorker(Worker):
             self.cuda_timer.settle()
 
     def _check_has_resumed(self) -> None:
-        """Refuse a restart whose loop has not loaded the job's last checkpoint because it cannot see that."""
-        if self.settings.attempt is None:  # under --replan, a snapshot may stand in for it
+        """Refuse a restart whose loop has not loaded the job's last checkpoint because this host cannot see it."""
+        if self.settings.attempt is None:  # under --replan, a snapshot may replace the checkpoint
             last_save = last_save_before_start(self.world)
             if last_save is not None and self.steps < last_save.step:
                 check_visible(last_save, self.world.host)

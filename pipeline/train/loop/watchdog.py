@@ -1,4 +1,4 @@
-"""End a rank that makes no progress, even if no other rank waits for it: it may be the last one, or all may hang."""
+"""End a rank that makes no progress, even if no other rank waits for it: it may be the last rank, or all may hang."""
 
 from __future__ import annotations
 
@@ -17,9 +17,11 @@ from pipeline.core.worker_status import Activity
 from pipeline.train.loop.activity import activity_of
 from pipeline.train.loop.fit_loop import FitLoop
 
-STEP_TIMEOUTS = 2  # for one action of a step; more than one, so that a wait for a peer reports itself first
-OTHER_TIMEOUTS = USERS_CODE_TIMEOUTS  # for what may compile or save: up to the first update, and between two programs
-CHECKS = 10  # per timeout
+# timeouts allowed for one action of a step; more than one, so that a wait for a peer reports itself first
+STEP_TIMEOUTS = 2
+# timeouts allowed where code may compile or save: up to the first update, and between two programs
+OTHER_TIMEOUTS = USERS_CODE_TIMEOUTS
+CHECKS = 10  # checks per timeout
 
 Started = tuple[Action | None, float]  # an entry of the flight recorder
 
@@ -30,13 +32,14 @@ def wait_for_hang(
     ended: Callable[[], bool],
     excused: Callable[[], bool] = lambda: False,
 ) -> int | None:
-    """Wait until the worker hangs, and return for how many timeouts it has; return None if training ends first.
+    """Wait until the worker hangs, and return for how many timeouts it has hung; return None if training ends first.
 
     Args:
         newest: returns what the worker has started last.
         warm: whether the worker has made an update.
-        ended: waits for the next check. Checks are counted instead of seconds, so that a suspension is no hang.
-        excused: whether the worker waits for other ranks, and one has made progress since the last call.
+        ended: waits until the next check, and returns whether training has ended. Checks are counted instead of
+            seconds, so that a suspended process does not count as hung.
+        excused: whether the worker waits for other ranks, and one of them has made progress since the last call.
     """
     previous = newest()
     idle_checks = 0

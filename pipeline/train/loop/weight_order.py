@@ -11,7 +11,7 @@ from pipeline.sync.model_averaging.fragments import WeightOrder
 
 
 def distinct_parameters(model: LayeredModel) -> list[nn.Parameter]:
-    """Return the unsplit model's parameters, without data; a tied one occurs once."""
+    """Return the unsplit model's parameters, without data; a tied parameter occurs once."""
     parameters = _parameters_by_name(model)
     owners = [parameters.get(model.ties.get(name, name), parameter) for name, parameter in parameters.items()]
     return list({id(owner): owner for owner in owners}.values())
@@ -27,7 +27,7 @@ def weight_order(model: LayeredModel) -> WeightOrder:
     """Return the order of the unsplit model's `parameters()`, the same on all ranks and in every layout."""
     parameters = _parameters_by_name(model)
     names = list(parameters)
-    if isinstance(model, CutModel):  # whose blocks are in the order of their calls
+    if isinstance(model, CutModel):  # its blocks are in call order, not in the order of definition
         defined = [name for name, _, _ in parameter_refs([("", model.recipe.template)]) if name in parameters]
         names = list(dict.fromkeys([*defined, *names]))
 

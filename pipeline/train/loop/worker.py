@@ -93,7 +93,7 @@ TRACED_ACTIONS = 100_000  # kept per rank by --trace, about 20 MB
 
 @dataclass
 class StageFeeds:
-    """The inputs of a worker with the first stage, the targets of one with the last, and `Hooks.answered`."""
+    """A worker's feeds: inputs if it has the first stage, targets if it has the last, and `Hooks.answered`."""
 
     inputs: Feed | None = None
     targets: Feed | None = None
@@ -101,7 +101,7 @@ class StageFeeds:
 
 
 class Worker(ABC):
-    """One rank of a training run. `slowdowns` are those that --hetero simulates."""
+    """One rank of a training run. `slowdowns` are the slowdowns that --hetero simulates."""
 
     def __init__(
         self,
@@ -117,10 +117,10 @@ class Worker(ABC):
         self.transport = transport
         self.world = collectives.world
         self.world.last_worker = plan.spec.last_worker
-        self.samples = 0  # trained by this pipeline
-        self.seconds = 0.0  # spent on training them
-        self._host_reduce_s = 0.0  # of which it has waited for the replicas' counts and gradients
-        self._counts_wait_s = 0.0  # since the last reduction
+        self.samples = 0  # samples trained by this pipeline
+        self.seconds = 0.0  # time spent on training
+        self._host_reduce_s = 0.0  # part of `seconds` spent waiting for the replicas' counts and gradients
+        self._counts_wait_s = 0.0  # time spent waiting for counts since the last reduction
         self.guard = RLock()  # held while the weights change, and while they are copied
         self._counted = 0  # batches that `samples` includes
         self._intervals: list[tuple[float, float]] = []  # start and end of each segment
@@ -129,7 +129,7 @@ class Worker(ABC):
             pipeline=self.world.pipeline, stage=self.world.stage, steps=self.settings.trace_steps, actions=actions
         )
         self.slowdowns = slowdowns
-        self.batches_left: int | None = None  # of the whole run, on a last stage whose loop knows its end
+        self.batches_left: int | None = None  # batches left in the run; set on a last stage whose loop knows its end
         self._feeds = KeptFeeds(())
         self.damage: DamageReports | None = None
         if self.settings.skip_damaged:
@@ -164,7 +164,7 @@ class Worker(ABC):
 
     @abstractmethod
     def plan_segments(self) -> tuple[Segments, TrainSampler] | tuple[OpenSegments, None]:
-        """Make and return the segments of the run, with the sampler of its data if those are known in advance."""
+        """Make and return the segments of the run, with the sampler if the data are known in advance."""
 
     @abstractmethod
     def make_log(self) -> TrainingLog | NullTrainingLog:
@@ -199,7 +199,7 @@ class Worker(ABC):
             raise UserError(optimizer.refusal)
 
     def _end_step(self) -> None:
-        """End a step of the timeline; a GPU records the next one only for --trace."""
+        """End a step of the timeline; a GPU records the next step only for --trace."""
         if self.cuda_timer is None:
             self.recorder.end_step()
         else:
@@ -357,7 +357,7 @@ class Worker(ABC):
         )
 
     def _reduce_s(self) -> float | None:
-        """Return the time spent waiting for all-reduce, if that joins the replicas; device time on a GPU."""
+        """Return the time spent waiting for all-reduce, if the replicas use it; device time on a GPU."""
         if self.collectives.is_elastic or self.world.num_pipelines == 1:
             return None
         return self._host_reduce_s if self.cuda_timer is None else self.cuda_timer.reduce_s()
@@ -517,7 +517,7 @@ class Worker(ABC):
         has_one_backward = self.plan.microbatches * self.settings.accumulate == 1
         delay_reduce = None
         if isinstance(reducer, GradientReducer) and has_one_backward and has_batch_norm(self.task.model):
-            # The timer needs a few backwards without an all-reduce. The very first also selects kernels.
+            # The timer needs a few backwards without an all-reduce. The very first backward also selects kernels.
             reducer.updates_without_overlap = 1 + REFERENCE_BACKWARDS
             delay_reduce = partial(setattr, reducer, "updates_without_overlap", 1)
         return make_cuda_timer(
@@ -615,7 +615,7 @@ def loader_workers(given: int | None, plan: RunPlan, task: Task, world: World) -
     """Return the number of processes that read this rank's inputs: `given` (--workers), else the default."""
     if task.train is None:
         return given or 0
-    if is_stream(task.train):  # the training process reads it, and the others can only collate its samples
+    if is_stream(task.train):  # the training process reads a stream; loader processes can only collate its samples
         return (given or 0) if getattr(task.train, "is_collated_stream", False) else 0
     if given is not None:
         return given
@@ -626,7 +626,7 @@ def loader_workers(given: int | None, plan: RunPlan, task: Task, world: World) -
         if sample_s is not None:
             busy_cores = plan.peak_samples_per_s * sample_s
     share = share_of_cores(plan, world)
-    if plan.settings.attempt is not None:  # --replan may have given it a small batch because it loads slowly
+    if plan.settings.attempt is not None:  # --replan may have given this pipeline a small batch because it loads slowly
         share = max(share, 1 / max(1, len(input_ranks(world))))
     return default_loader_workers(
         on_gpu=on_gpu,
@@ -650,7 +650,7 @@ def _trial_obstacle(plan: RunPlan, worker: int) -> str | None:
 
 
 def _changes_gradients(settings: Settings) -> bool:
-    """Return whether the optimiser gets something else than a mean of gradients, which is all that a team takes."""
+    """Return whether the optimiser gets anything other than a mean of gradients. A team only takes their mean."""
     if settings.synchroniser == ALLREDUCE:
         return False
     return "gradients" in make_synchroniser(replace(settings, team=1)).acts_on

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-COLLAPSED = 0.0101  # of the highest rate so far; two cuts by 10 reach it despite their rounding
+COLLAPSED = 0.0101  # fraction of the highest rate so far; two decays by 10 fall below it despite rounding
 
 
 class CollapseWatch:
-    """Follows a run's learning rate. It has collapsed if it falls to a hundredth in the first half, and stays there.
+    """Watches a learning rate, which has collapsed if it falls to 1 % in the first half of the run, and stays there.
 
-    It must stay for as long as it took to fall, so that warm restarts and cycles do not count.
+    The rate must stay low for as long as it took to fall, so that warm restarts and cycles do not count.
 
     Args:
-        total_updates: of the run.
+        total_updates: the length of the run.
         may_rise: whether the schedule is wrong even if the rate rises again, as a cosine does after its end.
     """
 
@@ -23,7 +23,7 @@ class CollapseWatch:
         self._has_warned = False
 
     def observe(self, update: int, rate: float) -> str:
-        """Take the rate of an update; return what has happened if it is now seen to have collapsed, else ""."""
+        """Record the rate of an update; return a description of the collapse when it is first detected, else ""."""
         self._highest = max(self._highest, rate)
         if self._has_warned or rate >= COLLAPSED * self._highest:
             self._low_since = None

@@ -1,4 +1,4 @@
-"""What a run says of its learning-rate schedule at its start."""
+"""The start-up line that describes a run's learning-rate schedule, and the warnings about the schedule."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ USUAL_WARMUP_SHARE = 0.1
 
 
 def describe_rates(config: LearningRateConfig, steps: StepSchedule, rate_at: Callable[[int], float]) -> str:
-    """Return the peak, the warm-up and the end of a schedule; `rate_at` takes the number of an update in it."""
+    """Describe the peak, the warm-up and the end of a schedule; `rate_at` maps an update's number to its rate."""
     length = _length(steps)
     warmup = config.warmup_updates(steps.updates_per_epoch)
     peak = max(rate_at(min(max(0, update), length - 1)) for update in _turning_points(config, steps, warmup))
@@ -39,9 +39,9 @@ def _turning_points(config: LearningRateConfig, steps: StepSchedule, warmup: int
 
 
 def warmup_warning(config: LearningRateConfig, steps: StepSchedule) -> str:
-    """Return a warning if the warm-up of a new run takes over half of it, else "".
+    """Return a warning if the warm-up of a new run takes over half of the run, else "".
 
-    A run that only tries a command out gets none: --max-steps cuts it short, and nobody has chosen its warm-up.
+    A run that only tries out a command gets no warning: --max-steps cuts it short, and nobody has chosen its warm-up.
     """
     length = _length(steps)
     warmup = config.warmup_updates(steps.updates_per_epoch)

@@ -8,7 +8,7 @@
     sqrt                   1 + (m - 1) sqrt(n / N)          all three: m after the warm-up
     lars                   1; each layer has its own learning rate (`pipeline/stage/optim/lars.py`)
 
-So --learning-rate is the one for a single batch of all pipelines. The last update of an epoch may have fewer batches,
+So --learning-rate is the rate for a single batch of all pipelines. The last update of an epoch may have fewer batches,
 and uses their number as m.
 """
 

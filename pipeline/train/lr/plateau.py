@@ -10,7 +10,7 @@ from __future__ import annotations
 from math import isfinite
 from typing import NamedTuple
 
-PATIENCE = 10  # validations
+PATIENCE = 10  # validations without improvement that are tolerated
 THRESHOLD = 1e-4  # the relative improvement that counts as better
 
 

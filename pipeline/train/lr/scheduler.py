@@ -1,8 +1,8 @@
 """The learning-rate scheduler of a rank: the schedule of --lr-schedule, times the plateau's multiplier.
 
-Only last stages have a validation loss, each of its own shard. So all ranks sum theirs at the sync point, and take the
-same decision from the same total. They also exchange their plateau states and continue from the one with the most
-validations, so that a pipeline that missed one cannot keep a different learning rate.
+Only last stages have a validation loss, each for its own shard. So all ranks sum their losses at the sync point, and
+take the same decision from the same total. They also exchange their plateau states and continue from the state with the
+most validations, so that a pipeline that missed a validation cannot keep a different learning rate.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ class LRScheduler:
     """Maps the number of an update, from 0, to its learning rate.
 
     Args:
-        first_group: the rate of the optimiser's first group, as a multiple of the schedule's.
+        first_group: the rate of the optimiser's first group, as a multiple of the schedule's rate.
 
     Attributes:
-        stateful: its state for checkpoints; empty unless the schedule is plateau.
+        stateful: the scheduler's state for checkpoints; empty unless the schedule is plateau.
     """
 
     def __init__(
@@ -68,7 +68,7 @@ class LRScheduler:
         return self(update) * self._first_group
 
     def planned(self, update: int) -> float:
-        """Return that rate before any plateau, for an update of the schedule, whose numbers a resume may shift."""
+        """Return the logged rate before any plateau; `update` counts within the schedule, which a resume may shift."""
         return self._schedule(update) * self._first_group
 
     def advance(self, updates: int) -> None:
@@ -93,7 +93,7 @@ class LRScheduler:
         return f"no better loss in {plural(previous.waited + 1, 'validation')}: the learning rate falls to {lr:g}"
 
     def _counts_for_plateau(self, batches: int) -> bool:
-        """Return whether a validation counts: not in the warm-up, nor one that a longer run would not have made."""
+        """Return whether a validation counts: not in the warm-up, and not if a longer run would not have made it."""
         step_schedule = self._step_schedule
         warmup = self._settings.warmup_updates(step_schedule.updates_per_epoch)
         if not step_schedule.validation_due(batches):

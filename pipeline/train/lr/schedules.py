@@ -40,12 +40,13 @@ POLY_POWER = 2.0
 
 
 def make_optimizer_factory(settings: SyncConfig, model: LayeredModel | None = None) -> OptimizerFactory:
-    """Return the factory of the run's optimiser; if parameter servers update, one that only stashes the gradients.
+    """Return the factory of the run's optimiser. If parameter servers update, the optimiser only stashes gradients.
 
-    For a plugin, which `PluginOptimizer` builds, it is AdamW: a stand-in for estimates of time and memory.
+    For a plugin, which `PluginOptimizer` builds, the result is AdamW: a stand-in for estimates of time and memory.
 
     Args:
-        model: for Muon, which then needs named parameters; without it, every matrix counts as hidden.
+        model: lets Muon find the hidden matrices by name, so the factory then needs named parameters. Without a model,
+            every matrix counts as hidden.
     """
     if is_plugin(settings.optimizer):
         return make_optimizer("adamw", learning_rate=settings.learning_rate)
@@ -93,9 +94,9 @@ SCALES: Mapping[str, Callable[[float], float]] = MappingProxyType(
 def with_scaled_lr(settings: Settings, *, pipelines: int) -> Settings:
     """Return the settings with the learning rate multiplied as --scale-lr says.
 
-    One round is an update of K P batches: directly under all-reduce, and under the other synchronisers as the mean of P
-    replicas that each trained K batches (Goyal et al. 2017, section 2.1). Unequal batches count as fractions of the
-    largest. A preset's rate is that of its own global batch, and not of one batch.
+    One round is an update of K P batches (K: --accumulate, P: pipelines): directly under all-reduce, and otherwise as
+    the mean of P replicas that each trained K batches (Goyal et al. 2017, section 2.1). Unequal batches count as
+    fractions of the largest. A preset's rate refers to the preset's global batch, not to one batch.
     """
     samples_per_round = settings.accumulate * settings.global_batch_size(pipelines)
     factor = SCALES[settings.scale_lr](samples_per_round / (settings.rate_batch or settings.nominal_batch_size))
@@ -115,7 +116,7 @@ def make_learning_rate(
     Args:
         batches_per_epoch: needed if an epoch's last update has fewer than --accumulate batches.
         imagenet_style: as `Task.imagenet_style`.
-        length: the updates that it spans; by default --epochs, so a run that --max-steps cuts short keeps its curve.
+        length: the schedule's updates; by default all --epochs, so a run that --max-steps cuts short keeps its curve.
 
     Raises:
         UserError: an epoch is too short for one update.
@@ -205,7 +206,7 @@ def piecewise(pieces: Sequence[Piece], *, updates_per_epoch: int) -> LearningRat
 def decay_by_epoch(lr: float, *, factor: float, every: int, updates_per_epoch: int) -> LearningRate:
     """Return SDPipe's decay: after the epoch of index e the learning rate becomes lr factor^(e // every).
 
-    It is set at the end of an epoch, so the first decay acts from epoch `every` + 1 (31 or 61) on.
+    The rate is set at the end of an epoch, so the first decay acts from epoch `every` + 1 (31 or 61) on.
     """
 
     def schedule(update: int) -> float:

@@ -5,11 +5,11 @@ pipelines take more batches, n follows the position in the data, so that all rep
 schedule and reach its end together. `ReduceLROnPlateau` steps after each validation instead, on all ranks with the same
 loss.
 
-A resume may change the run's length in updates: with other epochs, pipelines or accumulation. The scheduler then goes
-on at the job's position in the data:
+A resume may change the run's length in updates: with different epochs, pipelines or accumulation. The scheduler then
+continues at the job's position in the data:
 
-    the script has sized it anew      the script's scheduler is stepped to that position
-    it is the same as before          the stored one continues, with as many steps per epoch as before
+    the script has resized the scheduler    the script's scheduler is stepped to that position
+    the scheduler is the same as before     the stored scheduler continues, with as many steps per epoch as before
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ REMEMBERED_RATES = 256  # the log asks for the rates of recent updates only
 SCHEDULED_OPTIONS = ("lr", "initial_lr", "max_lr", "min_lr", "momentum", "betas", "max_momentum", "base_momentum")
 PROGRESS_FIELDS = ("last_epoch", "_step_count", "_last_lr", "T_cur", "T_i", "_is_initial", "_get_lr_called_within_step")
 RATE_FIELDS = ("base_lrs", "max_lrs")
-PROBED_STEPS = sorted({int(1.1**power) for power in range(150)})  # at which a scheduler's functions are compared
+PROBED_STEPS = sorted({int(1.1**power) for power in range(150)})  # steps at which a scheduler's functions are compared
 
 
 class Pace(NamedTuple):
@@ -98,13 +98,14 @@ class UserLRScheduler(ValuesOnly):
         self._collectives = collectives
         self._guard = guard
         self._update = 0  # the update that the groups' rates are for
-        self._steps = 0  # that the scheduler has made
+        self._steps = 0  # steps that the scheduler has made
         self._progress = Pace()
         self._rates: dict[int, float] = {}
         schedule = plan.steps
         stored = {} if plan.resume is None else plan.resume.settings
         self._length = [schedule.updates_per_epoch, schedule.epochs, schedule.max_updates]
-        self._stored_length = [stored.get("epochs"), stored.get("max_steps")]  # for checkpoints that record no other
+        # used if the checkpoint records no "length"
+        self._stored_length = [stored.get("epochs"), stored.get("max_steps")]
         self._is_endless = task.training_data.size == ENDLESS
         self._has_reported = False
         has_cosine = any(isinstance(part, CosineAnnealingLR) for part in _nested(self._scheduler))
@@ -180,7 +181,7 @@ class UserLRScheduler(ValuesOnly):
         total, states = self._collectives.agree(local, if_cut_off=local)
         if not total:  # this rank is fenced, and will copy another replica's state
             return ""
-        # A pipeline that has missed a validation continues from the state of one that has not.
+        # A pipeline that has missed a validation continues from the state of a pipeline that has not.
         newest = max(states)  # the first field counts the validations
         rates_before = list(newest.rates)
         with self._guard:
@@ -195,7 +196,7 @@ class UserLRScheduler(ValuesOnly):
         return f"no better validation loss: the learning rate falls to {rates_after[0]:g}"
 
     def _group_rates(self) -> list[float]:
-        # The rate is None in an optimiser that chooses its own.
+        # The rate is None if the optimiser chooses it itself.
         return [float(group.get("lr") or 0.0) for group in self._optimizer.param_groups]
 
     def _remember(self, update: int) -> None:
@@ -240,9 +241,10 @@ class UserLRScheduler(ValuesOnly):
         """Bring the scheduler to the job's position in the data, in a run that had `updates_per_epoch` so far."""
         schedule = self._step_schedule
         built_state, built_groups = self._as_built
-        ends_at_max_steps = schedule.total_updates == schedule.max_updates  # the scheduler may be sized for that
+        ends_at_max_steps = schedule.total_updates == schedule.max_updates  # the scheduler may be sized for --max-steps
         epoch_has_changed = updates_per_epoch != schedule.updates_per_epoch
-        assumed_functions = self._functions if ends_at_max_steps else None  # for checkpoints that record none
+        # used if the checkpoint records no "functions"
+        assumed_functions = self._functions if ends_at_max_steps else None
         stored_functions = values.get("functions", assumed_functions)
         resized = False
         if self._is_new:
@@ -295,7 +297,7 @@ def is_torch_scheduler(scheduler: Any) -> bool:
 
 
 def describe_schedule(scheduler: Any) -> str:
-    """Return the classes of a scheduler and a checksum of its arguments, which are known only for torch's own."""
+    """Return the classes of a scheduler and a checksum of its arguments, which are known only for torch's classes."""
     parts = _nested(scheduler)
     ignored = ("_schedulers", "lr_lambdas")  # covered by `parts` and by the checksum of the functions
     arguments = []
@@ -309,7 +311,7 @@ def describe_schedule(scheduler: Any) -> str:
 
 
 def _checksum_of_functions(scheduler: Any) -> int | None:
-    """Return a checksum of the values of a `LambdaLR`'s functions, which its state does not hold; None without any."""
+    """Return a checksum of the values of a `LambdaLR`'s functions, which its state lacks; None if there are none."""
     functions = [function for part in _nested(scheduler) for function in getattr(part, "lr_lambdas", ())]
     if not functions:
         return None
@@ -327,7 +329,7 @@ def _without_progress(encoded: Any) -> Any:
 
 
 def _nested(scheduler: Any) -> list[Any]:
-    """Return a scheduler and all that it wraps."""
+    """Return a scheduler and all the schedulers that it wraps."""
     schedulers = [scheduler]
     for wrapped in getattr(scheduler, "_schedulers", ()):
         schedulers += _nested(wrapped)
@@ -337,5 +339,5 @@ def _nested(scheduler: Any) -> list[Any]:
 def _probe(function: Callable[[int], float], step: int) -> str:
     try:
         return f"{float(function(step)):.9g}"
-    except Exception as error:  # it need not be defined after the end of the run
+    except Exception as error:  # the function need not be defined after the end of the run
         return type(error).__name__

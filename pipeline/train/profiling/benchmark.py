@@ -16,7 +16,7 @@ from pipeline.core.cgroups import available_memory
 from pipeline.settings import Settings
 from pipeline.train.checks.precision import compute_dtype
 
-SMALLEST_SIDE = 256  # of the benchmark's matrices
+SMALLEST_SIDE = 256  # smallest side length of the benchmark's matrices
 LARGEST_SIDE = 4096
 SATURATED_S = 0.002  # a product that takes this long fills a GPU, and hides the time of its launch
 BENCHMARK_S = 0.05
@@ -53,7 +53,7 @@ def _product_s(side: int, device: torch.device, dtype: torch.dtype, *, for_s: fl
 
 
 def free_memory(device: torch.device) -> float:
-    """Return the bytes of a GPU, or of this host, that other processes leave; what this one holds counts as free."""
+    """Return the bytes of a GPU or this host that other processes leave free; this process's memory counts as free."""
     if device.type == "cuda":
         unused_bytes, _ = torch.cuda.mem_get_info(device)
         free_bytes = float(unused_bytes + torch.cuda.memory_reserved(device))
@@ -61,7 +61,7 @@ def free_memory(device: torch.device) -> float:
         usage = psutil.Process().memory_info()
         private_bytes = usage.rss - getattr(usage, "shared", 0)
         free_bytes = min(available_memory() + private_bytes, host_memory())
-    if free_bytes > 16 * MEMORY_STEP:  # so that the planner still takes equal, idle cards for one kind
+    if free_bytes > 16 * MEMORY_STEP:  # round down, so that the planner still treats equal, idle GPUs as one kind
         free_bytes -= free_bytes % MEMORY_STEP
     return max(1.0, free_bytes)
 
@@ -73,6 +73,7 @@ def measure_newcomer(settings: Settings, modules: Sequence[nn.Module], *, worker
     dtype = compute_dtype(modules, settings.amp)
     if not gpus:
         return [[benchmark(CPU, dtype), free_memory(CPU) / workers]] * workers
-    configure_cuda(tf32=settings.tf32, cudnn_benchmark=settings.cudnn_benchmark)  # as the job's workers have
+    # the same configuration as in the job's workers
+    configure_cuda(tf32=settings.tf32, cudnn_benchmark=settings.cudnn_benchmark)
     devices = [torch.device("cuda", index) for index in range(workers)]
     return [[benchmark(device, dtype), free_memory(device)] for device in devices]
