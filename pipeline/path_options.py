@@ -20,7 +20,7 @@ def with_expanded_paths(
     """Return options with `~` and `$NAME` expanded in their paths.
 
     Raises:
-        UserError: a path of the preset has an unset variable, or checkpoints lie under a path as it is written.
+        UserError: a path of the preset has an unset variable, or checkpoints are stored only under the unexpanded path.
     """
     expanded = dict(values)
     for name, path in values.items():
@@ -55,7 +55,7 @@ def _check_no_checkpoints_left_behind(name: str, literal: str, expanded: str) ->
 def _has_checkpoints(directory: str) -> bool:
     try:
         return find_latest(directory) is not None
-    except OSError:  # the run reports an unreadable directory if it needs it
+    except OSError:  # the run reports an unreadable directory when it needs that directory
         return False
 
 

@@ -8,7 +8,7 @@
         stage 1    w0:gpu1  1     w1:gpu1  3
 
 Equal adjacent rows are one stage that holds both rows' blocks. Pipelines of unequal depth are written one by one, and
-their ranks follow each other likewise:
+their ranks are consecutive in the same way:
 
     mixed = pipelines([rgpu("w0", 0)], [rgpu("w1", 0), rgpu("w1", 1), rgpu("w1", 2)])
 """
@@ -39,7 +39,7 @@ LOCAL = "localhost"
 DEFAULT_FILE = "device_list.py"
 DEFAULT_NAME = "my_device"
 _SHAPE = re.compile(r"([1-9][0-9]*)x([1-9][0-9]*)")  # stages x pipelines
-_DEPTHS = re.compile(r"[1-9][0-9]*(\+[1-9][0-9]*)+")  # the stages of each pipeline
+_DEPTHS = re.compile(r"[1-9][0-9]*(\+[1-9][0-9]*)+")  # the number of stages in each pipeline
 
 
 class Place(NamedTuple):
@@ -91,11 +91,11 @@ def rcpu(host: str, index: int) -> Device:
 
 
 class PipelineList(tuple[tuple[Device, ...], ...]):
-    """The value of `pipelines`, which tells it from a table."""
+    """The result of `pipelines`; its type distinguishes it from a table of rows."""
 
 
 def pipelines(*devices: Sequence[Device]) -> PipelineList:
-    """A layout written pipeline by pipeline, each as the devices of its stages; their numbers may differ."""
+    """A layout written pipeline by pipeline, each as the devices of its stages; the depths may differ."""
     if not _is_table(devices):
         raise UserError(
             f"pipelines{shorten(repr(devices))}: expected a list of devices for each pipeline, as in "
@@ -105,7 +105,7 @@ def pipelines(*devices: Sequence[Device]) -> PipelineList:
 
 
 class Worker(NamedTuple):
-    """One process of the job; `local_rank` counts the job's processes of the same host."""
+    """One process of the job; `local_rank` is its index among the job's processes on the same host."""
 
     rank: int
     pipeline: int
@@ -116,7 +116,7 @@ class Worker(NamedTuple):
 
 @dataclass(frozen=True)
 class Placement:
-    """A named layout. Its `rows` are as written, one per stage or several equal ones; its columns are pipelines.
+    """A named layout. Its `rows` are as written, one or several equal rows per stage; its columns are pipelines.
 
     `siblings` are the other layouts of the same file, so that an error can suggest one that fits. `listed_depths` is
     set by `of_pipelines`; a row then has a device for each pipeline that is deep enough, and no rows are merged.
@@ -229,7 +229,7 @@ class Placement:
         return _consecutive(self.depths)
 
     def alone(self, pipeline: int) -> Placement:
-        """Return the layout that has only this one of the pipelines."""
+        """Return the layout that has only this pipeline."""
         return Placement.of_pipelines(self.name, [self.pipelines[pipeline]])
 
     def with_devices(self, devices: Sequence[Device]) -> Placement:
@@ -241,7 +241,7 @@ class Placement:
         return Placement(self.name, tuple(rows))
 
     def on_cluster(self, hosts: Sequence[str]) -> Placement:
-        """Return the layout with `localhost` replaced by the cluster's host, if it has only one."""
+        """Return the layout with `localhost` replaced by the cluster's host, if the cluster has only one host."""
         if len(hosts) != 1 or LOCAL not in self.hosts:
             return self
         rows = tuple(tuple(replace(d, host=hosts[0]) if d.host == LOCAL else d for d in row) for row in self.rows)
@@ -261,7 +261,7 @@ class Placement:
 
 
 class AvailableDevice(NamedTuple):
-    """A device that the planner may use, as the cluster file describes it; `speed` is relative to the profiled one."""
+    """A device that the planner may use, as in the cluster file; `speed` is relative to the profiled device."""
 
     device: Device
     name: str = ""
@@ -273,7 +273,7 @@ class HostLimits(NamedTuple):
     """A host's capacity according to the cluster file or -w.
 
     Attributes:
-        gpus: None if not specified.
+        gpus: the number of GPUs; None if not specified.
         raised: the advice on adding workers, to which an error message appends the number.
     """
 
@@ -288,7 +288,7 @@ def load_placement(spec: str | None, *, directory: Path) -> Placement:
     Args:
         spec: None (`my_device` of device_list.py), NAME (in device_list.py), FILE.py:NAME, FILE.py (its `my_device`),
             or a shape such as 2x3: 2 stages x 3 pipelines on this machine, on CPUs unless `--device` says otherwise.
-            The shape 1+3 is a pipeline of one stage and one of three.
+            The shape 1+3 is a pipeline of one stage and a pipeline of three stages.
         directory: the location of device_list.py; also searched for FILE.py, after the current directory.
 
     Raises:
@@ -364,7 +364,7 @@ def grid(stages: int, pipelines: int, device: Callable[[int], Device] = cpu) -> 
 def spread(shape: Placement, workers: Mapping[str, int]) -> Placement:
     """Return a shape on hosts with these numbers of workers, which it fills in order.
 
-    Each pipeline stays on one host, unless the shape fits only without that.
+    Each pipeline stays on one host, unless the shape fits only if pipelines span hosts.
 
     Raises:
         UserError: the hosts have too few workers.

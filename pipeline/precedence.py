@@ -4,11 +4,11 @@
 
 Each source is a `Layer`, and `merge` applies them in order:
 
-1. An option overrides the same option of earlier layers, and those that it declares that it `replaces`. A choice of the
+1. An option overrides the same option of earlier layers, and the options that its `replaces` lists. A choice of the
    synchroniser replaces any earlier choice.
-2. An option that depends on others is dropped if a later layer has changed what it needs. That of a preset is dropped
+2. An option that depends on others is dropped if a later layer has changed what it needs. A preset's option is dropped
    whenever it does not suit the command. By the same rule, a synchroniser that sends exact values by default, such as
-   all-reduce, never inherits a compressor, from a preset or from before the layer that chooses it.
+   all-reduce, never inherits a compressor, from a preset or from before the layer that chooses the synchroniser.
 3. Any other conflict is an error, so an option is never dropped in favour of an earlier layer.
 
 This module does not import torch.
@@ -29,7 +29,7 @@ from pipeline.sync.registry import SWITCHES, SYNC_FIELDS, SYNCHRONISERS, chooses
 
 T = TypeVar("T")
 FLAGS_BY_FIELD: Mapping[str, Flag] = {flag.field: flag for flag in FLAGS}
-SYNCHRONISER = "synchroniser"  # stands beside the fields for the one that they choose
+SYNCHRONISER = "synchroniser"  # pseudo-field for the synchroniser that the real fields choose
 
 
 class Layer(NamedTuple):
@@ -47,7 +47,7 @@ class Dropped(NamedTuple):
     """An option that is not in effect.
 
     Attributes:
-        is_replaced: whether another option has taken its place; else it does not suit the others.
+        is_replaced: whether another option has taken its place; else it conflicts with the other options.
     """
 
     field: str
@@ -58,7 +58,7 @@ class Dropped(NamedTuple):
 
     @property
     def note(self) -> str:
-        """The line that tells the user."""
+        """The line that tells the user about the dropped option."""
         return f"dropped {as_typed(self.field, self.value)}: {self.reason}"
 
 
@@ -68,7 +68,7 @@ class Merged:
 
     Attributes:
         values: field -> value, without defaults.
-        changed_by: field -> the number of the last layer that has set or removed it.
+        changed_by: field -> the number of the last layer that has set or removed the field.
     """
 
     layers: list[Layer] = field(default_factory=list)
@@ -99,7 +99,7 @@ class Merged:
             self.changed_by[SYNCHRONISER] = number
 
     def loser_of(self, error: UserError) -> str | None:
-        """Return the option that gives way in a conflict; None if the user must settle it."""
+        """Return the option to drop in a conflict; None if the user must resolve the conflict."""
         for name in error.options:
             if name not in self.values or not FLAGS_BY_FIELD[name].is_dependent:
                 continue
@@ -108,7 +108,7 @@ class Merged:
         return None
 
     def settle(self, error: UserError) -> bool:
-        """Drop the option that gives way in a conflict, and return whether there is one."""
+        """Drop the option that loses a conflict, and return whether there is such an option."""
         loser = self.loser_of(error)
         if loser is None:
             return False
@@ -131,7 +131,7 @@ def merge(layers: Sequence[Layer], build: Callable[[Merged], T]) -> T:
             after each option that is dropped.
 
     Raises:
-        UserError: from `build`, if no option gives way.
+        UserError: from `build`, if no option can be dropped.
     """
     merged = Merged()
     for layer in layers:
@@ -149,7 +149,7 @@ def merge(layers: Sequence[Layer], build: Callable[[Merged], T]) -> T:
 
 
 def by_declarations(merged: Merged) -> Merged:
-    """Serve as `build` where a command is only read: find the conflicts that the options declare, and refuse nothing.
+    """A `build` for a command that is only read: find the conflicts that the options declare, and refuse nothing.
 
     The values may be the flags' text, and need not be all of a script's options.
     """
@@ -207,7 +207,7 @@ def read_arguments(words: Sequence[str], own_flags: Collection[str] = ()) -> lis
     """Divide a command line into arguments, without converting or checking a value.
 
     Args:
-        own_flags: those that the script defines itself.
+        own_flags: the flags that the script defines itself.
 
     >>> [argument[1:] for argument in read_arguments("a.py --seed=1 --resume --no-preduce".split())]
     [('', None), ('seed', '1'), ('resume', ''), ('preduce', False)]
@@ -236,13 +236,13 @@ def read_arguments(words: Sequence[str], own_flags: Collection[str] = ()) -> lis
 
 
 def layer_of_words(words: Sequence[str], own_flags: Collection[str] = ()) -> Layer:
-    """Return heturun's flags among `words`, with their text as values. A repeated flag keeps its last."""
+    """Return heturun's flags among `words`, with their text as values. A repeated flag keeps its last value."""
     arguments = read_arguments(words, own_flags)
     return Layer({argument.field: argument.value for argument in arguments if argument.field})
 
 
 def without_overridden(words: Sequence[str], later: Sequence[str], own_flags: Collection[str] = ()) -> list[str]:
-    """Return a command line without what the flags in `later` override, so that these can be appended to it.
+    """Return a command line without what the flags in `later` override, so that `later` can be appended to it.
 
     >>> without_overridden("a.py --preduce --overlap-sync --seed 1".split(), ["--sync", "allreduce"])
     ['a.py', '--seed', '1']

@@ -1,7 +1,7 @@
-"""A preset as the weakest layer of a training script's options, and what keeps its values together.
+"""A preset as the weakest layer of a training script's options, and the checks that keep its values consistent.
 
 `pipeline.precedence` combines the layers. A preset's learning rate is meant for its optimiser and its global batch, so
-typed flags that change these are checked here.
+typed flags that change either of the two are checked here.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def settings_with_preset(
 
     Args:
         typed: the flags that the user has given.
-        build: makes the settings from merged options, and the script's defaults for all others.
+        build: makes the settings from merged options, and the script's defaults for all other options.
 
     Raises:
         UserError: the preset has an unknown flag or an invalid value, or options conflict.
@@ -64,10 +64,10 @@ def settings_with_preset(
 def with_choice(settings: Settings, options: Mapping[str, Any]) -> Settings:
     """Return the settings as if `options` had been typed in place of the command's schedule or synchroniser.
 
-    The flags of a preset that depend on this choice are dropped or taken up, as in a run with these options.
+    The flags of a preset that depend on this choice are dropped or applied, as in a run with these options.
 
     Raises:
-        UserError: they conflict with another typed option.
+        UserError: `options` conflict with another typed option.
     """
     adaptable = {}
     if settings.preset is not None:
@@ -120,7 +120,7 @@ def _optimizer_of(values: Mapping[str, Any], task: str) -> str:
 
 
 def _check_rates(settings: Settings, values: Mapping[str, Any]) -> None:
-    """Refuse a preset's learning rates under an optimiser that needs rates of another size."""
+    """Refuse a preset's learning rates under an optimiser that needs rates of a different magnitude."""
     meant_for = _optimizer_of(values, settings.task)
     if settings.evaluate or meant_for not in OPTIMIZERS or settings.optimizer not in OPTIMIZERS:
         return
@@ -147,7 +147,7 @@ def _optimizer_notes(settings: Settings, values: Mapping[str, Any]) -> Iterator[
         return
     before = OPTIMIZERS.get(meant_for)
     now = OPTIMIZERS.get(settings.optimizer)
-    if before is None or now is None:  # nothing is known of a plug-in
+    if before is None or now is None:  # nothing is known about a plug-in optimiser
         doubtful = ["learning_rate", "weight_decay"]
     else:
         doubtful = ["weight_decay"] if before.decouples_decay != now.decouples_decay else []
@@ -159,7 +159,7 @@ def _optimizer_notes(settings: Settings, values: Mapping[str, Any]) -> Iterator[
 
 
 def _global_batch_notes(settings: Settings, values: Mapping[str, Any]) -> Iterator[str]:
-    """Yield a note for each value of a preset that is meant for another global batch than the typed one."""
+    """Yield a note for each value of a preset that is meant for a global batch other than the typed global batch."""
     global_batch = values.get("global_batch")
     if global_batch in (None, settings.global_batch):
         return
@@ -173,7 +173,7 @@ def _global_batch_notes(settings: Settings, values: Mapping[str, Any]) -> Iterat
 
 
 def _rate_batch(settings: Settings, values: Mapping[str, Any]) -> int | None:
-    """Return `Settings.rate_batch`. A preset that has --scale-lr itself gives the rate of one batch."""
+    """Return `Settings.rate_batch`. A preset that sets --scale-lr itself gives the learning rate of one batch."""
     if "learning_rate" not in settings.from_preset or values.get("scale_lr", "none") != "none":
         return None
     return values.get("global_batch")

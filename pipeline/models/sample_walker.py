@@ -1,4 +1,4 @@
-"""The walk over a user's sample that its fingerprints share, and the rule for what in a sample is a path.
+"""The traversal of a user's sample that all data fingerprints share, and the rule for which values are paths.
 
 >>> [is_path(text) for text in ("train/cat", "/数据/猫", "数据/猫.jpg", "my photos/1.png")]
 [True, True, True, True]
@@ -23,7 +23,7 @@ _MAX_PATH_LENGTH = 1024
 
 
 def has_path_shape(text: str) -> bool:
-    """Whether a text has a slash, and is no sentence of a language that is written with spaces."""
+    """Whether a text has a slash, and is not a sentence of a language that is written with spaces."""
     return "/" in text and len(text) <= _MAX_PATH_LENGTH and _PATH_SHAPE.fullmatch(text) is not None
 
 
@@ -40,7 +40,7 @@ def is_path(value: Any) -> bool:
 class SampleWalker:
     """Visits the values of a sample. `column` is the key of the innermost mapping around a value.
 
-    Each subclass computes a sum that is stored, so the order of the visits must stay.
+    Each subclass computes a checksum that is stored, so the order of the visits must not change.
     """
 
     def add(self, value: Any, column: str = "") -> None:
@@ -56,7 +56,7 @@ class SampleWalker:
             self.add_other(value, column)
 
     def add_mapping(self, values: Mapping[Any, Any]) -> None:
-        for key in sorted(values, key=str):  # their order may be that of a set
+        for key in sorted(values, key=str):  # the keys' order may come from a set
             self.add_key(str(key))
             self.add(values[key], str(key))
 

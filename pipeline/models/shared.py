@@ -1,4 +1,4 @@
-"""Parameters that several blocks use: those that `LayeredModel.ties` declares, and those that are the same object."""
+"""Parameters that several blocks use, either declared in `LayeredModel.ties` or shared as the same object."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class SharedParameter:
     Attributes:
         owner: the use whose name is stored in checkpoints, and whose initial value is used.
         uses: all uses, in block order.
-        frozen: whether it is not trained.
+        frozen: whether the parameter is excluded from training.
     """
 
     owner: Use
@@ -40,7 +40,7 @@ def shared_parameters(model: LayeredModel) -> list[SharedParameter]:
     """Return every parameter that is tied or held by more than one block, in the order of first use.
 
     Raises:
-        UserError: `ties` names a parameter that does not exist, or two of different shapes.
+        UserError: `ties` names a parameter that does not exist, or ties two parameters of different shapes.
     """
     parameters = {
         Use(index, block.prefix + local): parameter

@@ -1,4 +1,4 @@
-"""What trial forwards use in place of the weights of a model on the meta device.
+"""The stand-ins that trial forwards use for the weights of a model on the meta device.
 
 A small weight gets random values. A large matrix of a linear layer or an embedding can be *sketched* instead: it is
 the product of two thin random factors, and is never formed. So tracing a model of any size takes little time.
@@ -23,11 +23,11 @@ from pipeline.models.mapped.memory import is_mapped
 from pipeline.models.quantised import is_quantised, layer_classes
 from pipeline.torch_internals import DisableTorchFunction, unset_fake_temporarily
 
-POOL = 65521  # the random values that stand-in weights repeat; a prime number of them
+POOL = 65521  # number of random values that stand-in weights repeat; a prime
 STD = 0.02
-SCALE = 0.05  # of a quantised weight's blocks
-LARGE_MATRIX = 1 << 20  # values from which a matrix is sketched
-RANK = 8  # the width of its factors
+SCALE = 0.05  # stand-in for the scales of a quantised weight's blocks
+LARGE_MATRIX = 1 << 20  # a matrix with at least this many elements is sketched
+RANK = 8  # width of a sketched matrix's factors
 
 
 def stand_in(name: str, like: Tensor, device: torch.device, *, quantised: bool = False) -> Tensor:
@@ -72,14 +72,14 @@ def large_matrices(model: nn.Module) -> dict[int, str]:
 
 
 def is_sketched(function: Callable[..., Any], names: dict[int, str], args: Any) -> bool:
-    """Whether this is a call of `linear` or `embedding` with one of the matrices `names`."""
+    """Whether this is a call of `linear` or `embedding` with one of the matrices in `names`."""
     return function in (functional.linear, functional.embedding) and len(args) > 1 and id(args[1]) in names
 
 
 def sketch(
     function: Callable[..., Any], name: str, inputs: Tensor, weight: Tensor, *rest: Any, **kwargs: Any
 ) -> Tensor:
-    """Return the result of such a call, without reading the weight."""
+    """Return the result of a call that `is_sketched`, without reading the weight."""
     (rows, columns) = weight.shape
     dtype = weight.dtype
     if function is functional.linear:
@@ -101,7 +101,7 @@ def _wide(name: str, features: int, dtype: torch.dtype, device: torch.device) ->
 
 @contextmanager
 def sketching_quantised_layers(names: dict[int, str]) -> Iterator[None]:
-    """Sketch the quantised layers whose weights are among `names`; their kernels are no torch functions."""
+    """Sketch the quantised layers whose weights are among `names`; their kernels are not torch functions."""
 
     def forward(layer: Any, original_forward: Callable[..., Any], inputs: Tensor) -> Any:
         if id(layer.weight) not in names:

@@ -1,4 +1,4 @@
-"""What a torch function does with its tensors, and how a tensor object gets other memory."""
+"""Classify what a torch function does with its tensors, and replace the memory of a tensor object."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pipeline.core import patches
 from pipeline.models.tensor_subclasses import is_wrapper
 from pipeline.torch_internals import DisableTorchFunction, swap_tensor_impl
 
-# Functions that a placeholder answers as well as the real tensor.
+# Functions that give the same result for a placeholder as for the real tensor.
 METADATA = frozenset(
     """
     shape size dim ndim ndimension numel nelement dtype device layout is_cuda is_cpu is_meta is_mps is_xla is_nested
@@ -21,7 +21,8 @@ METADATA = frozenset(
     new_zeros new_ones new_full new_empty new_tensor zeros_like ones_like full_like empty_like
     """.split()  # noqa: SIM905
 )
-FIRST_ARGUMENT_ONLY = frozenset({"to", "type_as", "view_as", "reshape_as", "expand_as"})  # of the others, metadata
+# Functions that read the values of their first argument, and only the metadata of the other arguments.
+FIRST_ARGUMENT_ONLY = frozenset({"to", "type_as", "view_as", "reshape_as", "expand_as"})
 GRAD_FLAGS = frozenset({"requires_grad", "requires_grad_", "is_leaf"})
 _IN_PLACE_OPERATORS = frozenset(
     f"__{name}__"
@@ -73,7 +74,7 @@ def placeholder(shape: Sequence[int], dtype: torch.dtype, device: torch.device |
 def flat_bytes(tensor: Tensor) -> Tensor:
     """Return a tensor's elements as a flat uint8 tensor on its device: a view if it is contiguous."""
     flat = tensor.detach().contiguous().reshape(-1)
-    if flat.numel() <= 1:  # it counts as contiguous with any stride, but `view` wants 1
+    if flat.numel() <= 1:  # such a tensor counts as contiguous with any stride, but `view` needs stride 1
         flat = flat.as_strided(flat.shape, (1,))
     return flat.view(torch.uint8)
 
@@ -87,7 +88,7 @@ def set_value(tensor: Tensor, value: Tensor) -> None:
     """Make `value` the memory of `tensor`, as `tensor.data = value` does, but also for meta tensors and wrappers."""
     with DisableTorchFunction():
         if is_wrapper(value):
-            vars(tensor).update(vars(value))  # its inner tensors
+            vars(tensor).update(vars(value))  # the wrapper's inner tensors
         if tensor.is_meta == value.is_meta and not is_wrapper(value):
             tensor.data = value
             return
@@ -120,7 +121,7 @@ def without_hooks(tables: Iterable[dict[int, Any]]) -> Iterator[None]:
 
 
 def views_of_others(parameters: Iterable[nn.Parameter]) -> list[tuple[nn.Parameter, nn.Parameter]]:
-    """Return (view, base) for each trainable parameter that is a contiguous one's memory in another shape or order.
+    """Return (view, base) for each trainable parameter that views a contiguous parameter in another shape or order.
 
     peft ties the adapters of tied embeddings in this way. Both are trained, and each update changes both.
     """
@@ -142,7 +143,7 @@ def views_of_others(parameters: Iterable[nn.Parameter]) -> list[tuple[nn.Paramet
 
 @contextmanager
 def keeping_views(parameters: Iterable[nn.Parameter]) -> Iterator[None]:
-    """Make the `views_of_others` views again after the body, which may give each parameter new memory."""
+    """Restore the `views_of_others` as views after the body, which may give each parameter new memory."""
     views = [(view, base, view.stride()) for view, base in views_of_others(parameters)]
     try:
         yield

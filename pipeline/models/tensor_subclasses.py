@@ -5,7 +5,7 @@ tensors, which torch's `__tensor_flatten__` protocol lists: `proj.weight` become
 `proj.weight.scale`.
 
 An export keeps torchao's weights quantised only if `from_pretrained` quantised them, since the config then says how.
-After `quantize_`, or in a single file, it holds their values as floats.
+After `quantize_`, or in a single file, the export holds their values as floats.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def flattened(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
 
 
 def unflattened(like: Tensor, name: str, tensors: Mapping[str, Tensor]) -> Tensor | None:
-    """Return the tensor of this name, with the structure of `like`, from `flattened` ones; None if it is not there."""
+    """Rebuild tensor `name`, with the structure of `like`, from `flattened` tensors; None if it is not among them."""
     like = vars(like).get(SKELETON, like)
     if name in tensors or not is_wrapper(like):
         return tensors.get(name)
@@ -59,7 +59,7 @@ def dequantised(tensor: Tensor) -> Tensor:
     if type(tensor).dequantize is not Tensor.dequantize:
         return tensor.dequantize().to(tensor.dtype)
     identity = torch.eye(tensor.shape[1], dtype=tensor.dtype, device=tensor.device)
-    return torch.nn.functional.linear(identity, tensor).T  # which every format supports
+    return torch.nn.functional.linear(identity, tensor).T  # every quantised format supports `linear`
 
 
 def map_inner(wrapper: Tensor, function: Callable[[Tensor], Tensor]) -> Tensor:
@@ -74,7 +74,7 @@ def _with_inner(like: Any, inner: Mapping[str, Any]) -> Tensor:
 
 
 def describe_wrapper(wrapper: Any) -> list[Any]:
-    """Return all that `rebuild_wrapper` needs beside the inner tensors."""
+    """Return all that `rebuild_wrapper` needs apart from the inner tensors."""
     kind = type(wrapper)
     return [kind.__module__, kind.__name__, wrapper.__tensor_flatten__()[1], wrapper.shape, wrapper.stride()]
 
@@ -83,7 +83,7 @@ def rebuild_wrapper(description: list[Any], inner: Mapping[str, Tensor]) -> Tens
     """Invert `describe_wrapper`. The description comes from a file or a peer, so no module is imported for it.
 
     Raises:
-        UserError: it names no such class.
+        UserError: the description names no wrapper class that is already imported.
     """
     module, name, *arguments = description
     kind: Any = getattr(sys.modules.get(module), "__dict__", {}).get(name)

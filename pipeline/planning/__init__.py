@@ -2,7 +2,7 @@
 
     cost_tables.py         the terms of the time model, for every possible stage
     balance.py             the partition of a given layout
-    steady_time.py         the time of a pipeline that never flushes; `step_time.py` has that of a flushed batch
+    steady_time.py         the time of a pipeline that never flushes; `step_time.py` times a flushed batch
     packing.py, search.py  candidate layouts: unequal pipelines, and the rectangles of large clusters
     layout_time.py         the speed of a layout, which `sample_efficiency.py` turns into progress
 

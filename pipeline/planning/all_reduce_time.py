@@ -4,10 +4,10 @@
     ring                                     2 N (n - 1) / n
     NCCL's tree on two hosts                 N
     CPUs, which first add inside a host      2 N (H - 1) / H
-    bf16                                     half of these
+    bf16                                     half of the bytes above
     int8                                     a quarter of 2 N (H - 1) / H, and the smallest matrices in full
 
-A ring or a tree uses all its links at once, so the slowest sets its pace. Under int8, a bucket's phases take turns:
+A ring or a tree uses all its links at once, so the slowest link limits it. Under int8, a bucket's phases run in turn:
 
     [ add inside the host ][ encode ][ between the hosts ][ add, encode ][ gather inside the host ][ decode ]
 
@@ -35,20 +35,20 @@ from pipeline.core.all_reduce_codecs import (
 from pipeline.core.launch_costs import KERNEL_LAUNCH_S
 from pipeline.models.profile_file import BlockCost, TiedSize
 
-Link = tuple[str, str]  # from this host to that one
+Link = tuple[str, str]  # (source host, destination host)
 LinkTime = Callable[[str, str], tuple[float, float]]  # (from, to) -> the seconds for the first byte, and per byte
 Backend = Literal["nccl", "gloo", "shared memory"]
 
 FLOAT32_BYTES = 4
 MAX_BUCKETS_PER_BLOCK = 16  # more would not change a prediction
-GPU_MEMORY_BYTES_PER_S = 900e9  # of a V100; a profile does not record it
+GPU_MEMORY_BYTES_PER_S = 900e9  # a V100's bandwidth; profiles do not record it
 CPU_MEMORY_BYTES_PER_S = 20e9
-TREE_EFFICIENCY = 0.92 * 0.7  # with which NCCL's tuner credits its tree, for messages of 4 and of 25 MiB
-SENT_SHARES = {"": 1.0, BF16: 0.5, INT8: ROW_BYTES / (FLOAT32_BYTES * BLOCK)}  # of float32 gradients
+TREE_EFFICIENCY = 0.92 * 0.7  # the efficiency that NCCL's tuner assumes for its tree, at 4 and at 25 MiB
+SENT_SHARES = {"": 1.0, BF16: 0.5, INT8: ROW_BYTES / (FLOAT32_BYTES * BLOCK)}  # bytes sent per float32 byte
 
 
 class Work(NamedTuple):
-    """A codec's kernels, and how many times they read or write as many bytes as their gradients have."""
+    """A codec's number of kernels, and the bytes that they read or write as a multiple of the gradients' bytes."""
 
     kernels: int
     passes: float
@@ -59,7 +59,7 @@ ENCODE = Work(9, 10.0)
 DECODE = Work(1, 1.25)
 DECODE_TWO = Work(3, 5.5)  # two hosts' messages, and their sum
 DECODE_PIECES = Work(2, 2.5)  # every host's piece, and their sum
-POWERSGD = Work(29, 32.0)  # at rank 4; the kernels are per block, both of ResNet-50 and of BERT-base
+POWERSGD = Work(29, 32.0)  # at rank 4; kernels per block, which holds for both ResNet-50 and BERT-base
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -67,10 +67,10 @@ class AllReduceCost:
     """The cost of an all-reduce, per byte of gradients.
 
     Attributes:
-        between: link -> the bytes that it carries from one host to another.
+        between: link -> the bytes that the link carries from one host to another.
         inside: host -> the bytes that all its replicas send to each other.
-        inside_s: the time inside a host that passes beside the transfers between hosts.
-        serial_s: the time that passes before or after those transfers.
+        inside_s: the time inside a host that overlaps the transfers between hosts.
+        serial_s: the time before or after the transfers between hosts, which does not overlap them.
         launch_s: the time in which a GPU's host launches the codec's kernels.
         bucket_bytes: the size at which a bucket is closed.
     """
@@ -94,7 +94,7 @@ def all_reduce_cost(
     """Return the cost of an all-reduce among replicas on these hosts, in this order.
 
     Args:
-        exact_share: of the gradients, which int8 does not round.
+        exact_share: the share of the gradients that int8 does not round.
     """
     members = Counter(hosts)
     codec = codec_in_effect(codec, hosts=len(members), nccl=backend == "nccl") or ""
@@ -145,7 +145,7 @@ def _ring(hosts: Sequence[str], link_time: LinkTime, share: float) -> AllReduceC
 
 
 def _tree(members: Counter[str], link_time: LinkTime, share: float) -> AllReduceCost:
-    """The GPUs of a host form a chain, along which the sum travels up and then down."""
+    """Return the cost of NCCL's tree, in which the sum travels up and then down a chain of each host's GPUs."""
     inside = {host: 2 * share * (count - 1) for host, count in members.items() if count > 1}
     inside_s = max((2 * share * link_time(host, host)[1] for host in inside), default=0.0)
     return replace(_ring(list(members), link_time, share), inside=inside, inside_s=inside_s)
@@ -164,7 +164,7 @@ def _takes_tree(members: Counter[str], link_time: LinkTime) -> bool:
 
 
 def _through_shared_memory(members: Counter[str], link_time: LinkTime, codec: str, share: float) -> AllReduceCost:
-    """The replicas of a host each add a chunk, and exchange only that with the other hosts."""
+    """Return the cost when each replica of a host sums one chunk, and exchanges only that chunk with other hosts."""
     passes = 0.0
     if codec == BF16:
         passes = CAST.passes
@@ -188,7 +188,7 @@ def _owners_work(hosts: int) -> Work:
 
 
 def _int8_phases(members: Counter[str], link_time: LinkTime, share: float, *, over_nccl: bool) -> AllReduceCost:
-    """Under NCCL, equal hosts divide a bucket among their replicas. Otherwise a host's first replica owns all of it."""
+    """Under NCCL, equal hosts divide a bucket among their replicas; otherwise a host's first replica owns it all."""
     hosts = list(members)
     are_equal = len(set(members.values())) == 1
     shards = members[hosts[0]] if over_nccl and are_equal else 1
@@ -218,7 +218,7 @@ def _int8_phases(members: Counter[str], link_time: LinkTime, share: float, *, ov
 
 
 class BlockGradients(NamedTuple):
-    """The bytes of a block's gradients and of the largest of them (0 if unknown), and the time of its backward.
+    """The bytes of a block's gradients and of its largest gradient (0 if unknown), and the time of its backward.
 
     Attributes:
         float16_bytes: the part of `nbytes` that is in 16-bit floats.
@@ -242,8 +242,8 @@ def gradients_of(block: BlockCost, tied: Sequence[TiedSize]) -> BlockGradients:
 def exact_share_of(blocks: Sequence[BlockGradients]) -> float:
     """Return the share of a whole model's gradients that int8 sends exactly.
 
-    A profile has no shapes, so a block is taken to consist of matrices like its largest. If that is unknown, all of
-    them are taken to be rounded. Either way the bytes are wrong by no more than `exact_limit` allows.
+    A profile has no shapes, so a block is taken to consist of matrices like its largest. If that size is unknown, all
+    its matrices are taken to be rounded. Either way the bytes are wrong by no more than `exact_limit` allows.
 
     >>> exact_share_of([BlockGradients(40_000, 20_000), BlockGradients(3_960_000, 990_000)])
     0.01
@@ -259,14 +259,14 @@ def exact_share_of(blocks: Sequence[BlockGradients]) -> float:
 
 
 def widening_of(blocks: Sequence[BlockGradients]) -> float:
-    """Return the bytes of the vector that elastic replicas exchange, per byte of weights; it holds no 16-bit values."""
+    """Return the bytes of the vector that elastic replicas exchange, per byte of weights; 16 bits widen to 32."""
     return 1 + sum(block.float16_bytes for block in blocks) / max(1, sum(block.nbytes for block in blocks))
 
 
 def exact_share_in_rounds(blocks: Sequence[BlockGradients], codec: str) -> float:
     """Return `exact_share_of` for rounds of weights, as a share of the widened vector.
 
-    16-bit weights travel in two bytes under either codec, and count as the mix of exact and coded ones that does too.
+    16-bit weights travel in two bytes under either codec, so they count as the two-byte mix of exact and coded values.
 
     >>> halves = [BlockGradients(4_000_000, 1_000_000, float16_bytes=4_000_000)]
     >>> [round(4 * coded_share(codec, exact_share_in_rounds(halves, codec)), 6) for codec in (INT8, BF16)]
@@ -277,13 +277,14 @@ def exact_share_in_rounds(blocks: Sequence[BlockGradients], codec: str) -> float
     exact_share = exact_share_of(wide)
     if not codec:
         return exact_share
-    widened_share = 2 * (1 - 1 / widening_of(blocks))  # of the vector; widening has added half of those bytes
+    # The share of the vector that holds 16-bit weights; widening has added half of those bytes.
+    widened_share = 2 * (1 - 1 / widening_of(blocks))
     exact_in_two_bytes = (SENT_SHARES[BF16] - SENT_SHARES[codec]) / (1 - SENT_SHARES[codec])
     return (1 - widened_share) * exact_share + widened_share * exact_in_two_bytes
 
 
 class Bucket(NamedTuple):
-    """A bucket's bytes, and the share of the backward that has passed when it is full."""
+    """A bucket's bytes, and the share of the backward that has passed when the bucket is full."""
 
     nbytes: float
     ready: float
@@ -315,7 +316,7 @@ def buckets_of(blocks: Sequence[BlockGradients], bucket_bytes: int) -> list[Buck
 
 
 def powersgd_s(block: BlockGradients, *, on_gpu: bool) -> float:
-    """Return the time in which PowerSGD computes on a block's gradients; all of it follows the backward."""
+    """Return the time of PowerSGD's computation on a block's gradients, all of which follows the backward."""
     if not block.nbytes:
         return 0.0
     bytes_per_s = GPU_MEMORY_BYTES_PER_S if on_gpu else CPU_MEMORY_BYTES_PER_S

@@ -1,8 +1,8 @@
 """The automatic partition: balance the stages of a given layout by the planner's cost model (`cost_tables.py`).
 
-A pipeline's throughput is that of its slowest stage. As in PipeDream (Narayanan et al., 2019, section 3.1), dynamic
-programming finds the partition whose slowest stage is fastest, among those that fit in memory. Stages also wait for
-each other's transfers, so another partition replaces it if the time of the whole pipeline is clearly shorter.
+The slowest stage limits a pipeline's throughput. As in PipeDream (Narayanan et al., 2019, section 3.1), dynamic
+programming finds the partition that fits in memory and has the fastest slowest stage. Stages also wait for each
+other's transfers, so another partition is chosen if it makes the time of the whole pipeline clearly shorter.
 
 `LayoutCosts.balanced` makes that choice for start-up, `heturun simulate`, `heturun plan`, --replan and --split.
 """
@@ -26,7 +26,7 @@ from pipeline.planning.sample_efficiency import Efficiency
 from pipeline.planning.steady_time import SteadyTimes
 from pipeline.planning.step_time import StepTimes
 
-MAX_LOAD = 0.85  # of a device's memory; the rest is for the runtime, fragmentation and the estimate's error
+MAX_LOAD = 0.85  # largest share of a device's memory; the rest is for the runtime, fragmentation and estimation error
 
 
 @dataclass(frozen=True)
@@ -56,7 +56,7 @@ class LayoutCosts:
 
     Args:
         assignment: a row for each stage of the model; a worker with several stages appears in several rows.
-        replicas: the pipelines of the job, if `assignment` is only one of them.
+        replicas: the number of pipelines in the job, if `assignment` holds only one of them.
     """
 
     def __init__(self, problem: Problem, assignment: Assignment, *, replicas: int = 0) -> None:
@@ -84,9 +84,9 @@ class LayoutCosts:
         That partition is then improved by the time of a whole batch.
 
         Args:
-            loads: (stage, i, j) shares of the devices' memory. No stage then takes more than `MAX_LOAD`, or else more
-                than it must.
-            load: partition -> the share of its fullest device, which the improvement bounds likewise.
+            loads: (stage, i, j) shares of the devices' memory. No stage then takes more than `MAX_LOAD`, or, if that is
+                impossible, more than the lowest achievable peak.
+            load: partition -> the memory share of its fullest device, which the improvement bounds in the same way.
         """
         times = self._times
         if loads is not None:
@@ -102,7 +102,7 @@ class LayoutCosts:
         """Return the partition with the shortest batch if that is clearly shorter than under `counts`, else `counts`.
 
         Args:
-            times: (stage, i, j), infinite for the stages that do not fit.
+            times: (stage, i, j) seconds per batch, infinite for the stages that do not fit.
         """
         may_hold = np.isfinite(times)
         spans_updates = self._tables.spans_updates(self._assignment, replicas=self._replicas)
@@ -163,7 +163,7 @@ class LayoutCosts:
             seconds = cost.compute_s, cost.update_s, cost.averaging_s, cost.transfer_s, cost.total_s
             rows.append((f"{number}: {cost.first} .. {cost.last}", str(count), *map(milliseconds, seconds)))
         summary = f"imbalance (slowest stage / mean): {imbalance(stages):.2f}"
-        if self._spec.v_shaped:  # whose stages need not be equal
+        if self._spec.v_shaped:  # the stages of a V-shaped schedule need not be equal
             summary = f"predicted time of a batch: {milliseconds(self.batch_s(counts))}"
         return f"{numeric_table(blocks)}\n\n{numeric_table(rows)}\n{summary}"
 

@@ -14,7 +14,7 @@ from pipeline.models.partition import stage_ranges
 from pipeline.planning.problem import Problem, Proposal
 from pipeline.planning.search import search
 
-KEPT = 4  # proposals
+KEPT = 4  # number of proposals that the search returns
 
 
 def proposals_with_batch_sizes(problem: Problem, batch_size: int) -> list[Proposal]:
@@ -30,7 +30,7 @@ def proposals_with_batch_sizes(problem: Problem, batch_size: int) -> list[Propos
 
 
 def _with_batch_sizes(problem: Problem, proposal: Proposal, batch_size: int) -> Proposal | None:
-    """Size the batches by speed, without pipelines that are too slow for the smallest; None if the sizes are equal."""
+    """Size the batches by speed, dropping pipelines too slow for the smallest batch; None if the sizes are equal."""
     parts = proposal.strategy.microbatches
     seconds = [_slowest_stage_s(problem, proposal, pipeline) for pipeline in range(proposal.num_pipelines)]
     if not min(seconds):

@@ -51,20 +51,20 @@ from pipeline.schedules.program import MAX_KEPT_BY_LAYER, peak_versions, recompu
 
 Floats = NDArray[np.float64]
 Indices = NDArray[np.int64]
-Link = tuple[str, str]  # from this host to that one
+Link = tuple[str, str]  # (source host, destination host)
 LARGE_BYTES = 1 << 24  # the message size from which a link's bandwidth is derived
 HOPS_TO_FORM_A_GROUP = 2  # to the coordinator and back
-CONTENTION = 0.5  # the share of the other stages' exchanges that a stage's own queues behind, on a common link
+CONTENTION = 0.5  # share of the other stages' exchanges that a stage's exchange queues behind on a common link
 # The link never idles if all exchanges together take this many times a mean stage's work. The queue that a stage meets,
 # CONTENTION of that total, has then not cleared when its next backward ends.
 SATURATING_LOAD = 1 / CONTENTION
-# Without a flush, the stages reach a synchronous server in turn, so that one's push crosses beside another's pull.
+# Without a flush, the stages reach a synchronous server in turn, so one stage's push overlaps another's pull.
 CONTENTION_IN_TURN = CONTENTION / 2
-EXPOSED_OF_A_WAVE = 0.75  # of its path through the host; in simulations, the batches in flight hide the rest
+EXPOSED_OF_A_WAVE = 0.75  # exposed share of a wave's host path; in simulations, batches in flight hide the rest
 
 
 class Tie(NamedTuple):
-    """A tied parameter: the indices of the blocks that own and borrow it, and its bytes."""
+    """A tied parameter: the indices of the blocks that own and borrow the parameter, and its bytes."""
 
     owner: int
     borrower: int
@@ -76,14 +76,14 @@ class CostTables:
     """The costs of all possible stages under one strategy.
 
     Attributes:
-        seconds: (kind, i, j) per micro-batch; ∞ unless i < j.
+        seconds: (kind, i, j) compute time per micro-batch; ∞ unless i < j.
         forwards, backwards: (kind, i, j) the two parts of `seconds`.
         weights, kept: (i, j) bytes of the parameters, and of the activations kept for the backward.
         trained: (i, j) bytes that replicas exchange; a tied parameter counts only for its owner.
         entering: (i,) bytes of a micro-batch's input to block i; 0 after the last block.
-        memory_limit: (kind,) bytes.
+        memory_limit: (kind,) bytes of device memory.
         exchanges: how often the replicas exchange their data, per batch.
-        batches_per_flush: where memory allows.
+        batches_per_flush: the number of batches between two flushes, where memory allows.
     """
 
     def __init__(self, problem: Problem, strategy: Strategy) -> None:
@@ -242,7 +242,7 @@ class CostTables:
     def _last_bucket_shares(self, bucket_bytes: int) -> Floats:
         """Return the (i, j) share of a GPU's gradients that leave after its backward.
 
-        That is the largest parameter of its first block, or else a bucket that is half full.
+        Those gradients are the largest parameter of the stage's first block, or half a bucket if that is larger.
         """
         if not self.problem.ordered:
             return np.zeros_like(self.trained)
@@ -274,7 +274,7 @@ class CostTables:
         return self._recomputed[stages]
 
     def _ring_bytes(self, replicas: int) -> Floats:
-        """Return the (i, j) bytes that each replica sends; in a ring all-reduce, 2 (P - 1) / P of what it trains."""
+        """Return the (i, j) bytes that each replica sends; in a ring all-reduce, 2 (P - 1) / P of its trained bytes."""
         return self.trained * self.strategy.sent_share(replicas)
 
     def coded_share(self, hosts: Sequence[str]) -> float:
@@ -292,7 +292,7 @@ class CostTables:
         return seconds
 
     def pipeline_times(self, devices: Sequence[int], *, replicas: int) -> Floats:
-        """Return the (stage, i, j) times of one of `replicas` pipelines, without the links to the others."""
+        """Return the (stage, i, j) times of one of `replicas` pipelines, without the links to the other pipelines."""
         return self._stage_times(tuple((device,) for device in devices), distinct=False, replicas=replicas)[..., 0]
 
     def hosts_of(self, assignment: Assignment) -> list[list[str]]:
@@ -321,7 +321,7 @@ class CostTables:
         devices = self.problem.devices
         hosts = self.hosts_of(assignment)
         kinds = np.array([[devices[number][1] for number in row] for row in assignment])
-        messages = self.message_times(hosts) * self.steps(stages)  # (boundary, pipeline, block behind it)
+        messages = self.message_times(hosts) * self.steps(stages)  # (boundary, pipeline, block after the boundary)
         if distinct:
             alike = {
                 (kinds[:, pipeline].tobytes(), messages[:, pipeline].tobytes()): pipeline
@@ -344,7 +344,7 @@ class CostTables:
         return by_cut
 
     def message_times(self, hosts: Sequence[Sequence[str]]) -> Floats:
-        """Return (boundary, pipeline, i) seconds of a micro-batch's message if the boundary lies before block i.
+        """Return (boundary, pipeline, i) seconds of a micro-batch's message if the boundary is before block i.
 
         Pipelines that cross between the same two hosts share the link. The outer boundaries cost nothing.
         """
@@ -423,8 +423,8 @@ class CostTables:
 
         Args:
             link_s: how long the exchange occupies its slowest link, per batch.
-            round_trips_s: its latency, per batch.
-            batch_s: the time of a batch without it.
+            round_trips_s: the exchange's latency, per batch.
+            batch_s: the time of a batch without the exchange.
             backward_s: the part of an update's last backward that an all-reduce overlaps.
             averaging_s: the device's own work on the exchange, which is part of `batch_s`.
             last_bucket_s: the part of `link_s` that an all-reduce's last bucket takes.
@@ -432,7 +432,7 @@ class CostTables:
         strategy = self.strategy
         hidden_s: Floats | float
         if strategy.synchroniser == "allreduce":
-            # The last bucket leaves after the backward, which thus hides neither it nor any latency.
+            # The last bucket leaves after the backward, so the backward hides neither that bucket nor any latency.
             hidden_s = np.minimum(link_s - last_bucket_s, averaging_s + backward_s * self.exchanges)
         elif strategy.overlap and strategy.uses_servers and strategy.shared:
             hidden_s = batch_s - backward_s  # in simulations, only about a forward's time is hidden
@@ -461,7 +461,7 @@ class CostTables:
         if self._saturates_link(_of_whole_model(exchange_s), work_s=_of_whole_model(busy), stages=len(hosts)):
             exchange_s = self._exchange_times(hosts, contention=1.0)
         link_s = exchange_s[:, None]  # the same in every pipeline
-        if strategy.synchroniser != "allreduce" and not strategy.gathered:  # on a CPU, that path is part of the work
+        if strategy.synchroniser != "allreduce" and not strategy.gathered:  # a CPU's host path is part of its work
             path_s = np.stack([self._host_path_times(row, len(hosts)) for row in hosts])[:, None]
             link_s = np.maximum(link_s, path_s * ~is_cpu[:, :, None, None])
         if strategy.compressed:
@@ -551,7 +551,7 @@ class CostTables:
         return seconds
 
     def _ring_members(self, hosts: Sequence[str]) -> Sequence[str]:
-        """Return the hosts of those that exchange with each other: the replicas, or else one for each host."""
+        """Return the host of each ring member: the members are the replicas, or else one member per host."""
         if (self.strategy.combines_hosts or self.strategy.uses_servers) and len(set(hosts)) > 1:
             return list(dict.fromkeys(hosts))
         return hosts
@@ -663,7 +663,7 @@ def _of_blocks(tables: CostTables) -> Floats:
 def speeds_of(pipelines: int, *, shared: bool) -> Callable[[Floats], Floats]:
     """Return a function from (..., pipeline) seconds per batch to the job's batches per second.
 
-    With `shared`, all pipelines run at the speed of the slowest, whose time is given alone, (..., 1).
+    With `shared`, all pipelines run at the speed of the slowest, and only its time is given, with shape (..., 1).
     """
 
     def speeds(times: Floats) -> Floats:

@@ -13,12 +13,12 @@ from pipeline.planning.links import CPU, profiled_host
 from pipeline.planning.problem import DeviceKind
 
 GB = 1e9
-WAITED_FOR_DEVICE = 0.9  # a launch that takes this share of a block's time may wait for the GPU, and gains with it
+WAITED_FOR_DEVICE = 0.9  # a launch this share of a block's time may be waiting for the GPU, so it scales with speed
 SAME_BENCHMARK = 1.15  # the ratio within which two devices' benchmarks count as equal
 
 
 def costs_by_rank(placement: Placement, profile: Profile) -> list[DeviceCosts]:
-    """Return the measurement of each worker's device. One that the profile lacks is taken to be like its first."""
+    """Return the measurement of each worker's device; a host that the profile lacks gets the profile's first device."""
     measured = _comparable(profile)
     costs = []
     for worker in placement.workers():
@@ -51,7 +51,7 @@ def describe_guesses(devices: Sequence[Device], measured: Sequence[DeviceCosts])
 
 
 def _comparable(profile: Profile) -> list[DeviceCosts]:
-    """Return the profile's devices that were measured under the conditions of its first."""
+    """Return the profile's devices that were measured under the same conditions as its first device."""
     return [
         entry
         for entry in profile.all_devices
@@ -62,13 +62,13 @@ def _comparable(profile: Profile) -> list[DeviceCosts]:
 
 def _on_host(host: str, measured: Sequence[DeviceCosts]) -> list[DeviceCosts]:
     host = profiled_host(host)
-    if host == LOCAL and len({entry.host for entry in measured}) == 1:  # whatever the profiled job called it
+    if host == LOCAL and len({entry.host for entry in measured}) == 1:  # whatever the profiled job called its host
         return list(measured)
     return [entry for entry in measured if entry.host == host]
 
 
 def _of_device(device: Device, on_host: Sequence[DeviceCosts], *, may_be_gpu: bool) -> DeviceCosts:
-    """Return the measurement of a device among those of its host.
+    """Return a device's measurement, chosen from the measurements of its host.
 
     Args:
         may_be_gpu: a CPU stands for the GPU with its index, as in a shape or a cluster file without `gpus`.
@@ -116,7 +116,7 @@ def kinds_of(
 
 
 def memory_of(offer: AvailableDevice, like: Sequence[DeviceCosts], offers: Sequence[AvailableDevice]) -> float:
-    """Return a device's memory: as configured, or as measured. CPU workers share their host's."""
+    """Return a device's memory: as configured, or as measured. CPU workers share their host's memory."""
     if offer.memory_gb is not None:
         return offer.memory_gb * GB
     host = offer.device.host
@@ -138,7 +138,7 @@ def _measurements_for(offer: AvailableDevice, measured: Sequence[DeviceCosts]) -
             return fits, 1.0
     on_host = [] if offer.name else _on_host(host, measured)
     candidates = on_host or measured
-    reference = candidates[0]  # to which a given speed is relative
+    reference = candidates[0]  # a given speed is relative to this measurement
     if on_host and offer.speed is None:
         reference = _of_device(offer.device, on_host, may_be_gpu=True)
     like = [entry for entry in candidates if entry.conditions.device == reference.conditions.device]

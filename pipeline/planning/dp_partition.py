@@ -68,7 +68,7 @@ def best_chain(
         available: the available devices of each kind.
         speed: (row, ...) times of the pipelines -> the job's batches per second.
         at_most: (devices used, end of the last stage) -> an upper bound of the speed of any completion.
-        max_pairs: the beam width, in (partial plan, option) pairs per stage. Beyond it the result may not be optimal.
+        max_pairs: the beam width, in (partial plan, option) pairs per stage. With more, the result may not be optimal.
     """
     pipelines = stages[0].times.shape[1]
     plans = _PartialPlans(
@@ -116,7 +116,7 @@ def _pairs(ends: Indices, options: Options, most: int) -> tuple[Indices, Indices
 
 
 def _deduplicate(order: Indices, ends: Indices, used: Indices, times: Floats) -> Indices:
-    """Drop duplicate plans (same end, devices and times); with a single time, keep only the best of them."""
+    """Drop duplicate plans (same end, devices and times); with one time per plan, keep the best per end and devices."""
     same = [ends[order], *used[order].T]
     if times.shape[1] > 1:
         same += [*times[order].T]
@@ -128,7 +128,7 @@ def _deduplicate(order: Indices, ends: Indices, used: Indices, times: Floats) ->
 
 
 def balanced_partition(times: Floats) -> tuple[int, ...] | None:
-    """Return the stage ends that minimise the slowest stage, from times (stage, i, j); None if none is finite.
+    """Return the stage ends that minimise the slowest stage, from times (stage, i, j); None if no partition is finite.
 
     Ties are broken in favour of the most even partition, which has the least sum of squared stage times.
     """
@@ -139,7 +139,7 @@ def balanced_partition(times: Floats) -> tuple[int, ...] | None:
 
 
 def _best_partition(costs: Floats, join: Callable[[Floats, Floats], Floats]) -> tuple[float, tuple[int, ...]]:
-    """Minimise the `join` (maximum or sum) of the stages' costs (stage, i, j); return it and the stage ends."""
+    """Minimise the `join` (maximum or sum) of the stages' costs (stage, i, j); return the minimum and stage ends."""
     best = np.full(costs.shape[1], np.inf)
     came = []
     best[0] = 0.0

@@ -20,8 +20,8 @@ class SimulatedPlan:
     Attributes:
         global_batch: the samples of an update, over all pipelines.
         busy: the mean fraction of time in which the devices compute.
-        memory_bytes: the estimate for each worker of a pipeline, or of all if they differ.
-        memory: the same as a table, broken down by purpose.
+        memory_bytes: the memory estimate for each worker of a pipeline, or of all pipelines if they differ.
+        memory: the same estimate as a table, broken down by purpose.
     """
 
     proposal: Proposal
@@ -39,7 +39,7 @@ class SimulatedPlan:
 
     @property
     def score(self) -> float:
-        """The progress, less the margins that its departures from plain synchronous training must earn."""
+        """The progress, divided by the margins that the plan's departures from plain synchronous training require."""
         return self.samples_per_s * self.efficiency.worth / self.proposal.needed_gain
 
 
@@ -156,7 +156,7 @@ def inexact_options(proposal: Proposal) -> dict[str, str]:
 
 
 def exact_alternative(exact: SimulatedPlan | None, best: SimulatedPlan) -> str:
-    """Describe the best exact plan, if there is one, for a command whose own options rule it out."""
+    """Describe the best exact plan, if there is one, for a command whose own options rule that plan out."""
     if exact is None:
         return "no exact plan suits this command and these devices"
     speed = f"{human_number(exact.samples_per_s)} samples/s"
@@ -179,7 +179,7 @@ def unmeasured_alternative(plans: Sequence[SimulatedPlan]) -> str:
 
 
 def reason(problem: Problem, plans: Sequence[SimulatedPlan]) -> str:
-    """Compare the two best plans: the share of all devices' speed that each uses, and how busy it keeps them."""
+    """Compare the two best plans: the share of all devices' speed that each uses, and how busy its devices are."""
     used = f"plan 1 uses {_used(problem, plans[0]):.0%} of the available compute"
     first = f"{used}, and its devices compute {plans[0].busy:.0%} of the time"
     if len(plans) == 1:

@@ -6,7 +6,7 @@
     15, and one at a third of their speed   67, and 19           2
     3 flushed pipelines                     704, 704, 640        1, with 11, 11 and 10 micro-batches of 64
 
-A synchroniser that takes no shares may be unable to meet it. Its plan is then dropped, unless it comes very close.
+A synchroniser that allows no shares may miss the global batch. Its plan is then dropped, unless it comes very close.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from pipeline.planning.layout_time import LayoutTimes, with_predicted_speed
 from pipeline.planning.problem import DeviceKind, GlobalBatch, Problem, Proposal, Strategy
 from pipeline.planning.shares import PipelineTime, batch_sizes_by_speed
 
-TOLERANCE = 0.02  # of a global batch that a layout cannot meet exactly
-MOST_GROWTH = 1.5  # of a micro-batch, where memory is known to allow it
-MOST_SHRINKING = 4  # for the sake of an exact global batch
+TOLERANCE = 0.02  # relative error allowed if a layout cannot meet the global batch exactly
+MOST_GROWTH = 1.5  # largest factor by which a micro-batch may grow, where memory is known to allow that
+MOST_SHRINKING = 4  # largest factor by which batches may shrink to meet the global batch exactly
 
 
 def searched_share(problem: Problem, pipelines: int) -> float:
-    """Return the share of the command's batch size that the search assumes: 1, unless that exceeds the global batch."""
+    """Return the share of the command's batch size that the search assumes: 1, or less to fit the global batch."""
     wanted = problem.global_batch
     if wanted is None or wanted.keeps_batch_size:
         return 1.0
@@ -45,7 +45,7 @@ def searched_problem(problem: Problem, pipelines: int) -> Problem:
 
 
 def can_divide(problem: Problem, strategy: Strategy, pipelines: int) -> bool:
-    """Return whether so many equal pipelines can keep the global batch."""
+    """Return whether this many equal pipelines can keep the global batch."""
     wanted = problem.global_batch
     if wanted is None:
         return True
@@ -64,7 +64,7 @@ def problem_of(problem: Problem, proposal: Proposal) -> Problem:
 def update_microbatches(problem: Problem, strategy: Strategy) -> int | None:
     """Return the micro-batches of a global batch, if each pipeline may run its share of them as one batch.
 
-    That takes no more activations than accumulating them, and gives finer shares.
+    One such batch needs no more activations than accumulating its micro-batches, and gives finer shares.
     """
     wanted = problem.global_batch
     if wanted is None or wanted.keeps_microbatches or not strategy.allows_shares:
@@ -109,7 +109,7 @@ def _totals(
 
     close = [total for total in totals if error(total) <= TOLERANCE]
     yield from sorted(close, key=lambda total: (error(total) > 0, abs(log(total / ideal))))
-    if pipelines == problem.min_pipelines:  # some plan must remain, so this one rounds as a job would
+    if pipelines == problem.min_pipelines:  # some plan must remain, so this plan rounds as a job would
         yield from sorted({*totals, wanted.batch_size * pipelines}.difference(close), key=error)
 
 
@@ -127,7 +127,7 @@ def _times_per_sample(problem: Problem, wanted: GlobalBatch, layout: Proposal) -
 def _by_samples(
     problem: Problem, wanted: GlobalBatch, layout: Proposal, times: Sequence[PipelineTime]
 ) -> Proposal | None:
-    """Return the layout with batch sizes that take about equally long, the largest of them near the command's."""
+    """Return the layout with batch sizes that take about equally long, the largest near the command's batch size."""
     strategy = layout.strategy
     if strategy.definition.delayed and strategy.microbatches < layout.num_stages:
         return None
@@ -190,7 +190,7 @@ def _with_speed(problem: Problem, wanted: GlobalBatch, proposal: Proposal) -> Pr
 
 
 def _growth(wanted: GlobalBatch, proposal: Proposal) -> float:
-    """Return the size of the micro-batches of a proposal's largest batch, relative to those of the command's batch."""
+    """Return the size of the micro-batches of a proposal's largest batch, relative to the command's micro-batches."""
     microbatches = max(plan.microbatches for plan in proposal.pipelines)
     return max(proposal.batch_sizes) / microbatches / wanted.microbatch_size(proposal.strategy)
 

@@ -3,8 +3,8 @@
     search as for one stage per worker     A: 0 1 2 3    B: 4 5 6 7              chooses the layout and its devices
     partition again, into more stages      A: 0 1    B: 2 3    A: 4 5    B: 6 7
 
-The search's memory bounds are those of one stage per worker, which holds fewer activations. The caller therefore checks
-the resulting plans' memory.
+The search bounds memory as for one stage per worker, which holds fewer activations. The caller therefore checks the
+resulting plans' memory.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ def interleaved(
     *,
     roughly: bool = False,
 ) -> Proposal:
-    """Return a proposal of that search with a balanced partition into `stages_per_worker` stages for each worker.
+    """Repartition a proposal with one stage per worker into `stages_per_worker` balanced stages for each worker.
 
     If possible, no stage needs more than an equal share of its worker's memory. In the V placement the workers are
     then balanced instead of the stages, as far as the result `fits`.

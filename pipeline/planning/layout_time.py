@@ -3,7 +3,7 @@
     pipeline 0   [ 24 micro-batches                    ][ exchange ]      a pipeline's time is linear in its
     pipeline 1   [ fill ][ 8 micro-batches    ][ drain ][ exchange ]      micro-batches; only the exposed exchange adds
 
-Both `heturun plan` and --replan rank layouts by this speed, times their sample efficiency. Its terms are those of
+Both `heturun plan` and --replan rank layouts by this speed, times their sample efficiency. The terms come from
 `cost_tables.py`, and all micro-batches have the same size.
 """
 
@@ -28,7 +28,7 @@ from pipeline.planning.steady_time import paces_over_nccl, sharing_a_trip
 from pipeline.schedules.orders import pipedream_window
 
 Pipelines = tuple[PipelinePlan, ...]
-ONE_AHEAD = ("1f1b", "zb-h1")  # the flushing schedules in which a worker is only one forward ahead of the next
+ONE_AHEAD = ("1f1b", "zb-h1")  # flushing schedules in which a worker is only one forward ahead of the next worker
 
 
 class LayoutTimes:
@@ -109,7 +109,7 @@ class LayoutTimes:
         """Return the time of one of `replicas` pipelines: its slowest worker, link or trip, its bubble and its ties.
 
         Args:
-            users: of the link from each stage to the next; by default no other pipeline uses these links.
+            users: how many transfers share the link from each stage to the next; by default, only this pipeline's.
         """
         key = self.signature(plan.devices), plan.counts, replicas, users
         if key not in self._known_times:
@@ -146,7 +146,7 @@ class LayoutTimes:
             period_s = max(passes_s)
             fixed_s -= share * period_s
         if has_bubble:
-            # The bubble: the slowest worker waits while a micro-batch passes the others, unless the schedule hides it.
+            # The bubble: the slowest worker waits while a micro-batch passes the other workers, unless that is hidden.
             idle_share = (replace(self.strategy, microbatches=share).steps(workers, batches) - share) / (workers - 1)
             others_s = max(0.0, sum(passes_s) - period_s) / self.strategy.stages_per_worker
             fixed_s += idle_share * others_s + 2 * sum(messages_s) / batches
@@ -157,14 +157,14 @@ class LayoutTimes:
         return PipelineTime(max(period_s, SHORTEST_S), fixed_s)
 
     def _batches_per_flush(self, plan: PipelinePlan, replicas: int) -> int:
-        """Return the batches of an update if their further activations fit, else 1, as start-up decides it."""
+        """Return an update's number of batches if their extra activations fit, else 1, as start-up decides."""
         batches = self._costs.batches_per_flush
         if batches > 1 and self._load_of(plan, replicas, batches) > max(1.0, self._load_of(plan, replicas, 1)):
             return 1
         return batches
 
     def _launch_times(self, stages: Sequence[tuple[int, int, int, int]]) -> list[PipelineTime]:
-        """Return the time of each GPU's host, which does not grow with the size of what it launches."""
+        """Return the launch time of each GPU's host, which does not grow with the size of the launched work."""
         by_worker = defaultdict[int, float](float)
         for stage, (worker, kind, i, j) in enumerate(stages):
             by_worker[worker] += float(self._costs.launches(stage, len(stages))[kind, i, j])
@@ -175,10 +175,10 @@ class LayoutTimes:
     def _round_trips(
         self, plan: PipelinePlan, passes_s: Sequence[float], updates_s: Sequence[float], messages_s: Sequence[float]
     ) -> Iterator[PipelineTime]:
-        """Yield the pace that each round trip allows a pipeline that never flushes, as in `steady_time.py`."""
+        """Yield the time that each round trip imposes on a pipeline that never flushes, as in `steady_time.py`."""
         spec = self.strategy.spec(len(passes_s))
         in_flight = [pipedream_window(worker, spec) for worker in range(spec.workers)]
-        latencies_s = [0.0] * len(messages_s)  # that a batch pays once, whatever its size
+        latencies_s = [0.0] * len(messages_s)  # latencies that a batch pays once, whatever its size
         if not self.strategy.definition.splits_batches:
             latencies_s = [self._costs.line(*link)[0] for link in self._links(plan.devices)]
         for first, last in combinations(range(len(passes_s)), 2):
@@ -195,9 +195,9 @@ class LayoutTimes:
     def _trips_to_neighbours(
         self, plan: PipelinePlan, passes_s: Sequence[float], updates_s: Sequence[float]
     ) -> Iterator[PipelineTime]:
-        """Yield the pace that each boundary allows over NCCL, where two micro-batches share the trip across it.
+        """Yield the time that each boundary imposes over NCCL, where two micro-batches share the trip across it.
 
-        Pipelines that share a link fall out of step, so a message waits for no other.
+        Pipelines that share a link fall out of step, so no message waits for another.
         """
         ends = list(accumulate(plan.counts))
         for stage, link in enumerate(self._links(plan.devices)):
@@ -263,7 +263,7 @@ class LayoutTimes:
         return max(occupied_s.values(), default=0.0)
 
     def hidden_share(self, pipelines: Pipelines) -> float:
-        """Return the share of their speed that the replicas' exchange leaves the pipelines."""
+        """Return the pipelines' speed with the replicas' exchange, as a share of their speed without it."""
         return self.speed(pipelines) / self._throughput(pipelines, self._batches_s(pipelines))
 
     def _batches_s(self, pipelines: Pipelines) -> list[float]:
@@ -291,7 +291,7 @@ class LayoutTimes:
         averaging = self._averaging(len(pipelines))
         # Without a flush, the stages all-reduce at different times, so none queues behind another.
         is_staggered = strategy.synchroniser == "allreduce" and not strategy.definition.flushes
-        occupied_s = defaultdict[object, float](float)  # by link
+        occupied_s = defaultdict[object, float](float)  # seconds by link
         backward_s = 0.0
         exposed_s = 0.0
         for i, j, devices in self._sections(pipelines):
@@ -354,14 +354,14 @@ class LayoutTimes:
         for link, byte_s in self._costs.occupied_s(cost).items():
             occupied_s[link] = nbytes * byte_s
         slowest_s = max(occupied_s.values(), default=0.0)
-        if not self.problem.kind_of(devices[0]).is_cpu:  # between the CPUs of a host it is work, not waiting
+        if not self.problem.kind_of(devices[0]).is_cpu:  # between a host's CPUs, transfers count as work
             slowest_s = max(slowest_s, nbytes * cost.inside_s)
         for device in devices:
             occupied_s[device] = slowest_s + nbytes * cost.serial_s
         return occupied_s
 
     def _ring_s(self, devices: Sequence[int], nbytes: float) -> dict[object, float]:
-        """Return how long each link of a ring is occupied. Between the CPUs of a host that is work, not waiting."""
+        """Return how long each link of a ring is occupied; a transfer between a host's CPUs counts as work instead."""
         if not nbytes:
             return {}
         problem = self.problem
@@ -395,7 +395,7 @@ class LayoutTimes:
 
 
 def spread_of(problem: Problem, pipelines: Pipelines) -> Spread:
-    """Return how these pipelines lie on the hosts."""
+    """Return how these pipelines are spread over the hosts."""
     hosts = [list(map(problem.host_of, plan.devices)) for plan in pipelines]
     return Spread.of(hosts, is_unequal=have_unlike_cuts(pipelines))
 
@@ -403,7 +403,7 @@ def spread_of(problem: Problem, pipelines: Pipelines) -> Spread:
 def with_predicted_speed(problem: Problem, proposal: Proposal) -> Proposal:
     """Return a proposal with the speed of its whole layout, in place of the search's estimate by its slowest stage."""
     strategy = proposal.strategy
-    if proposal.batch_sizes:  # they are sized so that no pipeline waits for another
+    if proposal.batch_sizes:  # the batches are sized so that no pipeline waits for another
         strategy = replace(strategy, shared=False)
     microbatches_per_s = LayoutTimes(problem, strategy).speed(proposal.pipelines)
     return replace(proposal, batches_per_s=microbatches_per_s / strategy.microbatches)
@@ -415,5 +415,5 @@ def predicted_efficiency(problem: Problem, proposal: Proposal) -> Efficiency:
 
 
 def predicted_score(problem: Problem, proposal: Proposal) -> float:
-    """Return what ranks a proposal before it is simulated: its progress, less the margins that it needs."""
+    """Return the score that ranks a proposal before it is simulated: its progress, less the margins that it needs."""
     return proposal.batches_per_s * predicted_efficiency(problem, proposal).worth / proposal.needed_gain

@@ -20,7 +20,7 @@ from pipeline.planning.problem import Assignment, Problem
 
 
 def multisets(number: int, available: Sequence[int]) -> Iterator[tuple[int, ...]]:
-    """Yield every way to take `number` devices, as counts per kind, from the `available` ones.
+    """Yield every way to take `number` of the `available` devices, as counts per kind.
 
     >>> list(multisets(2, (2, 1)))
     [(2, 0), (1, 1)]
@@ -49,7 +49,7 @@ def groups_of(problem: Problem, pipelines: int, *, most: int) -> list[list[int]]
 
 
 def regular_layouts(problem: Problem, stages: int, pipelines: int) -> Iterator[Assignment]:
-    """Yield the node, equal and hybrid layouts of the fastest devices, and of those of the fewest hosts."""
+    """Yield the node, equal and hybrid layouts of the fastest devices, and of the devices on the fewest hosts."""
     fastest = sorted(range(len(problem.devices)), key=lambda number: problem.kind_of(number).batch_s)
     workers = stages * pipelines
     yield from _arrangements(problem, fastest[:workers], stages, pipelines)

@@ -9,7 +9,7 @@ from pipeline.planning.problem import MessageTime
 
 OTHER_HOSTS = "*"  # the far end of a relay's link
 CLONE_SEPARATOR = "+"  # host w0+1 is a clone of w0
-CPU = "cpu"  # its name in profiles
+CPU = "cpu"  # the CPU's device name in profiles
 INTRA_HOST_LINK = (1e-4, 2e9)  # default latency in seconds, and bytes per second
 INTRA_HOST_GPU_LINK = (5e-5, 12e9)  # PCIe 3 with 16 lanes
 INTER_HOST_LINK = (2e-4, 1.25e9)  # 10 Gbit/s
@@ -30,7 +30,7 @@ def link_between(source: str, to: str, *, profile: Profile | None, bandwidth: fl
     hosts = (profiled_host(source), profiled_host(to))
     known = source == to or hosts[0] != hosts[1]  # the profile has no link between a host and its clone
     link = profile.link(*hosts) if profile is not None and known else None
-    if link is None and profile is not None and source == to:  # a host that was not profiled is like one that was
+    if link is None and profile is not None and source == to:  # an unprofiled host gets a profiled host's link
         link = next((inside for inside in profile.links if inside.source == inside.target), None)
     if link is not None:
         largest_bytes = max(link.sizes[-1], 1 << 20)
@@ -53,7 +53,7 @@ def describe_guessed_links(profile: Profile, bandwidth: float | None) -> str:
 
 
 def occupied_links(source: str, to: str, relay_host: str | None) -> list[tuple[str, str]]:
-    """Return the links that a transfer between two hosts shares with others; each direction is a link.
+    """Return the links that a transfer between two hosts shares with other transfers; each direction is a link.
 
     >>> occupied_links("a", "b", None), occupied_links("a", "b", "a"), occupied_links("a", "b", "r")
     ([('a', 'b')], [('a', '*')], [('*', 'r'), ('r', '*')])
@@ -69,7 +69,7 @@ def occupied_links(source: str, to: str, relay_host: str | None) -> list[tuple[s
 
 
 def message_time(profile: Profile | None, bandwidth: float | None) -> MessageTime:
-    """Return the planner's model of these links."""
+    """Return the planner's model of the links, from a profile and --bandwidth."""
     link = cache(partial(link_between, profile=profile, bandwidth=bandwidth))
 
     def message_s(source: str, to: str, num_bytes: float) -> float:

@@ -8,14 +8,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from math import ceil
 
-ROOM = 0.5  # of the memory that the smallest micro-batches leave free, larger ones may take this share
+ROOM = 0.5  # larger micro-batches may take this share of the memory that the smallest leave free
 
 
 def fastest_count(batch: int, counts: range, *, steps: Callable[[int], float], overhead: float) -> int:
-    """Return the one of `counts` with which a batch takes the least time; the smallest, if several do.
+    """Return the count in `counts` with which a batch takes the least time; ties go to the smallest count.
 
     Args:
-        steps: count -> a batch's time in units of one micro-batch's on one stage, bubble included.
+        steps: count -> a batch's time, bubble included, in units of one micro-batch's time on one stage.
         overhead: the time that every micro-batch takes to read the weights and add up their gradients, in samples.
 
     >>> fastest_count(64, range(4, 17), steps=lambda count: count + 3, overhead=1.0)
@@ -25,9 +25,9 @@ def fastest_count(batch: int, counts: range, *, steps: Callable[[int], float], o
 
 
 def fitting_count(batch: int, counts: range, *, load: Callable[[int], float]) -> int:
-    """Return the smallest of `counts` that leaves room to spare; if none does, the one that needs the least.
+    """Return the smallest of `counts` that leaves memory to spare; if none does, the count that needs the least memory.
 
-    Micro-batches are tried from the smallest on, and none after the first that is too large, since `load` may run them.
+    Sizes are tried from the smallest up, and the first that is too large ends the search, since `load` may run them.
 
     Args:
         load: count -> the share of a device's memory that the job needs.

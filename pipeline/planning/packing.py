@@ -1,9 +1,9 @@
-"""Pack any set of devices into pipelines of unequal depth, and leave out those that do not help.
+"""Pack any set of devices into pipelines of unequal depth, and leave out the devices that do not help.
 
     1  every multiset of devices ─► its fastest single pipeline           A    A B    B B B    ...
     2  dynamic programming ─► the best pipelines for each multiset and number of pipelines
-    3  these and the regular rectangles ─► shares of micro-batches, exposed exchange, memory ─► a few finalists
-    4  those, with the partitions that start-up would choose ─► the one with the most progress
+    3  packings and regular rectangles ─► shares of micro-batches, exposed exchange, memory ─► a few finalists
+    4  the finalists, with the partitions that start-up would choose ─► the layout with the most progress
 
 Devices of one kind on one host are interchangeable. If there are too many multisets, groups of hosts are packed
 separately, and only rectangles span them.
@@ -30,15 +30,15 @@ from pipeline.planning.problem import MIN_GAIN, Assignment, PipelinePlan, Proble
 from pipeline.planning.sample_efficiency import EXACT_SYNCHRONISERS
 from pipeline.planning.search import FEW, even
 
-MULTISETS = 256  # the most that are packed at once, of all devices
-MULTISETS_PER_GROUP = 64  # or else of a group of hosts
+MULTISETS = 256  # all devices are packed at once if they form at most this many multisets
+MULTISETS_PER_GROUP = 64  # otherwise each group of hosts forms at most this many multisets
 MAX_PACKED = 128  # more devices are arranged only in rectangles
 DEVICE_COST = 0.02  # a device is left out unless it adds this share of the mean device's speed
 FINALISTS = 3
 RECUT_GAIN = 1.25  # the most that a layout is expected to gain from a better partition than its first guess
 
 Multiset = tuple[int, ...]  # how many devices of each class
-Packed = dict[int, tuple[float, Pipelines]]  # the number of pipelines -> the sum of their speeds, and themselves
+Packed = dict[int, tuple[float, Pipelines]]  # number of pipelines -> (sum of their speeds, the pipelines)
 
 
 def candidates(times: LayoutTimes) -> Iterator[Pipelines]:
@@ -49,14 +49,14 @@ def candidates(times: LayoutTimes) -> Iterator[Pipelines]:
 
 
 def best_layout(times: LayoutTimes, layouts: Iterable[Pipelines]) -> Pipelines | None:
-    """Return the best of these layouts that fits into memory, with its shares of micro-batches; the first of equals.
+    """Return the best of these layouts that fits into memory, with its shares of micro-batches; ties go to the first.
 
     Its pipelines are in the order of the devices, so that the first device's pipeline still writes the job's files.
     """
     enough = (layout for layout in dict.fromkeys(layouts) if len(layout) >= times.problem.min_pipelines)
     divided = filter(None, map(times.with_shares, enough))
     bounds = [(_merit_at(times.speed_bound(layout), times, layout), layout) for layout in divided]
-    finalists: list[tuple[float, Pipelines]] = []  # with their merits, the best first
+    finalists: list[tuple[float, Pipelines]] = []  # (merit, layout), the best first
     to_beat = 0.0
     for bound, layout in sorted(bounds, key=lambda pair: -pair[0]):
         if bound <= to_beat:
@@ -73,7 +73,7 @@ def best_layout(times: LayoutTimes, layouts: Iterable[Pipelines]) -> Pipelines |
 
 
 def rebalanced(times: LayoutTimes, layout: Pipelines) -> Pipelines:
-    """Return a layout that fits with the partitions of `LayoutCosts.balanced`; equal pipelines stay equal."""
+    """Return the layout with the partitions of `LayoutCosts.balanced`, if they fit; equal pipelines stay equal."""
     if not have_unlike_cuts(layout):
         partitions = [_balanced(times, layout, replicas=len(layout))] * len(layout)
     else:
@@ -88,7 +88,7 @@ def rebalanced(times: LayoutTimes, layout: Pipelines) -> Pipelines:
 
 
 def _balanced(times: LayoutTimes, pipelines: Pipelines, *, replicas: int) -> tuple[int, ...]:
-    """Return the best partition for some pipelines that share one."""
+    """Return the best partition for pipelines that must all have the same partition."""
     guess = pipelines[0].counts
     if len(guess) == 1:
         return guess
@@ -115,7 +115,7 @@ def packed_proposal(problem: Problem, strategy: Strategy, *, total: int | None =
 
 
 def merit(times: LayoutTimes, layout: Pipelines) -> float:
-    """Return a layout's progress, reduced for each device, for unequal partitions, and if it is inexact."""
+    """Return a layout's progress, with penalties for each device, for unequal partitions and for inexact training."""
     return _merit_at(times.speed(layout), times, layout)
 
 
@@ -126,7 +126,7 @@ def _merit_at(speed: float, times: LayoutTimes, layout: Pipelines) -> float:
     if times.strategy.synchroniser in EXACT_SYNCHRONISERS:
         value *= efficiency.worth
     else:
-        # Only a single pipeline would be exact. A margin for that would cost the job its replicas, and idle devices.
+        # Only a single pipeline would be exact, so a margin for exactness would drop the replicas and idle devices.
         value *= efficiency.value
     if have_unlike_cuts(layout):
         value /= MIN_GAIN
@@ -142,13 +142,13 @@ def rectangle(times: LayoutTimes, assignment: Assignment) -> Pipelines | None:
     proposal = even(tables, assignment)
     if proposal is not None and strategy.stages_per_worker > 1:
         start = Proposal(strategy, assignment, proposal.counts, proposal.batches_per_s)
-        roughly = not strategy.definition.v_shaped  # whose first guess says little
+        roughly = not strategy.definition.v_shaped  # a V placement's first guess is a poor estimate
         proposal = interleaved(times.problem, start, strategy.stages_per_worker, partial(_fits, times), roughly=roughly)
     return None if proposal is None else proposal.pipelines
 
 
 def _rectangles(times: LayoutTimes) -> Iterator[Pipelines]:
-    """Yield the first devices in their order, the regular layouts of the fastest, and the largest."""
+    """Yield rectangles of the devices as listed, of the fastest in regular layouts, and of those with most memory."""
     problem = times.problem
     number = len(times.problem.devices)
     total = times.total
@@ -215,9 +215,7 @@ class Packer:
         }
         plans = filter(None, (self.partitioned(order, replicas=replicas) for order in sorted(distinct.values())))
         with_speeds = [(share / times.time_of(plan, replicas).seconds(share), plan) for plan in plans]
-        return max(
-            with_speeds, key=lambda pair: float(f"{pair[0]:.6g}"), default=None
-        )  # equal ones keep the given order
+        return max(with_speeds, key=lambda pair: float(f"{pair[0]:.6g}"), default=None)  # ties keep the given order
 
     def layouts(self) -> Iterator[Pipelines]:
         """Yield the best single pipelines and, if pipelines may differ, the best packings of each size."""
@@ -257,7 +255,7 @@ class Packer:
     def _packings(
         self, classes: Sequence[Sequence[int]], multisets: Sequence[Multiset]
     ) -> Iterator[tuple[float, Pipelines]]:
-        """Yield the best packing of each multiset, which come after their subsets, into each number of pipelines."""
+        """Yield the best packing of each multiset into each number of pipelines; subsets come first in `multisets`."""
         single = {
             multiset: alone
             for multiset in multisets

@@ -1,6 +1,6 @@
 """Search for the best partition by a time that depends on all its stages, which dynamic programming cannot minimise.
 
-All partitions are tried. If there are too many, the search climbs from a first guess.
+All partitions are tried. If there are too many, the search hill-climbs from a first guess.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from pipeline.planning.cost_tables import Floats, Indices
 Counts = tuple[int, ...]  # blocks per stage
 Scores = Callable[[Indices], Floats]  # (partition, stage) counts -> (partition,); lower is better
 Fits = Callable[[Counts], bool]
-MAX_TRIED = 10_000  # if there are no more partitions, all are tried
+MAX_TRIED = 10_000  # up to this many partitions, all are tried
 
 
 def best_partition(counts: Sequence[int], scores: Scores, fits: Fits) -> Counts:
-    """Return the best partition that `fits`, or a local optimum if there are many. `counts` wins among equals."""
+    """Return the best partition that `fits`, or a local optimum if there are many partitions. Ties go to `counts`."""
     blocks = sum(counts)
     cuts = len(counts) - 1
     if comb(blocks - 1, cuts) > MAX_TRIED:

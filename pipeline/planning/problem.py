@@ -16,12 +16,12 @@ from pipeline.schedules.orders import Schedule, schedule_of
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.waves import default_wave_length
 
-MessageTime = Callable[[str, str, float], float]  # (from this host, to that one, bytes) -> seconds
+MessageTime = Callable[[str, str, float], float]  # (source host, destination host, bytes) -> seconds
 MIN_GAIN = 1.03  # a smaller predicted speed-up is within the error of the cost model
-OUTER_GAIN = 1.15  # that an outer optimiser must bring if the user has not chosen one, since it changes the loss
-CPU_REDUCE_BYTES_PER_S = 2e9  # unless a profile has measured it
-LEAST_SAMPLES = 2  # in a pass; a model that the planner cannot build may have a BatchNorm
-SHORTEST_S = 1e-9  # of a micro-batch; an emulated one may take no time
+OUTER_GAIN = 1.15  # gain required of an outer optimiser that the user has not chosen, since it changes the loss
+CPU_REDUCE_BYTES_PER_S = 2e9  # default if no profile has measured the rate
+LEAST_SAMPLES = 2  # fewest samples in a pass; a model that the planner cannot build may have a BatchNorm
+SHORTEST_S = 1e-9  # lower bound of a micro-batch's time; an emulated micro-batch may take no time
 
 
 def free_links(source: str, to: str, num_bytes: float) -> float:
@@ -35,7 +35,7 @@ class DeviceKind:
 
     Attributes:
         costs: the number of micro-batches per batch -> each block's cost.
-        memory_bytes: inf if unknown.
+        memory_bytes: each device's memory; inf if unknown.
         cores: the slowdown of CPU workers that share a host.
         is_cpu: averaging with other replicas takes time from the forwards and backwards.
     """
@@ -48,7 +48,7 @@ class DeviceKind:
 
     @property
     def reduce_bytes_per_s(self) -> float:
-        """The bytes of an all-reduce that cost the device a second; inf if it computes meanwhile."""
+        """The bytes of an all-reduce that cost the device a second; inf if the device computes meanwhile."""
         if self.cores is not None:
             return self.cores.reduce_bytes_per_s
         return CPU_REDUCE_BYTES_PER_S if self.is_cpu else inf
@@ -72,23 +72,23 @@ class Strategy:
         compressed: the exchange sends so little that links do not limit it.
         codec: how gradients or weights are rounded between hosts; "" if they travel exactly.
         min_stages: the fewest workers per pipeline that are worth trying.
-        overlap: the updates that run during an exchange. All-reduce has none, but overlaps the last backward.
+        overlap: the updates that run during an exchange. It is 0 for all-reduce, which overlaps the last backward.
         in_background: no update waits for an exchange, which spans as many updates as it needs.
-        combines_hosts: the replicas of a host combine their weights, which then leave it once, through its memory.
+        combines_hosts: a host's replicas combine their weights through its memory, so the weights leave the host once.
         uses_servers: the replicas push to parameter servers, and pull from them.
-        in_waves: they do so once for every wave of updates.
+        in_waves: the replicas push and pull once for every wave of updates.
         extra_in_flight, in_flight, predicts_weights, waits_for_transfers: as in `PipelineSpec`.
         nccl_duplex: on GPUs, each direction between two stages has its own communicator.
         shares_counts: replicas that average gradients first average their loss normalisers.
         fragments: the parts of the weights that are exchanged in turn.
-        gathered: if not 0, each replica sends this share of its weights' bytes to every other one, in place of a ring.
+        gathered: if not 0, each replica sends this share of its weights' bytes to every other replica, without a ring.
         allows_shares: pipelines may have different numbers of micro-batches.
         allows_unequal: pipelines may have different depths and partitions, as far as the synchroniser is concerned.
         is_variant: the synchroniser has options under which its sample efficiency was not measured.
         has_outer_optimiser: a second optimiser, such as DiLoCo's, applies the replicas' mean change.
-        has_linear_updates: an average of the weights after every update would equal one of the gradients.
+        has_linear_updates: averaging the weights after every update would equal averaging the gradients.
         zero_staleness: under HetPipe, no pipeline may be a wave ahead.
-        compresses_activations: between stages on different hosts.
+        compresses_activations: activations are compressed between stages on different hosts.
         options: the settings for slow links that the planner has chosen, as (field, value).
     """
 
@@ -150,14 +150,14 @@ class Strategy:
         )
 
     def by_stage(self, rows: Assignment) -> Assignment:
-        """Return the devices of each stage, given those of each worker."""
+        """Return the devices of each stage, given the devices of each worker."""
         spec = self.spec(len(rows))
         return tuple(rows[spec.worker_of(stage)] for stage in range(spec.stages))
 
     def steps(self, stages: int, batches_per_flush: int = 1) -> float:
         """Return a batch's time in units of the slowest stage's time per micro-batch.
 
-        That is M if the pipeline stays full. A flush adds S - 1 (Huang et al., 2019), which its batches share.
+        That is M if the pipeline stays full. A flush adds S - 1 (Huang et al., 2019), shared by the flush's batches.
         A split backward hides two thirds of that bubble, or less with fewer micro-batches than stages.
         """
         bubble: float = (stages - 1) * self.definition.flushes
@@ -177,7 +177,7 @@ class Strategy:
         return default_wave_length(stages, accumulate) if self.in_waves else 1
 
     def sent_share(self, replicas: int) -> float:
-        """Return the bytes that a replica sends to exchange all weights once, as a share of theirs."""
+        """Return the bytes that a replica sends to exchange all weights once, as a share of the weights' bytes."""
         return self.gathered * (replicas - 1) or 2 * (replicas - 1) / replicas
 
     def most_stages(self, available: int) -> int:
@@ -191,9 +191,9 @@ class GlobalBatch(NamedTuple):
     """The samples per update that every plan must keep.
 
     Attributes:
-        batch_size: the command's, for one pipeline; the devices' costs are those of its micro-batches.
-        keeps_microbatches: the command gives their number.
-        keeps_batch_size: it must not change, so plans round the global batch as a job does.
+        batch_size: the command's batch size for one pipeline; the devices' costs are for its micro-batches.
+        keeps_microbatches: the command gives the number of micro-batches.
+        keeps_batch_size: the batch size must not change, so plans round the global batch as a job does.
     """
 
     samples: int
@@ -216,19 +216,19 @@ class Problem:
     Attributes:
         devices: each device with the index of its kind.
         moments: the optimiser's state, in copies of the trained weights.
-        input_bytes: of a whole batch at the first stage.
+        input_bytes: the bytes of a whole batch at the first stage.
         recompute: whether layers keep only their inputs.
         accumulate: the batches per update.
-        flushes_each_batch: as in `PipelineSpec`. Otherwise a layout does so only if it lacks the memory.
+        flushes_each_batch: as in `PipelineSpec`. Otherwise a layout flushes each batch only if it lacks memory.
         relay_host: under --relay, the host whose link all transfers between hosts share.
         stage_bytes_per_s: a limit on every link between two stages, also inside a host.
-        activation_compression: of the messages between stages on different hosts.
+        activation_compression: the compression of the messages between stages on different hosts.
         ordered: the stages are GPUs that send over NCCL. Their hosts take time to launch, and receive messages ahead
             of their use.
         max_workers: the most workers that a pipeline may have; by default the number of blocks.
         min_pipelines: the fewest pipelines that a plan may have.
         global_batch: None if every pipeline keeps its batch size and accumulation, however many there are.
-        least_samples: no plan's batch sizes leave fewer in a pass, unless the command's own does.
+        least_samples: the fewest samples that a plan may leave in a pass, unless the command's batch size leaves fewer.
     """
 
     kinds: tuple[DeviceKind, ...]
@@ -293,7 +293,7 @@ class Proposal:
     """A plan: strategy, devices, blocks per stage (`counts`), and its estimated throughput.
 
     Attributes:
-        batch_sizes: one per pipeline, in place of the command's size, in which `batches_per_s` still counts.
+        batch_sizes: each pipeline's batch size; `batches_per_s` still counts batches of the command's size.
         unequal: the pipelines, if they differ in depth, partition or micro-batches. They replace `assignment` and
             `counts`, which are then empty.
     """
@@ -345,7 +345,7 @@ class Proposal:
 
     @property
     def needed_gain(self) -> float:
-        """The gain that makes up for options for slow links, and for pipelines with unlike cuts or micro-batches."""
+        """The gain that makes up for options for slow links, and for pipelines with different cuts or micro-batches."""
         options = dict(self.strategy.options)
         sizes = {size / plan.microbatches for size, plan in zip(self.batch_sizes, self.pipelines, strict=False)}
         has_unlike_sizes = max(sizes, default=0) - min(sizes, default=0) > 1  # a remainder adds one sample to some

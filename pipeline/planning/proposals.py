@@ -23,7 +23,7 @@ from pipeline.planning.sample_efficiency import ONE_HOST, Efficiency, estimate_e
 from pipeline.planning.search import FEW, KEPT, search
 from pipeline.schedules.orders import V_VERSIONS
 
-PER_FAMILY = 4  # layouts from the search, if it has several families of strategies
+PER_FAMILY = 4  # layouts kept per family of strategies, if the search has several families
 Fits = Callable[[Proposal], bool]  # whether a plan with several stages per worker fits into memory
 
 
@@ -37,7 +37,7 @@ def proposals_for(problem: Problem, fits: Fits, *, batch_size: int) -> list[Prop
     """Return the plans that are worth simulating, the highest score first.
 
     Args:
-        batch_size: the command's, for one pipeline.
+        batch_size: the command's batch size for one pipeline.
     """
     families = _families(problem)
     most = KEPT if len(families) == 1 else PER_FAMILY
@@ -62,9 +62,9 @@ def proposals_for(problem: Problem, fits: Fits, *, batch_size: int) -> list[Prop
 
 
 def _families(problem: Problem) -> list[tuple[Strategy, ...]]:
-    """Divide the strategies by staleness, synchroniser and codec, so that the search keeps the best of each.
+    """Divide the strategies by staleness, synchroniser and codec, so that the search keeps the best of each family.
 
-    Those that take over the layouts of another are left out: the V placements, and bf16 beside int8.
+    Strategies that reuse another strategy's layouts are left out: the V placements, and bf16 if int8 is tried.
     """
     stages_per_worker = min((strategy.stages_per_worker for strategy in problem.strategies), default=1)
     has_int8 = any(strategy.codec == INT8 for strategy in problem.strategies)
@@ -105,7 +105,7 @@ def _has_idle_codec(problem: Problem, proposal: Proposal) -> bool:
 
 
 def _preferring_dp(proposals: Sequence[Proposal]) -> Iterator[Proposal]:
-    """Yield the plans, without those of one stage whose micro-batches gain nothing over plain data parallelism."""
+    """Yield the plans, except single-stage plans whose micro-batches gain nothing over plain data parallelism."""
 
     def replicas(plan: Proposal) -> tuple[int, int, str, str]:
         return plan.num_stages, plan.num_pipelines, plan.strategy.synchroniser, plan.strategy.codec
@@ -170,7 +170,7 @@ def _packed(problem: Problem, rectangles: Sequence[Proposal]) -> list[Proposal]:
 
 
 def _with_other_codecs(problem: Problem, layouts: Iterable[Proposal]) -> Iterator[Proposal]:
-    """Yield the layouts, and those of int8 also under bf16 if that is tried."""
+    """Yield the layouts, and a bf16 version of each int8 layout if bf16 is among the strategies."""
     with_bf16 = {}
     for each in problem.strategies:
         if each.codec == BF16:
@@ -183,7 +183,7 @@ def _with_other_codecs(problem: Problem, layouts: Iterable[Proposal]) -> Iterato
 
 
 def _with_v_versions(problem: Problem, layouts: Sequence[Proposal], fits: Fits) -> Iterator[Proposal]:
-    """Yield the layouts; after each strategy's first with several stages, also its version in the V placement."""
+    """Yield the layouts, and after each strategy's first layout with several stages, its version in the V placement."""
     left = {(each.schedule, each.microbatches, each.synchroniser, each.codec): each for each in problem.strategies}
     for layout in layouts:
         yield layout

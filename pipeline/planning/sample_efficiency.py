@@ -1,16 +1,16 @@
-"""What a sample teaches under a schedule and a synchroniser, relative to synchronous training. Does not import torch.
+"""Estimate the sample efficiency of a schedule and a synchroniser against synchronous training. Does not import torch.
 
     progress = samples per second x sample efficiency
 
 `sample_efficiency.csv` has the measurements of `bench/sample_efficiency.py` on two small models. For each model, a
 job's efficiency is the product of two factors, each interpolated between the rows:
 
-    the schedule's        by the mean delay of its gradients, in updates
-    the synchroniser's    by the replicas, the updates that a round spans, and how unequal the replicas' speeds are
+    schedule factor       by the mean delay of the gradients, in updates
+    synchroniser factor   by the replicas, the updates that a round spans, and how unequal the replicas' speeds are
 
 The estimate is the lower of the two models' products, and at most 1. It counts as measured only if the job lies between
-rows of its own algorithm, or between them and an exact setting. Any other is a guess, which may order layouts but is
-never shown. `simulate`, `plan`, --replan and the warning at start-up all use this module.
+rows of its own algorithm, or between them and an exact setting. Any other estimate is a guess, which may order layouts
+but is never shown. `simulate`, `plan`, --replan and the warning at start-up all use this module.
 """
 
 from __future__ import annotations
@@ -29,16 +29,16 @@ from pipeline.planning.problem import Strategy
 from pipeline.schedules.orders import SCHEDULES, pipedream_window
 
 EXACT_SYNCHRONISERS = ("allreduce", "dist_sync")
-# PowerSGD's efficiency depends on how much it compresses, and not on the replicas. Its rows are of about 7-fold
-# compression, real models get far more, and a profile has no shapes from which to tell.
+# PowerSGD's efficiency depends on how much it compresses, and not on the replicas. Its rows measure about 7-fold
+# compression; real models are compressed far more, and a profile has no shapes from which to compute the ratio.
 POWERSGD = "powersgd"
-INEXACT_GAIN = 1.15  # in progress, that an inexact setting needs over an exact one, since the measurements are noisy
-CODEC_GAIN = 1.05  # the same for a codec that is nearly exact, over the setting without it
+INEXACT_GAIN = 1.15  # progress that an inexact setting needs relative to an exact one; measurements are noisy
+CODEC_GAIN = 1.05  # progress that a nearly exact codec needs relative to the setting without the codec
 NEARLY_EXACT = 0.97
-LOW_EFFICIENCY = 0.45  # start-up warns below this
-LEAST_EFFICIENCY = 1 / 8  # of a row whose runs were worse than the shortest synchronous run
+LOW_EFFICIENCY = 0.45  # start-up warns below this efficiency
+LEAST_EFFICIENCY = 1 / 8  # assumed for a row whose runs were worse than the shortest synchronous run
 MEASURED_EXTRA_IN_FLIGHT = 2
-ROUNDING = 0.5  # the rows' rounds and slowdowns are whole numbers, which stand for all that round to them
+ROUNDING = 0.5  # the rows' rounds and slowdowns are whole numbers, which cover all values that round to them
 # Outer optimisers are made for rare averages, so they are estimated as local SGD with at most this many local steps.
 STEPS_OF_OUTER_OPTIMISERS = 4
 
@@ -49,7 +49,7 @@ class Efficiency(NamedTuple):
     Attributes:
         is_exact: the job computes the updates of one process, so `value` is 1.
         is_measured: the table covers the job. If not, `value` is only a guess from the nearest rows.
-        needed_gain: the factor in progress by which the job must beat an exact one.
+        needed_gain: the factor in progress by which the job must beat an exact job.
     """
 
     value: float
@@ -59,7 +59,7 @@ class Efficiency(NamedTuple):
 
     @property
     def worth(self) -> float:
-        """The factor by which a speed is multiplied to rank it."""
+        """The factor by which a job's speed is multiplied for ranking."""
         return self.value / self.needed_gain
 
 
@@ -67,7 +67,7 @@ EXACT = Efficiency(1.0, is_exact=True, needed_gain=1.0)
 
 
 class Spread(NamedTuple):
-    """How a job lies on its hosts, which decides what its codecs compress.
+    """How a job is spread over its hosts, which decides what its codecs compress.
 
     Attributes:
         replica_hosts: the most hosts that hold replicas of one section.
@@ -95,13 +95,13 @@ class Setting(NamedTuple):
 
     Attributes:
         delay: the updates between a batch's forward and its own update, on average over batches and stages.
-        stages: of the deepest pipeline, if their delays differ; else 1.
+        stages: the number of stages of the deepest pipeline, if the stages' delays differ; else 1.
         double_buffered: the schedule is 2BW.
-        synchroniser: its name, or that of all-reduce's codec.
-        replicas: under int8 the hosts, since the replicas of a host add exactly.
-        round_updates: the updates from one exchange to the next; 0 if a blocking one follows each update.
-        lag: the share of their speed by which the replicas are behind the fastest, on average.
-        slowdown: of the slowest replica, if the others do not wait for it.
+        synchroniser: the synchroniser's name, or the name of all-reduce's codec.
+        replicas: the number of replicas; under int8 the number of hosts, since the replicas of a host add exactly.
+        round_updates: the updates from one exchange to the next; 0 if a blocking exchange follows each update.
+        lag: how far the replicas' mean speed is below the fastest replica's, as a share of that fastest speed.
+        slowdown: the fastest replica's speed divided by the slowest's, if replicas do not wait for the slowest.
         zero_staleness, has_linear_updates: as in `Strategy`.
     """
 
@@ -134,7 +134,7 @@ class Setting(NamedTuple):
         )
 
 
-Measurements = Mapping[Setting, float]  # of one model
+Measurements = Mapping[Setting, float]  # one model's sample efficiency by setting
 
 
 def estimate_efficiency(
@@ -151,7 +151,7 @@ def estimate_efficiency(
     Args:
         depths: the workers of each pipeline.
         round_updates: the updates that a round spans, if rounds run in the background.
-        speeds: of the pipelines, if they are known.
+        speeds: the pipelines' speeds, if they are known.
     """
     setting = setting_of(
         strategy, depths, accumulate=accumulate, spread=spread, round_updates=round_updates, speeds=speeds
@@ -166,7 +166,8 @@ def estimate_efficiency(
     has_unknown_delay = setting.delay > 0 and strategy.schedule not in SCHEDULES
     if runs_variant or has_unknown_delay:
         return Efficiency(estimate.value, is_measured=False)
-    if strategy.compresses_activations and spread.splits_pipelines:  # only a user turns that on, so it needs no gain
+    # Only a user turns on activation compression, so it needs no gain.
+    if strategy.compresses_activations and spread.splits_pipelines:
         return estimate._replace(is_exact=False, is_measured=False)
     return estimate
 
@@ -252,7 +253,7 @@ def efficiency_from(by_model: Mapping[str, Measurements], setting: Setting) -> E
 
 
 def efficiency_of_milder(setting: Setting) -> float:
-    """Return the lowest figure of the setting's algorithm with no more delay, replicas or updates per round; else 1."""
+    """Return the lowest efficiency of this algorithm with no more delay, replicas or updates per round; else 1."""
     lowest = 1.0
     for rows in measurements().values():
         for row, efficiency in rows.items():
@@ -289,7 +290,7 @@ def _schedule_factor(rows: Measurements, setting: Setting) -> float:
 
 
 def _synchroniser_factor(rows: Measurements, setting: Setting) -> float:
-    """Return what the synchroniser leaves of the schedule's efficiency; 1 if it has no rows."""
+    """Return the share of the schedule's efficiency that the synchroniser keeps; 1 if the synchroniser has no rows."""
     if setting.synchroniser in EXACT_SYNCHRONISERS:
         return 1.0
     undelayed = {}
@@ -304,7 +305,7 @@ def _synchroniser_factor(rows: Measurements, setting: Setting) -> float:
     if not (setting.delay and delayed and undelayed):
         return _factor_among(undelayed or delayed, setting)
 
-    # Pipelines were measured with few replicas and lengths of rounds. Beyond those, single stages give the trend.
+    # Pipelines were measured with few replicas and round lengths. Beyond that range, single stages give the trend.
     rounds = [row.round_updates for row in delayed]
     nearest = setting._replace(
         replicas=min(setting.replicas, max(row.replicas for row in delayed)),
@@ -338,7 +339,7 @@ def _at_equal_speeds(factors: Measurements, setting: Setting) -> float:
 
 
 def _interpolated(points: Mapping[float, float], x: float) -> float:
-    """Interpolate the logarithm of the points' values. Beyond the last point, only a falling trend goes on.
+    """Interpolate the logarithm of the points' values. Beyond the last point, only a falling trend continues.
 
     >>> [round(_interpolated({1.0: 0.8, 2.0: 0.2}, x), 3) for x in (0, 1.5, 3)], _interpolated({0.0: 1.0, 1.0: 2.0}, 9)
     ([0.8, 0.4, 0.05], 2.0)

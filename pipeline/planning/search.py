@@ -28,14 +28,14 @@ from pipeline.planning.global_batch import can_divide, searched_problem, searche
 from pipeline.planning.layouts import groups_of, multisets, regular_layouts
 from pipeline.planning.problem import Assignment, Problem, Proposal, Strategy
 
-KEPT = 8  # proposals
+KEPT = 8  # number of proposals that the search returns
 FEW = 8  # up to this many devices, the search is exhaustive
-MAX_PAIRS = 1 << 12  # the beam width for more devices
-MAX_TASKS = 60  # layout sizes searched in step 2 for more devices
+MAX_PAIRS = 1 << 12  # beam width for more than FEW devices
+MAX_TASKS = 60  # layout sizes searched in step 2 for more than FEW devices
 
 
 MAX_CHOICES = 200  # choices of devices per stage
-Worth = Callable[[Strategy, int, int], float]  # (strategy, stages, pipelines) -> the factor on its speed in a ranking
+Worth = Callable[[Strategy, int, int], float]  # (strategy, stages, pipelines) -> factor on the speed in a ranking
 
 
 class _LayoutSize(NamedTuple):
@@ -58,7 +58,7 @@ class _Best:
         self._devices = devices
 
     def _group(self, strategy: Strategy, stages: int) -> Hashable:
-        """Return the key under which one proposal is kept. On many devices, similar ones would crowd out all others."""
+        """Return the key under which one proposal is kept. On many devices, similar proposals crowd out the rest."""
         if self._devices <= FEW or stages == 1:
             return strategy, stages
         most_pipelines = self._devices // stages
@@ -129,7 +129,7 @@ def _tasks(problem: Problem) -> list[_LayoutSize]:
     }.values()  # with one pipeline, synchronisers do not differ
     on_pipelines = cache(partial(searched_problem, problem))
     for strategy in problem.strategies:
-        known_tables: dict[tuple[float, int], CostTables] = {}  # by the size of a batch, and the accumulation
+        known_tables: dict[tuple[float, int], CostTables] = {}  # keyed by batch share and accumulation
         most = strategy.most_stages(min(number, problem.max_workers or problem.num_blocks))
         fewest = max(problem.min_pipelines, 1 if strategy in alone else 2)
         for pipelines in range(number // strategy.min_stages, fewest - 1, -1):
@@ -261,7 +261,7 @@ class FreeAssignment:
         return [Options(*(column[mine] for column in every)) for mine in fits]
 
     def assignment(self, chain: StageChain) -> Assignment:
-        """Pick the devices for a plan: each stage's fastest go to the same pipeline, on one host if possible."""
+        """Pick the devices for a plan: each stage's fastest device joins the same pipeline, on one host if possible."""
         pools = [
             [number for number, (_, kind) in enumerate(self._problem.devices) if kind in group]
             for group in self._groups
@@ -274,7 +274,7 @@ class FreeAssignment:
         return tuple(rows)
 
     def _row(self, groups: Sequence[int], pools: list[list[int]], before: Sequence[int] | None) -> tuple[int, ...]:
-        """Take one device per group from `pools`: on its pipeline's previous host, else on the host with most left."""
+        """Take one device per group from `pools`: on its pipeline's previous host, else on the host with most free."""
         row = []
         host_of = self._problem.host_of
         for pipeline, group in enumerate(groups):

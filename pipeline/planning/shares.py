@@ -6,12 +6,12 @@ import heapq
 from collections.abc import Sequence
 from typing import NamedTuple
 
-BATCH_NORM_SAMPLES = 16  # fewer in a pass make its statistics noisy enough to cost accuracy
+BATCH_NORM_SAMPLES = 16  # fewer samples in a pass make BatchNorm's statistics noisy enough to cost accuracy
 CLEARLY_SLOWER = 1.25
 
 
 class PipelineTime(NamedTuple):
-    """A pipeline's seconds for each micro-batch or sample, and those that every batch takes in addition."""
+    """A pipeline's seconds for each micro-batch or sample, and the fixed seconds that every batch adds."""
 
     period_s: float
     fixed_s: float
@@ -57,7 +57,7 @@ def batch_sizes_by_speed(
 ) -> list[int] | None:
     """Return `fastest_shares` of samples, but leave the time that rounding frees to the slow pipelines.
 
-    A small batch takes longer per sample than a linear model says, and all others would wait for it.
+    A small batch takes longer per sample than a linear model predicts, and all other pipelines would wait for it.
 
     >>> batch_sizes_by_speed(1024, [PipelineTime(3.0, 0.0)] + [PipelineTime(1.0, 0.0)] * 15)[:3]
     [19, 67, 67]

@@ -4,11 +4,11 @@
     stage t          ──► F B ──►
 
 Stage s starts a forward only when an earlier micro-batch has come back. So a round trip limits the pipeline, unless
-enough micro-batches share it: one more than stage s has in flight beyond those of stage t. Under PipeDream that is one
-per stage of the trip, which leaves no time for the transfers. The slowest round trip sets the pace.
+enough micro-batches share the trip: their number is those in flight at stage s, minus those at stage t, plus one. Under
+PipeDream that is one per stage of the trip, which leaves no time for the transfers. The slowest trip sets the speed.
 
 A wait for the replicas after every micro-batch is part of the round trips that start at its stage. A rarer and longer
-one outlasts the micro-batches in flight, and holds up every trip through its stage.
+wait outlasts the micro-batches in flight, and holds up every trip through its stage.
 
 Over NCCL, a transfer also waits for what both ends have launched before it (`paces_over_nccl`).
 """
@@ -41,11 +41,11 @@ def paces_over_nccl(
     """Yield lower bounds of the time per batch in the order of `schedules/launch_order.py`.
 
     Without an extra batch in flight across a boundary, both stages wait for every exchange, unless under --nccl-duplex.
-    With one, the gradient travels beside a forward, and then the activation beside a backward. More hide only the
-    activation for longer; under --nccl-duplex, both.
+    With one extra batch, the gradient's transfer overlaps a forward, and then the activation's overlaps a backward.
+    More batches hide only the activation for longer; under --nccl-duplex, they hide both transfers.
 
     Args:
-        messages_s: of the boundary behind each stage but the last.
+        messages_s: the message time at the boundary after each stage but the last.
 
     Yields:
         The stage whose updates add to the bound, if any, and the bound.
@@ -81,7 +81,7 @@ class SteadyTimes:
         self._updates, self._waits = tables.between_passes(assignment, replicas=replicas)
         batches_per_exchange = tables.strategy.updates_per_wave(stages, tables.problem.accumulate) / tables.exchanges
         self._waits_rarely = self._microbatches * batches_per_exchange > 1
-        self._messages = tables.message_times(tables.hosts_of(assignment)).max(1)  # (boundary, block behind it)
+        self._messages = tables.message_times(tables.hosts_of(assignment)).max(1)  # (boundary, block after it)
 
     def seconds(self, counts: Indices) -> Floats:
         """Return the (partition,) seconds per batch of (partition, stage) numbers of blocks."""
@@ -98,11 +98,11 @@ class SteadyTimes:
         if self._is_ordered:
             forwards_s = self._microbatches * self._forwards[stages, starts, ends]
             paces = paces_over_nccl(self._in_flight, [*passes_s], [*forwards_s], [*entering_s[1:]], self._strategy)
-            for stage, pace_s in paces:  # without the wait for the replicas, which overlaps that for the neighbours
+            for stage, pace_s in paces:  # without the wait for replicas, which overlaps the wait for neighbours
                 update_s = 0.0 if stage is None else updates_s[stage]
                 slowest_s = np.maximum(slowest_s, pace_s + update_s)
         for first in range(len(ends)):
-            trip_s = between_s[first]  # the later stages update while the gradient travels on
+            trip_s = between_s[first]  # the later stages update while the gradient travels to earlier stages
             for last in range(first, len(ends)):
                 trip_s = trip_s + passes_s[last]
                 if last > first:

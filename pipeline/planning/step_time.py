@@ -1,8 +1,8 @@
 """Predict the time of a flushed batch for many partitions at once, and improve a partition by that time.
 
-The slowest stage does not show the waits for transfers. Under a V schedule it says even less, since only the workers
-need equal work: worker 0 may hold a cheap embedding and an expensive head. So the workers' programs are run on the
-terms of `cost_tables.py`. That compares the partitions and schedules of one layout; it does not rank layouts.
+The slowest stage's time omits the waits for transfers. Under a V schedule it says even less, since only the workers
+need equal work: worker 0 may hold a cheap embedding and an expensive head. So the workers' programs are simulated with
+the terms of `cost_tables.py`. That compares the partitions and schedules of one layout; it does not rank layouts.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ from pipeline.planning.problem import Assignment, Problem, Strategy
 from pipeline.schedules.program import programs
 from pipeline.schedules.validator import MessageKey, message_key, simulate
 
-SPREAD_WEIGHT = 1e-3  # of the workers' unequal loads, which decide between partitions of the same time
-Message = tuple[MessageKey, int]  # with its micro-batch
+SPREAD_WEIGHT = 1e-3  # weight of the spread of the workers' loads, which breaks ties between partitions
+Message = tuple[MessageKey, int]  # (message key, micro-batch)
 
 
 class _Transfers:
     """The links between workers, whose (worker, partition) `clocks` a receive advances.
 
     Args:
-        is_ordered: whether messages wait for an exchange, which begins once both workers have reached it.
+        is_ordered: whether messages wait for an exchange, which begins once both workers have reached that point.
     """
 
     def __init__(self, clocks: Floats, *, is_ordered: bool) -> None:
@@ -50,7 +50,7 @@ class _Transfers:
         self._arrivals[message] = self._free_at[worker, to]
 
     def exchange(self, worker: int, peer: int) -> None:
-        """Carry the queued messages of both directions side by side; they all arrive with the last."""
+        """Transfer the queued messages of both directions at once; they all arrive when the last one does."""
         if (worker, peer) in self._half_done:
             self._half_done.remove((worker, peer))
             return
@@ -104,7 +104,7 @@ class StepTimes:
         )
 
     def scores(self, counts: Indices) -> Floats:
-        """Return the (partition,) times of (partition, stage) counts; of equal ones, even loads score lower."""
+        """Return the (partition,) times of (partition, stage) counts; among equal times, even loads score lower."""
         seconds, loads = self._run(counts)
         scores: Floats = seconds + SPREAD_WEIGHT * loads.std(0)
         return scores
@@ -119,7 +119,7 @@ class StepTimes:
         ends = counts.cumsum(1).T
         starts = ends - counts.T
         batches = self._tables.batches_per_flush
-        filling = ceil(spec.stages / spec.microbatches)  # batches
+        filling = ceil(spec.stages / spec.microbatches)  # batches that fill the pipeline
         if batches <= 3 * filling:
             clocks, loads = self._run_to_flush(batches, starts, ends)
             loads /= batches
@@ -142,7 +142,7 @@ class StepTimes:
         return simulate(by_place, blocking=spec if spec.ordered else None)
 
     def _run_to_flush(self, batches: int, starts: Indices, ends: Indices) -> tuple[Floats, Floats]:
-        """Return the (worker, partition) ends of the last backwards of so many batches, and the busy seconds."""
+        """Return the (worker, partition) end times of the last backwards of this many batches, and the busy seconds."""
         spec = self._spec
         clocks, loads = np.zeros((2, spec.workers, ends.shape[1]))
         durations = [self._durations(stage, starts[stage], ends[stage]) for stage in range(spec.stages)]
@@ -170,7 +170,7 @@ class StepTimes:
         backward = self._backwards[worker, starts, ends]
         again = self._problem.recompute * forward
         launch_s = self._tables.launches(stage, self._spec.stages)[self._kinds[worker], starts, ends]
-        waiting_s = np.maximum(0.0, launch_s - forward - backward - again)  # for the host
+        waiting_s = np.maximum(0.0, launch_s - forward - backward - again)  # the GPU's wait for its host to launch
         forward = forward + waiting_s / 2
         backward = backward + waiting_s / 2
         durations = {Op.FORWARD: forward, Op.BACKWARD: backward + again}

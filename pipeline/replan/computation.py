@@ -5,9 +5,9 @@
 
 The loss alone hardly depends on a model with random weights, so the modules' outputs are compared too. The forward runs
 a second time with its weights rounded as another device's arithmetic might round them, and the change in each value
-sets its tolerance. Stopped jobs store the result, so any change to it needs a new `FORMAT`.
+sets that value's tolerance. Stopped jobs store the fingerprint, so any change to this method needs a new `FORMAT`.
 
-The weights follow from their names. So none has to travel, and unseeded scripts and models on the meta device agree.
+The weights are derived from their names, so none is sent, and unseeded scripts and models on the meta device agree.
 """
 
 from __future__ import annotations
@@ -41,9 +41,9 @@ from pipeline.models.tensor_access import tensors_in
 FORMAT = 1
 ROUNDING = 2**-11  # the relative error of TF32
 MIN_TOLERANCE = 5e-3
-HALF_PRECISION_FACTOR = 8  # by which bfloat16 rounds more than TF32
+HALF_PRECISION_FACTOR = 8  # bfloat16's rounding error relative to TF32's
 PROJECTIONS = 8
-MAX_MODULES = 256  # of a larger model, the innermost modules are not recorded
+MAX_MODULES = 256  # in a model with more modules, the innermost modules are not recorded
 LOSS = "the loss"
 GRADIENT = "the gradient of the loss"
 _FOLDED_WIDTH = 1021
@@ -53,7 +53,7 @@ Computation = dict[str, Any]  # JSON values; see `describe_computation`
 
 
 class _Setup(NamedTuple):
-    """How a forward runs."""
+    """The settings of one recorded forward."""
 
     conditions: Conditions
     in_float32: bool
@@ -75,10 +75,10 @@ class _Recorder:
         self.is_half = False
 
     def watch(self, model: nn.Module, prefix: str) -> None:
-        """Record the first output of the model's modules; call it in a `Probe`, which removes the hooks."""
+        """Record the first output of the model's modules; call this method in a `Probe`, which removes the hooks."""
         modules = {}
         for path, module in model.named_modules():
-            is_expert = ".experts." in path  # which tokens it gets may depend on rounding
+            is_expert = ".experts." in path  # which tokens an expert gets may depend on rounding
             takes_hooks = not isinstance(module, torch.jit.ScriptModule)
             if path and takes_hooks and not is_expert and next(module.parameters(), None) is not None:
                 modules[path] = module
@@ -104,7 +104,7 @@ class _Recorder:
 
 
 def _project(tensor: Tensor) -> list[float]:
-    """Return a few numbers whose relative distance from another tensor's estimates that of the tensors."""
+    """Return a few random projections; the relative distance of two tensors' projections estimates the tensors' own."""
     flat = tensor.detach().reshape(-1).float().nan_to_num(0.0, 0.0, 0.0)
     if len(flat) <= PROJECTIONS:
         return [float(f"{value:.6g}") for value in flat.tolist()]
@@ -126,7 +126,7 @@ def _fixed_trial(model: nn.Module, loss: Any, setup: _Setup, recorder: _Recorder
     probe = Probe(model, device, {"loss": loss})
     probe.in_float32 = setup.in_float32
     probe.substitutes = fixed_weights(model, device, noise=setup.noise)
-    # Only one rank runs this, so a collective would wait for ever.
+    # Only one rank runs this forward, so a collective would hang.
     with probe.open(), seeded(0), without_collectives(True):
         trial = Trial(probe, setup.conditions)
         trial.reset(training=setup.training)
@@ -174,9 +174,9 @@ class ModuleForward:
             if head_outputs or not isinstance(output, Tensor) or not output.requires_grad:
                 return None
             head_outputs.append(output)
-            # A trial keeps no activations, but this gradient needs those between the head and the loss.
+            # A trial keeps no activations, but this gradient needs the activations between the head and the loss.
             keeping.enter_context(saved_tensors_hooks(Tensor.detach, lambda saved: saved))
-            return output.clone()  # the loss may change it in place
+            return output.clone()  # the loss may change the output in place
 
         with ExitStack() as keeping:
             for module in model.modules():
@@ -188,7 +188,8 @@ class ModuleForward:
             loss, _ = loss_and_metrics(self.loss(model, batch))
         recorder.record(LOSS, loss)
         if head_outputs:
-            with suppress(Exception):  # further layers follow, or the loss does not use it; the job says so
+            # This fails if further layers follow the head, or the loss does not use its output; the job reports that.
+            with suppress(Exception):
                 recorder.record(GRADIENT, torch.autograd.grad(loss, head_outputs))
 
 
@@ -225,11 +226,11 @@ Forward = ModuleForward | BlocksForward
 
 
 def describe_computation(forward_of: Callable[[], Forward], conditions: Conditions) -> Computation:
-    """Return the fingerprint of a forward, or under "failure" why there is none. It leaves no trace in the model.
+    """Return a forward's fingerprint, or under "failure" why there is none. The model is left unchanged.
 
     Args:
-        forward_of: reads the batch anew at each call, which shows whether that is repeatable.
-        conditions: those of training.
+        forward_of: reads the batch anew at each call, which shows whether reading the batch is repeatable.
+        conditions: the conditions under which training runs.
     """
     try:
         with explained("a trial forward with made-up weights fails", "check the script"):
@@ -250,7 +251,7 @@ def _measure_somehow(forward: Forward, conditions: Conditions) -> dict[str, Any]
     """Measure in the most exact way that works.
 
     A GPU may lack the memory for float32, or draw random numbers; some kernels exist only in 16 bits; and some losses
-    only in training mode.
+    work only in training mode.
     """
     setups = []
     for training in (False, True):
@@ -259,13 +260,13 @@ def _measure_somehow(forward: Forward, conditions: Conditions) -> dict[str, Any]
         setups.append(_Setup(conditions, in_float32=False, training=training))
     *preferred, last = dict.fromkeys(setups)
     for setup in preferred:
-        with suppress(Exception):  # the last one reports it
+        with suppress(Exception):  # the last setup reports the error
             return _measure(forward, setup)
     return _measure(forward, last)
 
 
 def _measure(forward: Forward, setup: _Setup) -> dict[str, Any]:
-    """Return what is computed -> [its projections, their relative tolerance]."""
+    """Return the name of each computed value -> [its projections, their relative tolerance]."""
 
     def run(noise: float, conditions: Conditions) -> _Recorder:
         recorder = _Recorder()
@@ -286,7 +287,7 @@ def _measure(forward: Forward, setup: _Setup) -> dict[str, Any]:
 
 
 def _distance(one: list[float], other: list[float]) -> float:
-    """Return the distance of two vectors, relative to the longer."""
+    """Return the distance of two vectors, relative to the larger of their L2 norms."""
     if len(one) != len(other):
         return 1.0
     return math.dist(one, other) / (max(math.hypot(*one), math.hypot(*other)) or 1.0)
@@ -299,7 +300,7 @@ def is_same_batch(job: Computation, own: Computation) -> bool:
 
 
 def computation_difference(job: Computation | None, own: Computation | None) -> str | None:
-    """Return where a newcomer first computes something else than the job; None if nowhere, or if it cannot be told."""
+    """Return where a newcomer's computation first differs from the job's; None if nowhere, or if that is unknown."""
     if job is None or own is None or job["format"] != own["format"] or "failure" in job:
         return None
     if "failure" in own:

@@ -1,6 +1,6 @@
 """A worker's part in `heturun join --export`: the main rank writes the final weights into its host's state directory.
 
-The hosts that want them fetch them from there; see `heturun/replan/host/exports.py`.
+The hosts that want the weights fetch them from that directory; see `heturun/replan/host/exports.py`.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ def export_for_hosts(directory: str | None, export: Callable[[str], object], *, 
     if directory is None:
         return
     if is_main:
-        with suppress(OSError):  # `export` reports it
+        with suppress(OSError):  # `export` reports the error
             Path(directory).mkdir(exist_ok=True)
     try:
         export(directory)
-    except PeerLost:  # its timeout is an OSError too
+    except PeerLost:  # a peer's timeout is also an OSError, which is caught below
         raise
     except (UserError, OSError) as error:
         logger.warning(f"warning: the hosts with heturun join --export get no weights: {error}")

@@ -1,4 +1,4 @@
-"""Under --replan, reuse what the trial forwards of an earlier attempt have found out.
+"""Under --replan, reuse the results of an earlier attempt's trial forwards.
 
     attempt 1    trial ──► finding, as JSON, under the digest of the program and the question ──► launcher
     attempt 2    launcher ──► any worker, on any host, that arrives at the same digest
@@ -6,7 +6,7 @@
 A trial that raises leaves no finding, so it is tried again. The comparison of hosts never uses a finding.
 What an installed library reads during a forward is not part of the digest.
 
-Nothing has to be invalidated, since another program has another digest.
+Nothing has to be invalidated, since a different program has a different digest.
 """
 
 from __future__ import annotations
@@ -37,16 +37,16 @@ T = TypeVar("T")
 
 @runtime_checkable
 class StatefulLoss(Protocol):
-    """A loss that belongs to a larger object, and that learns something itself when a trial calls it."""
+    """A loss that belongs to a larger object, and that records state of its own when a trial calls it."""
 
     def determinants(self) -> Any:
-        """Return all that its computation depends on, beside the model."""
+        """Return all that the loss's computation depends on, apart from the model."""
 
     def learned(self) -> Any:
-        """Return what it has learned, as JSON values."""
+        """Return the state that the loss has recorded, as JSON values."""
 
     def learn(self, learned: Any) -> None:
-        """Take over what it has `learned` in another process."""
+        """Restore the state that `learned` has returned in another process."""
 
 
 def reuse(
@@ -60,12 +60,12 @@ def reuse(
     to_values: Callable[[T], Any],
     from_values: Callable[[Any], T],
 ) -> T:
-    """Return the result of `find`, from an earlier attempt if that has run the same trial; needs no other rank.
+    """Return the result of `find`, reused if an earlier attempt has run the same trial; needs no other rank.
 
     Args:
         what: names the trial in the log.
-        question: all that the result depends on, beside the model, the loss and the conditions.
-        to_values, from_values: convert it to JSON values and back. They raise `ValueError` if it is not to be reused.
+        question: all that the result depends on, apart from the model, the loss and the conditions.
+        to_values, from_values: convert the result to JSON values and back, or raise `ValueError` to prevent reuse.
     """
     launcher = _launcher()
     if launcher is None:
@@ -103,7 +103,7 @@ def reuse(
 
 
 def reuse_plan(trace: Callable[[], Plan], model: nn.Module, loss: Any, conditions: Conditions, question: Any) -> Plan:
-    """The `CutOptions.find_plan` of a run."""
+    """Return the plan from `trace`, or from an earlier attempt; this is the `CutOptions.find_plan` of a run."""
     return reuse(
         "the trace of the model",
         trace,

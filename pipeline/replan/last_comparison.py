@@ -1,4 +1,4 @@
-"""What a host's program was when it last agreed with its job. It lies in the host's state directory."""
+"""A record of a host's program when it last agreed with its job, stored in the host's state directory."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Program(NamedTuple):
     """A process's code.
 
     Attributes:
-        digest: of all that decides what its model and loss compute; None if that cannot be told.
+        digest: the digest of all that decides what the model and loss compute; None if there is no such digest.
         sources: the hash of each of the user's modules and plug-ins, by its path.
     """
 
@@ -31,7 +31,7 @@ class Program(NamedTuple):
         """Describe this process, whose computation depends on these objects."""
         sources = {}
         for file in (*users_files(), *plugin_files()):
-            with suppress(OSError):  # such as "<string>"
+            with suppress(OSError):  # a file name such as "<string>"
                 sources[os.path.abspath(file)] = hashlib.sha256(Path(file).read_bytes()).hexdigest()
         try:
             return Program(program_digest(objects), sources)
@@ -39,7 +39,7 @@ class Program(NamedTuple):
             return Program(None, sources)
 
     def computes_as(self, earlier: Program) -> bool:
-        """Return whether it is certain to compute the same."""
+        """Return whether this program is certain to compute the same as `earlier`."""
         return self.digest is not None and self.digest == earlier.digest and not self.edited_since(earlier)
 
     def edited_since(self, earlier: Program) -> list[str]:
@@ -49,7 +49,7 @@ class Program(NamedTuple):
 
 
 def read_program(directory: Path, job_identity: str) -> Program:
-    """Return the program that last agreed with this identity; one that equals no other if there is none."""
+    """Return the program that last agreed with this identity; if there is none, a program that matches no other."""
     with suppress(OSError, KeyError, TypeError, ValueError):
         values = json.loads((directory / FILE).read_text())
         if values["job"] == _hash(job_identity):

@@ -2,13 +2,13 @@
 
 Layouts are ranked by progress: speed times sample efficiency. The synchroniser and the global batch stay.
 The search divides the batch into micro-batches, which keep their size unless there are too few for the devices or they
-do not fit. They are never halved under BatchNorm, or under a loss that may compare samples. The shares of the layouts
-that it finds are then counted again in samples; see `Workload.least_samples` and `Workload.least_share`.
+do not fit. They are never halved under BatchNorm, or under a loss that may compare samples. The shares of the resulting
+layouts are then counted again in samples; see `Workload.least_samples` and `Workload.least_share`.
 
 Devices and cuts are chosen by compute times alone. Slow loading changes only the shares; see `divide_in_place`.
 
 Memory is judged by a bound per block, which is looser than the estimate that start-up checks. So a layout is also
-accepted if its bound is no higher than that of the job's first layout, which has run.
+accepted if its bound is no higher than the bound of the job's first layout, which has already run.
 """
 
 from __future__ import annotations
@@ -33,18 +33,18 @@ from pipeline.replan.workload import Layout, Workload
 from pipeline.schedules.orders import SCHEDULES
 
 SAME_SPEED = 1.03  # the ratio within which observed speeds count as equal
-SAME_CPU = 2.0  # the same for the benchmarks of CPUs, which a neighbour on the core can nearly halve
-CHANGE_GAIN = 1.1  # that another schedule or size of micro-batches must bring
-RESIZE_GAIN = 1.03  # that shares in samples must bring, where they change the size of micro-batches
+SAME_CPU = 2.0  # the same ratio for CPUs' benchmarks, which another process on the core can nearly halve
+CHANGE_GAIN = 1.1  # gain required to change the schedule or the size of micro-batches
+RESIZE_GAIN = 1.03  # gain required of shares in samples, where they change the size of micro-batches
 MUCH_BETTER = 1.3  # the gain for which workers leave their places in any case
 IN_PLACE = 0.8  # workers keep their places while that keeps this share of the layout's utilisation without slowdowns
-LEAST_BUSY = 0.25  # of the busiest worker's time; one that computes for less tells nothing of its device's speed
+LEAST_BUSY = 0.25  # a worker below this share of the busiest worker's time tells nothing about its device's speed
 UNITS = 64  # the parts into which the search divides the global batch, under a schedule that does not split batches
-MAX_HALVINGS = 2  # of the size of micro-batches, for speed alone
-PER_PIPELINE = 4  # micro-batches to start from, if the job's first schedule did not split batches
-LOAD_MARGIN = 1.001  # so that rounding does not refuse the layout that is known to fit
+MAX_HALVINGS = 2  # most halvings of the micro-batch size that are tried for speed alone
+PER_PIPELINE = 4  # micro-batches per pipeline to start from, if the job's first schedule did not split batches
+LOAD_MARGIN = 1.001  # margin so that rounding does not refuse the layout that is known to fit
 ROUNDING = 1.001  # a smaller gain counts as none
-DIVISIONS = 3  # of the batch in a row, since loading takes another part of a pipeline's time under each new share
+DIVISIONS = 3  # most redivisions of the batch in a row; each new share changes the part of the time that loading takes
 PER_DEVICE = 4  # smaller micro-batches are tried for speed only up to this many per device
 
 
@@ -52,10 +52,11 @@ class Offer(NamedTuple):
     """A device that the job may use.
 
     Attributes:
-        memory_bytes, speed: as in its `DeviceReport`; None: like the device on which the workload was measured.
+        memory_bytes, speed: as in its `DeviceReport`; None means the same as the device that measured the workload.
         slowdown: the last result of `Forecast.slowdown`; None if it has not been observed.
-        rank: its rank in the running or last attempt, if it has one.
-        loading: that of the last pipeline that began on it; None: like its host's other devices, or else like most.
+        rank: the device's rank in the running or last attempt, if it has a rank.
+        loading: the loading time of the last pipeline whose first stage ran here; if None, the median of the host's
+            other devices, or else of all devices.
     """
 
     device: Device
@@ -73,13 +74,13 @@ class Forecast:
     Attributes:
         offers: the index of each worker's offer.
         busy_s: the seconds for which each worker computes in an update.
-        slowdowns: those that `busy_s` includes.
-        samples: those of each worker's pipeline in an update.
-        loading: each pipeline's, at its first stage; only `predict` and `replan` count it.
-        schedule: what replaces --pipeline; None if the user has chosen that.
-        efficiency: the estimate of its sample efficiency; only a guess, unless it `is_measured`.
-        merit: what ranks it among other layouts; see `packing.merit`.
-        speed_range: the speed of its fastest device over that of its slowest.
+        slowdowns: the slowdowns that `busy_s` includes.
+        samples: the samples that each worker's pipeline trains in an update.
+        loading: each pipeline's loading time, by the rank of its first stage; only `predict` and `replan` count it.
+        schedule: the schedule that replaces --pipeline; None if the user has chosen the schedule.
+        efficiency: the estimate of the layout's sample efficiency; only a guess, unless `is_measured`.
+        merit: the score that ranks the layout among others; see `packing.merit`.
+        speed_range: the speed of the layout's fastest device divided by the speed of its slowest.
     """
 
     layout: Layout
@@ -136,12 +137,12 @@ def predict(workload: Workload, offers: Sequence[Offer], layout: Layout) -> Fore
 
 
 def _with_loading(forecast: Forecast, offers: Sequence[Offer], *, shares_batch: bool) -> Forecast:
-    """Return a forecast that is of computation alone, slowed down by the loading times of these offers."""
+    """Return a compute-only forecast, slowed down by the loading times of these offers."""
     measured = [offer.loading for offer in offers if offer.loading is not None]
     if not measured:
         return forecast
     loading = {}
-    compute_s = {}  # of each pipeline's busiest worker, by the rank of its first
+    compute_s = {}  # time of each pipeline's busiest worker, keyed by the pipeline's first rank
     for pipeline in range(forecast.placement.num_pipelines):
         ranks = forecast.placement.ranks_of(pipeline)
         reader = offers[forecast.offers[ranks[0]]]
@@ -152,7 +153,7 @@ def _with_loading(forecast: Forecast, offers: Sequence[Offer], *, shares_batch: 
     samples = forecast.samples
     if shares_batch:
         update_s = sum(samples[rank] for rank in loading) / forecast.samples_per_s
-        waits_s = max(0.0, update_s - max(compute_s.values()))  # loader processes go on reading meanwhile
+        waits_s = max(0.0, update_s - max(compute_s.values()))  # loader processes continue reading meanwhile
         slowest_s = max(loading[rank].with_compute(compute_s[rank] + waits_s, samples[rank]) for rank in loading)
         share_of_speed = update_s / max(update_s, slowest_s)
     else:
@@ -183,7 +184,7 @@ def replan(workload: Workload, offers: Sequence[Offer], current: Layout | None =
     ordered = _without_loading([offers[index] for index in order])
     most_room = _most_room(workload)
 
-    # The reserve of memory is given up first, and only then a replica.
+    # If nothing fits, the memory reserve is dropped first, and only then a replica.
     wanted_pipelines = min(workload.min_replicas, len(offers))
     for min_pipelines in range(wanted_pipelines, 0, -1):
         for room in (MAX_LOAD, most_room):
@@ -198,7 +199,7 @@ def replan(workload: Workload, offers: Sequence[Offer], current: Layout | None =
 
 
 def divided_for_loading(workload: Workload, offers: Sequence[Offer], best: Forecast) -> Forecast:
-    """Return a layout that was chosen for its compute times with its loading, and with other shares if those pay."""
+    """Add loading times to a layout that was chosen by compute times, and change its shares if that gains enough."""
     best = _with_loading(best, offers, shares_batch=workload.strategy.shared)
     if not best.loading:
         return best
@@ -207,7 +208,7 @@ def divided_for_loading(workload: Workload, offers: Sequence[Offer], best: Forec
 
 
 def _most_room(workload: Workload) -> float:
-    """Return the highest load of memory. Its estimate is not tight, so a layout that has run may have one above 1."""
+    """Return the highest memory load allowed. The estimate is loose, so a layout that has run may exceed 1."""
     return max(1.0, _load_known_to_fit(workload) * LOAD_MARGIN)
 
 
@@ -216,14 +217,14 @@ def _rank_or_last(offer: Offer) -> float:
 
 
 def _load_known_to_fit(workload: Workload) -> float:
-    """Return the estimated share of memory that the job's first layout takes; 0 if that has not fitted."""
+    """Return the estimated share of memory that the job's first layout takes; 0 if that layout did not fit."""
     if not workload.fits:
         return 0.0
     return _load(workload, workload.layout, workload.memory_bytes)
 
 
 def _load(workload: Workload, layout: Layout, memory_bytes: Sequence[float]) -> float:
-    """Return the share of its memory that the fullest rank needs, given the memory of each."""
+    """Return the share of its memory that the fullest rank needs, given each rank's memory."""
     offers = [Offer(cpu(rank), memory, rank=rank) for rank, memory in enumerate(memory_bytes)]
     model = _CostModel(workload, offers, layout)
     pipelines = _on_offers(offers, layout)
@@ -293,7 +294,7 @@ def _microbatch_counts(workload: Workload, template: Layout) -> list[int]:
     if not SCHEDULES[template.schedule].splits_batches:
         if not shares_batch:
             return [1]
-        # The parts are only the units of the pipelines' shares, so small ones cost nothing.
+        # The parts are only the units of the pipelines' shares, so small parts cost nothing.
         return [min(max_count, max(count, UNITS))]
 
     if not SCHEDULES[workload.layout.schedule].splits_batches:
@@ -310,7 +311,7 @@ def _prefer_in_place(
 ) -> Forecast:
     """Return the running devices in their places, with new cuts and shares; `best` if that is not enough."""
     running_devices = _devices_of(_on_offers(offers, current))
-    if not set(best.offers) <= set(running_devices):  # a device is lost, or a new one is worth using
+    if not set(best.offers) <= set(running_devices):  # a device is lost, or a new device is worth using
         return best
 
     def utilisation(forecast: Forecast, devices: Sequence[Offer]) -> float:
@@ -378,11 +379,11 @@ def _with_loading_as_slowdowns(offers: Sequence[Offer], forecast: Forecast) -> l
 
 
 def _model_in_place(workload: Workload, offers: Sequence[Offer], current: Layout, *, room: float) -> _CostModel:
-    """Return the cost model with which to cut and divide a running layout again."""
+    """Return the cost model with which to repartition a running layout and redivide its batch."""
     count = _microbatch_count(workload, current)
     if not SCHEDULES[current.schedule].splits_batches:
         (count,) = _microbatch_counts(workload, current)
-    elif current.batch_sizes:  # from one of the job's usual sizes, so that relaunches do not let the size drift
+    elif current.batch_sizes:  # start from one of the job's usual sizes, so that the size does not drift
         usual_counts = _microbatch_counts(workload, workload.layout._replace(schedule=current.schedule))
         count = min(usual_counts, key=lambda usual: abs(usual - sum(current.microbatches)))
     template = current._replace(microbatches=(count,), batch_sizes=())
@@ -410,8 +411,8 @@ def _devices_of(pipelines: Pipelines) -> tuple[int, ...]:
 
 
 class _Capacity(NamedTuple):
-    """What makes devices one kind: their speed relative to the profile's device, the memory that they may use, and the
-    samples of their micro-batches.
+    """The properties that define a kind of device: its speed relative to the profile's device, the memory that it may
+    use, and the samples of its micro-batches.
     """
 
     speed: float
@@ -420,7 +421,7 @@ class _Capacity(NamedTuple):
 
 
 class _Levels:
-    """Rounds a value to the first earlier one within a ratio of it, so that noise makes no new kind of device."""
+    """Rounds a value to the first earlier value within a ratio of it, so that noise makes no new kind of device."""
 
     def __init__(self, ratio: float, levels: Sequence[float] = ()) -> None:
         self._ratio = ratio
@@ -520,7 +521,7 @@ class _CostModel:
             benchmark = 1.0
             if offer.speed and workload.speed:
                 benchmark = offer.speed / workload.speed
-            # Offers are first compared with each other: two equal ones may lie on both sides of the limit from 1.
+            # Offers are compared with each other first: of two equal offers, only one may be close enough to 1.
             benchmark = among_offers.round(benchmark)
             benchmark = with_profiled.round(benchmark)
             memory_bytes = offer.memory_bytes or workload.memory_bytes[0]
@@ -530,7 +531,7 @@ class _CostModel:
         workload = self._workload
         share = self.microbatch_size / workload.profile.conditions.batch
         costs = resized(workload.profile.costs, share, speed=capacity.speed, overhead=self._overhead)
-        if capacity.samples != self.microbatch_size:  # only the times, since all kinds must agree on the messages
+        if capacity.samples != self.microbatch_size:  # scale only times; all kinds must agree on messages
             factor = self._pass_time(capacity.samples) / self._pass_time(self.microbatch_size)
             costs = tuple(
                 replace(cost, forward_s=factor * cost.forward_s, backward_s=factor * cost.backward_s) for cost in costs
@@ -543,11 +544,11 @@ class _CostModel:
         )
 
     def _pass_time(self, samples: float) -> float:
-        """Return the time of a micro-batch of this size, relative to the measured one."""
+        """Return the time of a micro-batch of this size, relative to the measured micro-batch."""
         return self._overhead + (1 - self._overhead) * samples / self._workload.profile.conditions.batch
 
     def best_of(self, layouts: Iterable[Pipelines], *, to_resize: Sequence[Pipelines]) -> Forecast | None:
-        """Return the best of `layouts`. That one and those `to_resize` are also tried with shares in samples."""
+        """Return the best of `layouts`. The winner and the layouts in `to_resize` are also tried with sample shares."""
         best = None
         merit_to_beat = 0.0
         found = best_layout(self.times, layouts)
@@ -579,7 +580,7 @@ class _CostModel:
         return self._workload.least_share if self._splits_batches else self._workload.least_samples
 
     def _by_samples(self, pipelines: Pipelines) -> Iterator[Forecast]:
-        """Yield the pipelines with shares in samples; then without the slowest, for as long as those get the least."""
+        """Yield the pipelines with shares in samples, then drop the slowest while they get only the minimum share."""
         least = self._least_share
         if not least:
             return
@@ -605,7 +606,7 @@ class _CostModel:
                 yield self.forecast(alone)
 
     def _time_by_sample(self, pipeline: PipelinePlan, replicas: int) -> PipelineTime:
-        """Return a pipeline's time by its samples. However few they are, it pays the overhead of one micro-batch."""
+        """Return a pipeline's time as a function of its samples; any batch pays the overhead of one micro-batch."""
         period_s, fixed_s = self.times.time_of(pipeline, replicas)
         count = self.times.typical_share(replicas)
         overhead_s = period_s * self._overhead / self._pass_time(self.microbatch_size)
@@ -629,7 +630,7 @@ class _CostModel:
     def _holding(self, pipeline: PipelinePlan, size: int) -> PipelinePlan | None:
         """Return a pipeline with the micro-batches for a share of `size` samples; None if they do not fit."""
         counts = [1]
-        if self._splits_batches:  # of about the usual size, or else of no more than that
+        if self._splits_batches:  # micro-batches of about the usual size, or else of at most that size
             usual = size / self.microbatch_size
             counts = [min(count, size // self._least_share) for count in (max(1, round(usual)), ceil(usual))]
             first_layout = self._workload.layout
@@ -673,7 +674,7 @@ class _CostModel:
             yield in_samples.layout
 
     def recuts(self, running: Pipelines) -> Iterator[Pipelines]:
-        """Yield the running devices with their partitions, with the best common one, and with the best of each."""
+        """Yield the running pipelines as they are, with the best common partition, and each with its own best one."""
         yield running
 
         by_pipeline = [pipeline.devices for pipeline in running]

@@ -3,7 +3,7 @@
     the process    heturun, Python, the installed packages, and the source of every module of the user's
     the objects    all that the model and the loss refer to: attributes, hooks, closures, globals, classes and code
 
-It errs on one side only: equal programs may get different digests, and what cannot be described gets none.
+Errors are one-sided: equal programs may get different digests, and a program that cannot be described gets no digest.
 """
 
 from __future__ import annotations
@@ -33,13 +33,13 @@ from pipeline.core.program_code import is_loose_file, is_users_file
 from pipeline.models.checksums import checksum
 from pipeline.models.python_state import is_ours, is_users_class, names_in
 
-MAX_OBJECTS = 1_000_000  # more than this is a data set, which would take longer to describe than a trial
+MAX_OBJECTS = 1_000_000  # more objects mean a data set, which would take longer to describe than to run a trial
 MAX_COMPARED_ELEMENTS = 1 << 16  # a larger tensor counts as a weight
 _PLAIN = frozenset({bool, int, float, complex, str, bytes, type(None), torch.dtype, torch.device})
 _TABLES = frozenset({dict, OrderedDict, set, frozenset, list, tuple})
 _STATELESS = (logging.Logger, type(threading.Lock()), type(threading.RLock()), GetSetDescriptorType, RemovableHandle)
 _HOOK_TABLES = [name for name in vars(nn.Module()) if "_hooks" in name]
-_SALTED_HASH = "_original_object_hash"  # of transformers' GenerationConfig; it differs in every process
+_SALTED_HASH = "_original_object_hash"  # attribute of transformers' GenerationConfig; differs in every process
 # Code that uses one of these names may depend on more than the objects that it refers to.
 _READS_OUTSIDE = frozenset(
     {
@@ -51,7 +51,7 @@ _READS_OUTSIDE = frozenset(
 
 
 class NoDigest(Exception):
-    """It cannot be told whether another process runs the same program."""
+    """The program has no digest, so it is unknown whether another process runs the same program."""
 
 
 def program_digest(objects: Any) -> str:
@@ -80,7 +80,7 @@ def users_files() -> list[str]:
         namespace = object.__getattribute__(module, "__dict__")  # `vars` would load a lazy module
         name = str(namespace.get("__name__"))
         file = namespace.get("__file__")
-        is_generated = name.startswith("_remote_module")  # by torch, in every process
+        is_generated = name.startswith("_remote_module")  # torch generates these in every process
         if isinstance(file, str) and is_loose_file(file) and not is_ours(name) and not is_generated:
             files.add(file)
     return sorted(files)
@@ -93,7 +93,8 @@ def _installation() -> list[str]:
         for package in Path(directory).glob("*.dist-info"):
             _check_is_older(package)
             packages.add(package.name)
-            if (package / "direct_url.json").exists():  # from a repository, where code changes under one version
+            # installed from a repository, so the version does not fix the code
+            if (package / "direct_url.json").exists():
                 packages.add(_file_hash(str(package / "RECORD")))
     return [version_string(), sys.version, *sorted(packages)]
 
@@ -120,7 +121,7 @@ def _check_is_older(path: Path) -> None:
 @cache
 def _process_start() -> float:
     after_boot_s = psutil.Process().create_time() - psutil.boot_time()
-    boot_time = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)  # psutil's is rounded to seconds
+    boot_time = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)  # psutil's boot time is in whole seconds
     return float(boot_time + after_boot_s)
 
 
@@ -129,7 +130,8 @@ class _Description:
 
     def __init__(self) -> None:
         self.lines: list[str] = []
-        self._seen: dict[int, tuple[int, Any]] = {}  # id -> its number, and the object, so that the id stays taken
+        # id -> (the object's number, the object); holding the object keeps its id from being reused
+        self._seen: dict[int, tuple[int, Any]] = {}
 
     def add(self, value: Any) -> None:
         kind = type(value)
@@ -140,7 +142,7 @@ class _Description:
             number, _ = self._seen[id(value)]
             self.lines.append(f"object {number}")
             return
-        if kind not in (tuple, frozenset):  # whether equal ones are one object depends on the compiler's cache
+        if kind not in (tuple, frozenset):  # whether equal ones are the same object depends on the compiler's cache
             self._seen[id(value)] = len(self._seen), value
         parts = _parts_of(value)
         if len(self.lines) + len(parts) > MAX_OBJECTS:
@@ -215,7 +217,7 @@ def _parts_of_object(value: Any) -> list[Any]:
 def _parts_of_tensor(tensor: Tensor) -> list[Any]:
     parts = [type(tensor), f"{tensor.shape} {tensor.dtype} {tensor.requires_grad} {tensor.is_meta}"]
     is_weight = isinstance(tensor, nn.Parameter) or tensor.numel() > MAX_COMPARED_ELEMENTS
-    if not is_weight and not tensor.is_meta:  # such as a switch in a buffer, or the weights of classes
+    if not is_weight and not tensor.is_meta:  # such as a switch in a buffer, or a loss's class weights
         parts.append(str(checksum({"": tensor})))
     return parts
 
@@ -225,7 +227,7 @@ def _parts_of_class(kind: type) -> list[Any]:
     members = {}
     if is_users_class(kind):
         members = {name: member for name, member in vars(kind).items() if _may_run_in_a_forward(name, member)}
-    elif "forward" in vars(kind):  # libraries of fused kernels replace it
+    elif "forward" in vars(kind):  # libraries of fused kernels replace `forward`
         members = {"forward": vars(kind)["forward"]}
     source = _file_hash(file) if file and file.endswith(".py") else None
     return [kind.__module__, kind.__qualname__, source, kind.__bases__, members]
@@ -249,7 +251,7 @@ def _parts_of_function(function: FunctionType) -> list[Any]:
         raise NoDigest(f"{function.__qualname__} uses {min(outside)}")
     used_globals = {name: function.__globals__[name] for name in names if name in function.__globals__}
     imported = [sys.modules[name] for name in names if name in sys.modules]
-    of_modules = []  # such as absl's `flags.FLAGS`
+    of_modules = []  # data read from modules, such as absl's `flags.FLAGS`
     for value in (*used_globals.values(), *imported):
         if isinstance(value, ModuleType):
             of_modules.append({name: vars(value)[name] for name in names if _is_data(vars(value).get(name))})

@@ -1,8 +1,8 @@
 """Convert the snapshots that release 0.2.0 has left on this host's disk, whose files hold pickles.
 
-The host's service has no torch, so it runs this module as a program before it tells the launcher what it holds. Each
-part is converted by itself, since the others may be on other hosts, and to the same bytes on every host that has it.
-Its old files stay until the new record has replaced the old one, so an interrupted conversion loses nothing.
+The host's service has no torch, so it runs this module as a program before it tells the launcher what it holds. Other
+parts may be on other hosts, so each part is converted separately, and to the same bytes on every host that has it.
+A part's old files stay until its new record has replaced the old record, so an interrupted conversion loses nothing.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from pipeline.replan.snapshot_parts import convert_part
 from pipeline.stage import json_state
 
 _VALUES = "part-0.values"
-_TRAINER_FILES = {"trainer_state.json", "scheduler.pt", "rng_state.pth"}  # in base64, among the values
+_TRAINER_FILES = {"trainer_state.json", "scheduler.pt", "rng_state.pth"}  # stored in base64 among the values
 
 
 def migrate(store: SnapshotStore) -> None:
@@ -41,7 +41,7 @@ def migrate(store: SnapshotStore) -> None:
 def _migrate_part(store: SnapshotStore, snapshot: SnapshotId, part: int) -> None:
     folder = store.folder(snapshot)
     old_files = store.record(snapshot, part, version=PICKLED_FORMAT)
-    if not old_files:  # another process has converted it meanwhile
+    if not old_files:  # another process has converted the part meanwhile
         return
     for name, checksum in old_files.items():
         if file_checksum(folder / name) != checksum:
@@ -80,7 +80,7 @@ def _trainer_values(files: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _numpy_globals() -> list[Any]:
-    """Return what unpickles NumPy's random state, whether the host that wrote it had NumPy 1 or 2."""
+    """Return the globals that unpickle NumPy's random state, whether the host that wrote it had NumPy 1 or 2."""
     state = np.empty(0, np.uint32)
     reconstruct = state.__reduce__()[0]
     aliases = [(reconstruct, f"numpy.{core}.multiarray._reconstruct") for core in ("core", "_core")]
@@ -88,14 +88,14 @@ def _numpy_globals() -> list[Any]:
 
 
 class _StandIn:
-    """Takes the attributes of an object of the script, or the value by which an enum's member was pickled."""
+    """Stands in for a class of the script; holds an object's attributes, or a pickled enum member's value."""
 
     def __init__(self, value: Any) -> None:
         self._value_ = value
 
 
 def _as_json(saved: bytes) -> Any:
-    """Encode what `torch.save` has written. The script does not run here, so empty classes stand in for its own."""
+    """Encode what `torch.save` has written. The script does not run here, so empty classes replace its classes."""
     stand_ins: list[Any] = []
     for path in torch.serialization.get_unsafe_globals_in_checkpoint(BytesIO(saved)):
         module, _, name = path.rpartition(".")

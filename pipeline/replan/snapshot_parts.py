@@ -1,9 +1,9 @@
 """Convert between a checkpoint and the parts of a snapshot (`pipeline.cluster.snapshots`).
 
-Each stage writes its part to its own host, and nothing joins them then. A host that resumes fetches the parts' small
+Each stage writes its part to its own host, and the parts are not merged then. A host that resumes fetches their small
 files and writes a manifest, after which the folder reads as a checkpoint; `dcp` fetches a file of tensors only when it
 is needed. A checkpoint's files hold pickles and a snapshot's must not, so both directions rewrite every tensor, with
-one in memory at a time.
+one tensor in memory at a time.
 """
 
 from __future__ import annotations
@@ -119,11 +119,11 @@ def from_checkpoint(store: SnapshotStore, snapshot: SnapshotId, checkpoint: Path
 
 
 def assemble(store: SnapshotStore, snapshot: SnapshotId, peers: Peers, *, tensors: bool = False) -> Path:
-    """Return a snapshot's folder on this host, which now reads as a checkpoint; with `tensors`, all of it is here.
+    """Return a snapshot's local folder, which now reads as a checkpoint; with `tensors`, fetch its tensor files too.
 
     Raises:
-        PeerLost: no host has one of its files.
-        UserError: this host cannot store it.
+        PeerLost: one of the snapshot's files is on no host.
+        UserError: this host cannot store the snapshot.
     """
     directory = store.folder(snapshot)
     try:
@@ -157,7 +157,7 @@ def _merge(store: SnapshotStore, snapshot: SnapshotId) -> None:
 
 
 def to_checkpoint(folder: Path, directory: Path, *, keep: int) -> Path:
-    """Publish a snapshot that is all on this host as a checkpoint in `directory`; raises `UserError`."""
+    """Publish a snapshot that is entirely on this host as a checkpoint in `directory`; raises `UserError`."""
     try:
         manifest = replace(from_text((folder / VALUES_FILE).read_bytes()), number=next_number(directory))
         writer = Writer(manifest.job, manifest.run)
@@ -171,12 +171,12 @@ def to_checkpoint(folder: Path, directory: Path, *, keep: int) -> Path:
             return directory / publish(unfinished, directory, manifest.step, writer, keep=keep)
         finally:
             shutil.rmtree(unfinished, ignore_errors=True)
-    except (OSError, RuntimeError, ValueError) as error:  # torch.save raises the second on a full disk
+    except (OSError, RuntimeError, ValueError) as error:  # torch.save raises RuntimeError on a full disk
         raise UserError(f"checkpoint {directory}: {describe_write_error(error, directory)}") from None
 
 
 def _write_checkpoint_files(folder: Path, checkpoint: Path) -> dict[str, FileChecksum]:
-    """Write a snapshot's tensors as torch.distributed.checkpoint does, whose own writer needs them all in memory."""
+    """Write a snapshot's tensors in torch.distributed.checkpoint's format; torch's writer needs them all in memory."""
     source = _index_of(folder)
     target = _with_suffix(source, ".distcp")
     files = tensor_files.by_file(target)

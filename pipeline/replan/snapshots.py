@@ -1,11 +1,11 @@
-"""A worker's use of snapshots under --replan: it resumes from one, takes them, and collects checkpoints through them.
+"""A worker's snapshots under --replan: resume from a snapshot, take new ones, and collect checkpoints through them.
 
-    start       the hosts share --checkpoint?  yes: it works as without --replan     no: it gets the final checkpoint
+    start       the hosts share --checkpoint?  yes: saves as without --replan     no: saves only the final checkpoint
                 resume from the launcher's snapshot, or from a newer checkpoint that all hosts see
     training    the writer pipeline's stages each write a part to their own host; the launcher has them copied
     end         the main rank fetches all parts of the final state, and publishes them as a checkpoint
 
-The modules that need torch.distributed.checkpoint are imported in the methods, because it is slow to import.
+The modules that need torch.distributed.checkpoint are imported in the methods, because that package is slow to import.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ class _SeenOnDisk(NamedTuple):
 
 
 class _SentParts(NamedTuple):
-    """What `send` has written: each part as its snapshot's name and its stage, or why that failed."""
+    """What `send` has written: each part as (snapshot name, stage), or why the write failed."""
 
     parts: Annotated[frozenset[tuple[str, int]], Fold.UNION] = frozenset()
     failure: Annotated[str | None, Fold.MIN] = None
@@ -123,8 +123,8 @@ class Snapshots:
     Attributes:
         interval: the time between two snapshots.
         is_shared: whether all ranks see the same checkpoint directory.
-        final_directory: where `fit` and the scripts collect the final checkpoint if they do not.
-        run: the id of the run in the manifests; that of the job by default.
+        final_directory: where `fit` and the scripts collect the final checkpoint if that directory is not shared.
+        run: the id of the run in the manifests; by default the job's id.
     """
 
     def __init__(self, store: SnapshotStore, begun: SnapshotOrders, interval: str) -> None:
@@ -135,7 +135,7 @@ class Snapshots:
         self.final_directory = Path()
         self.run = ""
         self._collectives: Collectives
-        self._directory: Path | None = None  # if it is shared
+        self._directory: Path | None = None  # the checkpoint directory, if it is shared
         self._frozen = FrozenWriter(store)
         self._buffers: StagingBuffers | None = None
         self._writing: DeviceThread | None = None
@@ -164,7 +164,7 @@ class Snapshots:
         self._directory = Path(directory) if directory is not None and self.is_shared else None
 
     def _alike(self, value: object) -> str | None:
-        """Return `value` as text if all ranks have the same; one that joins late learns what it was at the start."""
+        """Return `value` as text if it is equal on all ranks; a rank that joins late gets the result from the start."""
         unanimous = None
         if not self._collectives.joined_late:
             seen = _SeenOnDisk(str(value))
@@ -173,10 +173,10 @@ class Snapshots:
         return alike
 
     def start(self, settings: Settings, collectives: Collectives) -> StorageOptions:
-        """Decide what `fit` or a script resumes, and that it does not save to a --checkpoint that is not shared.
+        """Decide what `fit` or a script resumes, and disable saving to a --checkpoint that is not shared.
 
         Raises:
-            UserError: on all ranks, if the checkpoints cannot be resumed or are of another run.
+            UserError: on all ranks, if the checkpoints cannot be resumed or belong to another run.
         """
         self.connect(collectives, settings.checkpoint)
         self.final_directory = Path(settings.checkpoint or Path(settings.out, "checkpoint"))
@@ -262,8 +262,8 @@ class Snapshots:
     def take(self, contents: Contents, *, background: bool, frozen: Collection[str]) -> None:
         """Write this stage's part of a snapshot, without the `frozen` tensors that are unchanged; a failure only warns.
 
-        With `background` it returns once the state is copied, if memory allows. Such a snapshot is left out while a
-        host has too many, because the launcher cannot copy them fast enough.
+        With `background`, the call returns once the state is copied, if memory allows. A background snapshot is skipped
+        while a host has too many snapshots, because the launcher cannot copy them fast enough.
 
         Raises:
             PeerLost, Fenced: as `dcp.save`.
@@ -299,7 +299,7 @@ class Snapshots:
             write(tensors)
 
     def send(self, contents: Contents) -> None:
-        """Write this stage's part of what `collect` is to publish. Raises as `take`."""
+        """Write this stage's part of the checkpoint that `collect` will publish. Raises the same errors as `take`."""
         self.wait()
         snapshot = self._name(contents, TRANSIENT)
         assert snapshot is not None
@@ -318,7 +318,7 @@ class Snapshots:
                 raise TimeoutError(f"a snapshot was not written to {self._store.directory} within --timeout")
 
     def _name(self, contents: Contents, prefix: str, *, is_wanted: bool = True) -> SnapshotId | None:
-        """Agree with the other stages on a new name; None unless all want one."""
+        """Agree with the other stages on a new snapshot's name; None unless all stages want a snapshot."""
         from pipeline.checkpointing.dcp import WriterGroup
 
         ranks = WriterGroup(self._collectives.world.pipeline_group())
@@ -355,10 +355,10 @@ class Snapshots:
     # --- collecting
 
     def collect(self, directory: Path | None, *, keep: int) -> Path | None:
-        """Publish what `send` has written as a checkpoint, and return it on the main rank among those with `directory`.
+        """Publish what `send` wrote as a checkpoint; return its path on the main rank of the ranks with `directory`.
 
         Raises:
-            UserError: on all ranks, if it could not be written.
+            UserError: on all ranks, if the checkpoint could not be written.
             PeerLost: a part was lost.
         """
         from pipeline.replan.snapshot_parts import to_checkpoint
@@ -393,7 +393,7 @@ class Snapshots:
         return main_rank(self._collectives, chief, is_candidate=is_candidate) == self._collectives.world.rank
 
     def finish(self) -> None:
-        """Record that the final weights are written, so that the hosts may delete the snapshots; needs no other."""
+        """Record that the final weights are written, so that hosts may delete the snapshots; needs no other rank."""
         self.wait()
         self._buffers = None
         self._store.mark(FINISHED)

@@ -34,7 +34,7 @@ def transfer_s(
     """Return the seconds in which the pipelines `readers` fetch the snapshot that the pipeline `writers` takes.
 
     A host fetches a writer's whole part if it needs any of it, and frozen weights one by one. The transfers from one
-    host share its link, and so do those to one host, and those through a relay.
+    host share its link, and so do the transfers to one host, and the transfers through a relay.
 
     Args:
         lacking_frozen: the share of the job's frozen weights that each host has to fetch; 0 by default.

@@ -1,4 +1,4 @@
-"""Find the lasting stragglers of a job without --replan, and predict what that would gain. It needs no torch."""
+"""Find the lasting stragglers of a job without --replan, and predict what --replan would gain. It needs no torch."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from pipeline.replan.workload import Workload
 
 
 class _Rule(NamedTuple):
-    """A straggler is `factor` times as slow as the median worker in some measurements in a row, and costs `gain`."""
+    """A straggler is `factor` times as slow as the median worker, `measurements` times in a row, and costs `gain`."""
 
     factor: float
     measurements: int
@@ -30,7 +30,7 @@ class Stragglers(NamedTuple):
     """The slowdown of each slow rank, and how many times as fast new partitions and shares would make the job.
 
     Attributes:
-        loading: those of the ranks that are slow because they load their data slowly.
+        loading: the ranks that are slow because of their data loading.
     """
 
     slowdowns: dict[int, float]
@@ -46,10 +46,10 @@ class _Measurement(NamedTuple):
 class StragglerSearch:
     """Compares the workers' compute times with the blocks' costs, and their loading times with each other.
 
-    If the workload has no times, a stage's cost is the shortest time that it or an equal replica has shown.
+    If the workload has no times, a stage's cost is the shortest time measured on that stage or an equal replica.
 
     Args:
-        hosts: of each rank.
+        hosts: the host of each rank.
     """
 
     def __init__(self, workload: Workload, hosts: Sequence[str]) -> None:
@@ -100,7 +100,7 @@ class StragglerSearch:
         return Stragglers(slow, best.samples_per_s / running.samples_per_s, frozenset(slow.keys() - computing_slowly))
 
     def _timed_workload(self) -> Workload:
-        """Return the workload; if it has no times, with those that the workers have shown, even within each stage."""
+        """Return the workload; if it has no times, add the workers' measured times, spread evenly within each stage."""
         workload = self._workload
         if any(cost.forward_s for cost in workload.profile.costs):
             return workload

@@ -1,10 +1,10 @@
-"""A fingerprint of all values of a data set that lies in memory or in Arrow files, by which hosts compare their data.
+"""A fingerprint of all values of a data set that is stored in memory or in Arrow files, by which hosts compare data.
 
     whole numbers, text, bytes, lengths     one hash
     floating-point numbers                  a random projection of each column, since hosts round differently
 
-It reads what the data set stores, and never calls its `__getitem__`. Paths differ between hosts, and are left out.
-Stopped jobs store the result, so a change to any of its sums needs a new `FORMAT`.
+The fingerprint reads stored values, and never calls `__getitem__`. Paths differ between hosts, and are left out.
+Stopped jobs store the fingerprint, so a change to any of its sums needs a new `FORMAT`.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ from pipeline.loading.startup_process import CannotSend, StartupProcess
 from pipeline.models.sample_walker import SampleWalker, has_path_shape, is_path
 
 FORMAT = 1
-MAX_BYTES = 8 << 30  # of one array or table; a larger one would delay every relaunch by minutes
+MAX_BYTES = 8 << 30  # largest array or table that is read; a larger one would delay every relaunch by minutes
 TOLERANCE = 1e-5  # relative to a column's L2 norm
-HALF_TOLERANCE = 1e-3  # the same for 16-bit numbers
+HALF_TOLERANCE = 1e-3  # the tolerance for 16-bit floats
 _BLOCK = 65_521  # values that are projected at a time; a prime, so that rows do not repeat their weights
 _ARROW_ROWS = 1000
 _MAX_COLUMNS = 64
@@ -63,7 +63,7 @@ class _Projection:
 
 @cache
 def _weights() -> np.ndarray:
-    """Return random weights, of which none is near 0. `RandomState` gives the same in every version of numpy."""
+    """Return random weights, none of them near 0. `RandomState` gives the same values in every version of numpy."""
     random = np.random.RandomState(0)
     weights: np.ndarray = random.uniform(0.5, 1.5, _BLOCK) * random.choice([-1.0, 1.0], _BLOCK)
     return weights
@@ -73,9 +73,9 @@ class _Reader(SampleWalker):
     """Adds up the values of a data set.
 
     Attributes:
-        slashed_text: the hash of texts that only have the shape of a path. Fingerprints of 0.4.0 lack it.
-        is_whole: False once it has met something whose contents it cannot read, such as a path.
-        has_attributes: whether it has read those of an object, which may be caches.
+        slashed_text: the hash of texts that only have the shape of a path. Fingerprints of 0.4.0 lack this hash.
+        is_whole: False once the reader has found something whose contents it cannot read, such as a path.
+        has_attributes: whether the reader has read an object's attributes, which may be caches.
     """
 
     def __init__(self) -> None:
@@ -171,7 +171,7 @@ class _Reader(SampleWalker):
     def add_tensor(self, tensor: Tensor, column: str) -> None:
         if tensor.is_meta or tensor.layout is not torch.strided or tensor.is_nested or tensor.nbytes > MAX_BYTES:
             self.is_whole = False
-        elif tensor.dtype is torch.bfloat16:  # which numpy lacks
+        elif tensor.dtype is torch.bfloat16:  # numpy has no bfloat16
             self._projection(column).tolerance = HALF_TOLERANCE
             for piece in torch.split(tensor.detach().reshape(-1), _BLOCK):
                 self._add_array(piece.float().numpy(force=True), column)
@@ -203,7 +203,7 @@ class _Reader(SampleWalker):
                 self._add_arrow_array(table[name].combine_chunks(), name)
 
     def _add_arrow_array(self, array: Any, column: str) -> None:
-        array = getattr(array, "storage", array)  # of an extension type
+        array = getattr(array, "storage", array)  # unwrap an extension type
         if hasattr(array, "value_lengths"):  # lists
             self._add_array(array.value_lengths().to_numpy(zero_copy_only=False), column)
             self._add_arrow_array(array.flatten(), column)
@@ -227,7 +227,7 @@ def _is_arrow(data: Any) -> bool:
 
 
 def _is_column(value: Any, size: int) -> bool:
-    """Return whether a list, an array or a series has a value for each sample; a cache that is being filled has not."""
+    """Return whether a list, an array or a series has a value for each sample; a partly filled cache does not."""
     if isinstance(value, list | tuple):
         return len(value) == size and all(item is not None for item in value)
     if isinstance(value, Tensor | np.ndarray):
@@ -248,10 +248,10 @@ def whole_fingerprints(
 ) -> Iterator[dict[str, WholeFingerprint]]:
     """Yield the fingerprints of data sets by name; each is given in its parts, such as inputs and targets.
 
-    The body reads some samples. A data set whose values change through that has a cache, and loses its fingerprint.
+    The body reads some samples. A data set whose values change as a result has a cache, and loses its fingerprint.
 
     Args:
-        processes: by name, where a data set is read. Only there does it hold what it loads at its first read.
+        processes: name -> the process that reads the data set. Only that process holds what the first read loads.
     """
 
     def fingerprint_of(name: str) -> WholeFingerprint:
@@ -274,12 +274,12 @@ def _sources(parts: Sequence[Any]) -> list[Any]:
 
 
 def whole_fingerprint(*parts: Any) -> WholeFingerprint:
-    """Return the fingerprint of one data set; "is_whole" says whether it covers all that its samples are made of."""
+    """Return a data set's fingerprint; "is_whole" says whether it covers all the data that the samples are made of."""
     reader = _Reader()
     try:
         for source in _sources(parts):
             reader.add_data_set(source)
-    except Exception:  # a type of a library may fail in any way; the sampled comparison remains
+    except Exception:  # a library's type may fail in any way; the sampled comparison remains
         return dict(_UNKNOWN)
     columns = {
         name: [column.total, column.tolerance * math.sqrt(column.squares)] for name, column in reader.columns.items()

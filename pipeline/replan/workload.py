@@ -23,7 +23,7 @@ from pipeline.planning.problem import Strategy
 from pipeline.schedules.config import MAX_IN_FLIGHT
 from pipeline.schedules.orders import SCHEDULES
 
-# The keys under which workers publish them.
+# The keys under which workers publish the two reports.
 WORKLOAD = "workload"
 DEVICE = "device report"
 MAX_MICROBATCHES = 1 << 20
@@ -33,7 +33,7 @@ class Layout(NamedTuple):
     """The blocks per stage and the micro-batches per batch of each pipeline, and the schedule.
 
     Without `batch_sizes`, `microbatches` are also the proportions of the pipelines' batches; under a schedule that does
-    not split batches, they are only that. A job's first layout has no `batch_sizes`.
+    not split batches, they are only proportions. A job's first layout has no `batch_sizes`.
     """
 
     partitions: tuple[tuple[int, ...], ...]
@@ -49,7 +49,7 @@ class Layout(NamedTuple):
 
     @property
     def depths(self) -> tuple[int, ...]:
-        """The workers of each pipeline."""
+        """The number of workers in each pipeline."""
         return tuple(len(counts) // self.stages_per_worker for counts in self.partitions)
 
 
@@ -57,7 +57,7 @@ class DeviceReport(NamedTuple):
     """A worker's share of its device's memory, and the device's FLOP/s in a matrix product of the job's precision.
 
     Attributes:
-        free_bytes: what other programs leave of a GPU that the worker does not share.
+        free_bytes: the memory that other programs leave free on a GPU that the worker does not share.
     """
 
     memory_bytes: float
@@ -87,17 +87,17 @@ class Workload:
     Attributes:
         profile: the costs of a micro-batch on the leader's device, the tied parameters, and any measured links.
         speed: that device's benchmark; 0 for an emulated model, which is equally fast everywhere.
-        layout, memory_bytes: those of the first attempt; the memory is by rank.
+        layout, memory_bytes: the first attempt's layout, and the memory of each of its ranks.
         fits: whether that layout is known to fit that memory.
         strategy: the synchroniser's properties; `layout` replaces its schedule.
-        other_schedule: a flushed schedule that the planner may change to, or "" if the user has chosen one.
-        samples: the global batch; if pipelines run at their own speeds, the batch of one.
-        first_pipelines: how many such batches a pipeline trains at once if it is left alone.
+        other_schedule: a flushed schedule that the planner may change to, or "" if the user has chosen the schedule.
+        samples: the global batch; if pipelines run at their own speeds, the batch of one pipeline.
+        first_pipelines: how many such batches a pipeline trains at once if it is the only pipeline left.
         least_samples: the smallest micro-batch that the planner may choose.
         least_share: under a schedule that splits batches, the smallest micro-batch that a share in samples may lead to;
             0 if all pipelines must have micro-batches of one size.
         overhead: the share of the measured passes' time that does not depend on the samples.
-        input_bytes: of one sample.
+        input_bytes: the bytes of one sample's input.
         bandwidth: --bandwidth, or 0.
         relay_host: as in `Problem`. The launcher adds it, so it is not in the JSON.
     """
@@ -208,7 +208,7 @@ def _read_layout(raw: Any, *, blocks: int) -> Layout:
 
 def _read_strategy(raw: Any) -> Strategy:
     keys = [field.name for field in fields(Strategy)]
-    keys.append("allows_early_backwards")  # ignored; the stored jobs of 0.4.0 and 0.5.0 have it
+    keys.append("allows_early_backwards")  # ignored; the stored jobs of 0.4.0 and 0.5.0 have this key
     strategy = JsonFields(raw, "strategy", keys)
     codec = strategy.text("codec") if "codec" in strategy else ""
     if codec and codec not in CODECS:

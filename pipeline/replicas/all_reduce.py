@@ -19,11 +19,12 @@ from pipeline.core.all_reduce_codecs import BF16
 from pipeline.errors import PeerLost, PeerOverdue
 from pipeline.transport.gloo_wait import GlooWait
 
-Wait = Callable[[], None]  # returns once a mean is in place; on a GPU, once the current stream waits for it
+# Returns once the mean is in place; on a GPU, once the current stream waits for the mean.
+Wait = Callable[[], None]
 
 
 class BucketSpec(NamedTuple):
-    """The length and type of a flat bucket, and the codec in which it travels; None for exactly."""
+    """The length and type of a flat bucket, and the codec in which it is sent; None means uncompressed."""
 
     numel: int
     dtype: torch.dtype
@@ -53,10 +54,10 @@ class Timeout(NamedTuple):
 
 
 class AllReduce(Protocol):
-    """Averages flat buckets over the replicas of a stage. In every update, all start all buckets in order and finish.
+    """Averages flat buckets over a stage's replicas. In each update, every replica starts them in order, then finishes.
 
     Attributes:
-        buckets: the buffers. One must not be read or written between its `start` and `finish`.
+        buckets: the buffers. A bucket must not be read or written between its `start` and `finish`.
     """
 
     buckets: list[Tensor]
@@ -68,7 +69,7 @@ class AllReduce(Protocol):
         """Wait until all buckets hold the mean, with the same bits on all replicas.
 
         Raises:
-            PeerLost: a replica has gone, or did not take part in time.
+            PeerLost: a replica is lost, or did not take part in time.
         """
 
     def close(self) -> None:
@@ -82,7 +83,7 @@ class Mean(Protocol):
         """Begin to replace a tensor by its sum over the group, divided by the number of all replicas."""
 
     def close(self) -> None:
-        """End whatever runs beside the caller."""
+        """Stop any background work."""
 
 
 def has_nccl(group: dist.ProcessGroup, device: torch.device) -> bool:
@@ -99,7 +100,7 @@ class FlatMean:
         self._replicas = replicas
         self._timeout = timeout
         self._nccl = nccl
-        self._casts: dict[int, Tensor] = {}  # by the bucket's address
+        self._casts: dict[int, Tensor] = {}  # bfloat16 buffers, keyed by the bucket's address
 
     def start(self, bucket: Tensor, codec: str | None) -> Wait:
         message = bucket
@@ -112,7 +113,7 @@ class FlatMean:
 
         def wait() -> None:
             with self._timeout.naming_failures(), self._gloo_wait(of_collectives=False) as timeout:
-                if self._nccl:  # given a timeout, it would block the host; its watchdog has one
+                if self._nccl:  # with a timeout, `wait` would block the host; NCCL's watchdog has its own timeout
                     work.wait()
                 else:
                     work.wait(timeout)

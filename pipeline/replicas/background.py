@@ -49,7 +49,7 @@ class _Succeeded(Future[None]):
 
 
 class InlineRunner:
-    """Runs each job inside `start`, for callers that would wait for it anyway."""
+    """Runs each job inside `start`, for callers that would wait for the job anyway."""
 
     def __init__(self) -> None:
         self._done = _Succeeded()  # shared by all jobs that succeed
@@ -57,7 +57,7 @@ class InlineRunner:
     def start(self, work: Callable[[], None]) -> Future[None]:
         try:
             work()
-        except BaseException as error:  # raised by the future
+        except BaseException as error:  # the future raises the error
             failed: Future[None] = Future()
             failed.set_exception(error)
             return failed
@@ -96,7 +96,7 @@ class ThreadRunner:
             del job
             try:
                 work()
-            except BaseException as error:  # raised by the future
+            except BaseException as error:  # the future raises the error
                 done.set_exception(error)
             else:
                 del work  # an idle thread must not keep the vectors of the last round alive

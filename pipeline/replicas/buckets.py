@@ -1,4 +1,4 @@
-"""Where each gradient of a section lies in the buckets of its all-reduce, and how many bytes these send.
+"""The position of each gradient of a section in the buckets of its all-reduce, and the bytes that the buckets send.
 
     exact, bf16    | last parameters ... | ... first parameters | late | late, flags |
     int8           | last matrices ...   | ... first matrices   | vectors, small matrices | late | flags |
@@ -20,7 +20,7 @@ from pipeline.replicas.all_reduce import BucketSpec
 from pipeline.stage.weights import Slot
 from pipeline.sync.compression.int8_rows import is_quantised
 
-MIN_TREE_GPUS = 5  # from which NCCL takes its tree on two hosts
+MIN_TREE_GPUS = 5  # with at least this many GPUs on two hosts, NCCL uses its tree
 
 
 @dataclass(frozen=True)
@@ -29,8 +29,8 @@ class Bucket:
 
     Attributes:
         offsets: the number of a slot -> where its gradient starts.
-        padding: the positions that share a block with a gradient, but hold none.
-        is_late: whether it is complete only after the backward.
+        padding: the positions that share a block with a gradient, but hold no gradient.
+        is_late: whether the bucket is complete only after the backward.
     """
 
     spec: BucketSpec
@@ -40,7 +40,7 @@ class Bucket:
 
 
 class Traffic(NamedTuple):
-    """The bytes that replicas send to each other, and those of them that go to another host."""
+    """The bytes that replicas send to each other, and how many of these bytes go to another host."""
 
     total: int = 0
     between_hosts: int = 0
@@ -58,10 +58,10 @@ def make_buckets(
 ) -> list[Bucket]:
     """Group the slots at `indices`, last first, into buckets of one dtype and codec, and about `bucket_bytes`.
 
-    Late ones get a bucket each, at the end. The last bucket ends with room for a flag per slot.
+    The slots named in `late` get a bucket each, at the end. The last bucket ends with room for a flag per slot.
 
     Args:
-        hosts: that of each replica.
+        hosts: the host of each replica.
         exact_limit: under int8, matrices of up to this many elements travel exactly.
     """
     if not indices:
@@ -117,7 +117,7 @@ def _lay_out(indices: Sequence[int], slots: Sequence[Slot], codec: str | None, h
 
 
 def int8_unit(hosts: Sequence[str]) -> int:
-    """Return what an int8 bucket's length is a multiple of: each of a host's owners has blocks for every host."""
+    """Return the unit of an int8 bucket's length, so that each of a host's owners has whole blocks for every host."""
     most_owners = min(hosts.count(host) for host in hosts)
     return BLOCK * most_owners * len(set(hosts))
 
@@ -136,13 +136,13 @@ def _message_bytes(spec: BucketSpec) -> int:
 def flat_traffic(spec: BucketSpec, hosts: Sequence[str], *, nccl: bool) -> Traffic:
     """Return the mean bytes per replica of one all-reduce over replicas on these hosts, in this order.
 
-    Gloo makes a ring in that order. NCCL does not tell what it makes, so this takes its choice for a slow link.
+    Gloo makes a ring in that order. NCCL does not report its algorithm, so this assumes its choice for a slow link.
     """
     replicas = len(hosts)
     per_hop = 2 * _message_bytes(spec) * (replicas - 1) // replicas
     if nccl and len(set(hosts)) == 2 and replicas >= MIN_TREE_GPUS:
         return Traffic(per_hop, 2 * _message_bytes(spec) // replicas)
-    if nccl:  # its ring visits each host once
+    if nccl:  # NCCL's ring visits each host once
         hosts = sorted(hosts)
     crossing_hops = sum(hosts[replica] != hosts[replica - 1] for replica in range(replicas))
     return Traffic(per_hop, per_hop * crossing_hops // replicas)

@@ -1,6 +1,6 @@
 """Copy buffers and extra state from one replica, the leader, to the others, as DDP broadcasts rank 0's buffers.
 
-Only the statistics of norm layers have a meaningful mean: the entries of a codebook have another order on each
+Only the statistics of norm layers have a meaningful mean: the entries of a codebook have a different order on each
 replica. Replicas first compare descriptions of their values, and then send only the values that differ.
 """
 
@@ -32,7 +32,7 @@ Values = Mapping[str, Tensor | None]
 Description = Mapping[str, Any]  # name -> [dtype, shape, checksum or None if unknown], or None for a buffer of None
 
 UNCHECKED_BYTES = 1 << 20  # on a GPU, sending a buffer up to this size costs less than waiting for its checksum
-ALIGNMENT = 16  # of the values in a message
+ALIGNMENT = 16  # alignment of the values in a message, in bytes
 
 
 class _State(NamedTuple):
@@ -46,7 +46,7 @@ class _State(NamedTuple):
 class SharedBuffers:
     """The buffers and extra state of a stage, or of one `section` of it, that follow the leader.
 
-    All their replicas call each method.
+    All replicas of the stage or section call each method.
     """
 
     def __init__(self, stage: Stage, section: StageSection | None = None) -> None:
@@ -55,18 +55,18 @@ class SharedBuffers:
         # Hand-written blocks, such as the LSTM's, keep the state of their own pipeline in non-persistent buffers.
         self._is_cut = any(chunk.segment is not None for chunk in stage.chunks)
         self.has_any = bool(self._homes())
-        self._common: Description | None = None  # that all replicas had at the last broadcast
-        self._looked_at: _State | None = None  # by `has_changed`, for the next broadcast
+        self._common: Description | None = None  # the description that all replicas had at the last broadcast
+        self._looked_at: _State | None = None  # the state that `has_changed` has read, kept for the next broadcast
 
     def has_changed(self) -> bool:
-        """Return whether this replica's description is not the one that all had last time; needs no other replica."""
+        """Return whether this replica's description differs from the last common one; needs no other replica."""
         if not self.has_any:
             return False
         self._looked_at = self._read()
         return self._looked_at.description != self._common
 
     def broadcast(self, group: dist.ProcessGroup, *, are_alike: bool = False) -> None:
-        """Take the values of the first rank of a static group; this costs one small all-reduce if all are equal.
+        """Take the values of a static group's first rank; this costs one small all-reduce if all replicas are equal.
 
         Args:
             are_alike: whether the replicas have just agreed that none `has_changed`, which spares that all-reduce.
@@ -99,7 +99,8 @@ class SharedBuffers:
         leads = context.pipeline == leader
         peers = followers if leads else [leader]
         pairs = [self._with_peer(peer, group, state) for peer in peers]
-        done = [drive_generator(pair, context) for pair in pairs]  # one by one: a lost follower holds up no other
+        # One by one, so that a lost follower holds up no other follower.
+        done = [drive_generator(pair, context) for pair in pairs]
         return all(done)
 
     def _with_peer(self, peer: int, group: Group, state: _State) -> CommGenerator[bool]:
@@ -149,7 +150,7 @@ class SharedBuffers:
 
 
 def _compare(mine: Description, group: dist.ProcessGroup) -> list[Description]:
-    """Return the descriptions of all replicas of a static group, or only one if they are equal."""
+    """Return the descriptions of all replicas of a static group, or a single description if all are equal."""
     digest = zlib.crc32(json.dumps(mine).encode())
     extremes = torch.tensor([digest, -digest], device="cpu")
     dist.all_reduce(extremes, dist.ReduceOp.MAX, group=group)
@@ -159,7 +160,7 @@ def _compare(mine: Description, group: dist.ProcessGroup) -> list[Description]:
 def _to_send(homes: Mapping[str, Home], everyone: Sequence[Description]) -> list[str]:
     """Return the names whose values may differ, given the descriptions of all replicas, the leader's first.
 
-    A non-persistent buffer of unequal shapes is a cache of each replica, such as a table of positions, and stays.
+    A non-persistent buffer whose shapes differ is a per-replica cache, such as a table of positions, and is not sent.
     """
     names = []
     for name, first in everyone[0].items():

@@ -1,11 +1,12 @@
 """Build the elastic replicas of one stage, with their reducer and mixer, for real and simulated jobs alike.
 
              real job (`train/loop/build_replicas.py`)     simulator (`simulation/events/worker.py`)
-weights      the stage's                              a few stand-in elements
+weights      the stage's weights                      a few stand-in elements
 group        TCP, and the coordinator's process       virtual links, and the coordinator's state machine
 runtime      threads, the wall clock, shared memory   tasks and the virtual clock
 
-Each section of the stage gets its own synchroniser, vector, mixer and endpoint. Equal pipelines have one per stage.
+Each section of the stage gets its own synchroniser, vector, mixer and endpoint. With equal pipelines, a stage is one
+section.
 """
 
 from __future__ import annotations
@@ -55,8 +56,8 @@ class Runtime:
     """The clock, the threads and the carriers of a worker.
 
     Attributes:
-        background: a description of its jobs -> a new runner.
-        section_thread: the same for a section, whose job may be a whole blocking round or a final average.
+        background: a description of the jobs -> a new runner for them.
+        section_thread: like `background`, for a section, whose job may be a whole blocking round or a final average.
         shared_memory_carrier: (endpoint, name) -> a new carrier; None if no other replica shares this host's memory.
     """
 
@@ -73,10 +74,10 @@ class SectionParts:
     """What the replicas use of one section of their stage.
 
     Attributes:
-        weights: those of the stage, with their gradients.
-        vector: what the synchroniser mixes.
+        weights: the stage's weights, with their gradients.
+        vector: the flat values that the synchroniser mixes.
         copy_buffers: gives a group the buffers of its first member; returns False if a member was lost.
-        rounding: what the rounds between sync points round of the vector when it crosses hosts.
+        rounding: how the vector is rounded when it crosses hosts, in the rounds between sync points.
     """
 
     sync: BaseSynchroniser
@@ -93,7 +94,7 @@ class StageParts:
     """What the replicas use of their stage.
 
     Attributes:
-        guard: held while the weights change.
+        guard: a context that is held while the weights change.
         early_gradients: (runner, send) -> the object that sends gradients during the backward.
         updates_separately: whether each parameter can be updated by itself, as its values arrive.
         may_skip_parameters: whether a parameter may get no gradient in an update.
@@ -118,13 +119,13 @@ class ReplicaOptions:
     Attributes:
         interruptible: whether segments may end early, for unscheduled checkpoints.
         asks_early: whether a group may be requested before a short backward pass.
-        checks_finite: whether a replica that has diverged is kept from the others.
+        checks_finite: whether a replica that has diverged is excluded from synchronisation with the others.
         scales_loss: whether gradients overflow by design.
         replans: whether the job runs under --replan, where replicas often start with the same state or base model.
-        norm: whether the gradients' norm rescales them.
+        norm: whether the gradients are rescaled by their norm.
         uneven: whether batches of equal size may have different loss normalisers.
         stays_ahead: as in `BatchDispatcher`.
-        min_overlapped_bytes: a blocking round of smaller weights does not repay a thread, and runs inline.
+        min_overlapped_bytes: a blocking round with fewer bytes of weights is not worth a thread, and runs inline.
     """
 
     timeout_s: float
@@ -225,7 +226,7 @@ class ReplicaBuilder:
 
     @property
     def sync(self) -> BaseSynchroniser:
-        """One section's synchroniser, for the attributes that all have in common."""
+        """One section's synchroniser, for the attributes that all sections have in common."""
         return self.sections[0].sync
 
     @cached_property
@@ -360,6 +361,6 @@ class ReplicaBuilder:
         )
 
     def _may_overlap(self, section: SectionParts) -> bool:
-        """Whether a blocking round may run beside the actions that do not need its result."""
+        """Whether a blocking round may overlap the actions that do not need its result."""
         is_large = section.vector.weights * torch.float32.itemsize >= self.options.min_overlapped_bytes
         return is_large and len(self.sections) == 1 and "gradients" not in section.sync.acts_on

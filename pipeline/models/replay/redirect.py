@@ -12,10 +12,10 @@ from pipeline.models.tensor_access import function_name
 
 
 class GpuRedirect(TorchFunctionMode):
-    """Replaces every GPU that a torch function is given by `device`.
+    """Substitutes `device` for every GPU in the arguments of a torch function.
 
     Attributes:
-        named: the indices of the GPUs that were given; 0 for one without an index.
+        named: the indices of the GPUs that the code asked for; "cuda" without an index counts as 0.
     """
 
     def __init__(self, device: torch.device) -> None:

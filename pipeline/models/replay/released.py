@@ -1,8 +1,8 @@
 """Tensors whose values are on another stage.
 
 A released tensor is the user's own object, on the meta device. Whatever is computed from it is released too, and a
-change in place does nothing, since the script makes the same change on the stage that owns it. So a loop over
-`model.parameters()` is right on every rank. Only taking a value out is an error.
+change in place does nothing, since the script makes the same change on the stage that owns the tensor. So a loop over
+`model.parameters()` is correct on every rank. Only reading a value is an error.
 """
 
 from __future__ import annotations
@@ -36,14 +36,14 @@ from pipeline.torch_internals import DisableTorchFunctionSubclass, tree_map_only
 
 # The stage's device while it runs a forward, which must find every weight there, as in `x.to(self.weight.device)`.
 FORWARD_DEVICE: ContextVar[torch.device | None] = ContextVar("forward_device", default=None)
-# What loops over all parameters ask at every step, and the meta tensor itself answers.
+# Properties that loops over all parameters read at every step; the meta tensor answers them directly.
 _PLAIN_QUERIES = frozenset({"grad", "requires_grad", "shape", "dtype", "numel", "is_floating_point"})
 _KEEPER: ContextVar[Callable[[Sequence[Tensor]], None] | None] = ContextVar("keeper", default=None)
 _MEMORY = frozenset({"data_ptr", "storage", "untyped_storage", "_typed_storage", "share_memory_", "pin_memory"})
 
 
 class Released(Tensor):
-    """A tensor without values; `_location` is as in "head.weight is on stage 1"."""
+    """A tensor without values; `_location` says where they are, as in "head.weight is on stage 1"."""
 
     _location: str
     _stage_device: torch.device | None = None
@@ -63,7 +63,7 @@ class Released(Tensor):
 
     @override
     def __deepcopy__(self, memo: Any) -> Tensor:
-        self.detach()  # in a Trainer's callback, a read gives it its value
+        self.detach()  # in a Trainer's callback, any read gives this tensor its value
         if type(self) not in (Released, ReleasedParameter):
             return copy.deepcopy(self, memo)
         twin = torch.empty(self.shape, dtype=self.dtype, device="meta")
@@ -137,7 +137,7 @@ def give_value(tensor: Tensor, value: Tensor) -> None:
 
 
 def parameter_like(parameter: Tensor, value: Tensor) -> nn.Parameter:
-    """Return `value` as a parameter with the class and the attributes of another, which may be released."""
+    """Return `value` as a parameter with the class and the attributes of `parameter`, which may be released."""
     attributes = {
         key: attribute for key, attribute in vars(parameter).items() if key not in ("_location", "_stage_device")
     }
@@ -182,9 +182,9 @@ def _call(function: Any, name: str, args: Any, kwargs: Any) -> Any:
 
 
 def _in_device_property() -> bool:
-    """Return whether a model's `device` property asks. It takes its first parameter's for that of the whole model.
+    """Return whether the caller is a model's `device` property, which returns the device of the first parameter.
 
-    transformers reads it in `train` and `eval`, and scripts move their batches to it.
+    transformers reads the property in `train` and `eval`, and scripts move their batches to that device.
     """
     frame: FrameType | None = sys._getframe(3)  # the caller of `Tensor.device`
     for _ in range(2):  # the property may use a generator or a helper

@@ -12,11 +12,11 @@ from typing import Any, NamedTuple
 from pipeline.models.nested import Node
 from pipeline.models.replay.structure import Described, Known, rebuild
 
-LONGEST_SHAPE = 4  # a list of so few numbers may be a shape, such as (height, width), rather than one per sample
+LONGEST_SHAPE = 4  # a list of at most this many numbers may be a shape, such as (height, width)
 
 
 class Samples(NamedTuple):
-    """A number of samples that fits a batch, and whether it is clear which values belong to each."""
+    """A number of samples that fits a batch, and whether it is clear which values belong to each sample."""
 
     size: int
     divisible: bool
@@ -66,7 +66,7 @@ class Rows:
         return rebuild(self._selected(self._tree, count, rows, tensors), tensors.__getitem__, self._known)
 
     def _selected(self, node: Node, count: int, rows: slice | list[int], tensors: list[Any]) -> Node:
-        """Return the node of these rows, and replace its `tensors` with theirs."""
+        """Return the node restricted to `rows`, and replace its entries of `tensors` by the selected rows."""
         if not isinstance(node, list):
             return node
         if node[0] == "tensor" and tensors[node[1]].dim():
@@ -80,7 +80,7 @@ class Rows:
         return _is_list(node) and any(_kind(child) == "tensor" for child in node[2:])
 
     def _holds_tensors(self, node: Node) -> bool:
-        """Whether there is a tensor in it that is not a scalar."""
+        """Whether the node contains a tensor that is not a scalar."""
         if _kind(node) == "tensor":
             return bool(self._tensors[node[1]].dim())
         return isinstance(node, list) and any(map(self._holds_tensors, node[2:]))
@@ -101,7 +101,7 @@ class Rows:
         return all(self._fits(child, count) for child in node[2:])
 
     def _is_per_sample(self, node: Node, count: int) -> bool:
-        """Whether this is a list of `count` entries that are alike, unlike the fields of (features, edges)."""
+        """Whether the node is a list of `count` entries of one kind, rather than fields such as (features, edges)."""
         if not _is_list(node) or len(node) - 2 != count:
             return False
         if node is self._tree and (node[0] == "tuple" or count <= 2):
@@ -116,7 +116,7 @@ class Rows:
             return False
         children = node[2:]
         if node[0] == "item" and type(children[0]) is int:
-            return children[0] == count  # it may be the batch's size
+            return children[0] == count  # the integer may be the batch size
         if not self._is_per_sample(node, count):
             return any(self._is_ambiguous(child, count) for child in children)
         if not self._holds_tensors(node):

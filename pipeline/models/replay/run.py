@@ -47,11 +47,12 @@ RANDOM = frozenset(
     exponential_ multinomial poisson dropout
     """.split()  # noqa: SIM905
 )
-TOKEN_KEYS = ("input_ids", "tokens", "idx", "x", "0")  # of token ids in a batch; "0" is the input of a pair
-_HOOKING = frozenset({"register_hook", "retain_grad"})  # the unit's own stage has done that
+TOKEN_KEYS = ("input_ids", "tokens", "idx", "x", "0")  # a batch's keys for token ids; "0" is a pair's input
+_HOOKING = frozenset({"register_hook", "retain_grad"})  # the stage that holds the unit has already called these
 _TORCH = str(Path(torch.__file__).parent)
 _HERE = str(Path(__file__).parent)
-_SPLIT = str(Path(__file__).parents[2] / "split")  # it wraps forwards in the program, but not on the serving stages
+# this package wraps forwards in the program, but not on the serving stages
+_SPLIT = str(Path(__file__).parents[2] / "split")
 
 
 class _Leave(BaseException):
@@ -59,7 +60,7 @@ class _Leave(BaseException):
 
 
 class _NoValue(BaseException):
-    """Ends a hook of a replayed unit that computes with what only the unit's own stage has."""
+    """Aborts a replayed unit's hook when the hook needs a value that only the unit's own stage has."""
 
 
 def run_whole(tree: ModuleTree, loss: Loss, batch: Any, seeds: UnitSeeds | None, compute: Compute) -> Any:
@@ -127,7 +128,7 @@ def count_tokens(batches: BatchFormat, inputs: Tensors, *, is_first: bool) -> Te
 
 
 class Run(TorchFunctionMode):
-    """One forward of these blocks."""
+    """One forward pass of a stage's `blocks`: replays the earlier stages' events, then computes and records its own."""
 
     def __init__(self, shell: Shell, plan: Plan, blocks: range, seeds: UnitSeeds | None = None) -> None:
         super().__init__()
@@ -140,7 +141,7 @@ class Run(TorchFunctionMode):
         self._inside = False
         self._events: list[Event] = []
         self._replayed = 0  # events of `_events` that this forward has passed
-        self._count = 0  # tensors that events have made so far; each is known by its number
+        self._count = 0  # number of tensors that events have made so far; also the next tensor's number
         self._numbers: Any = WeakIdKeyDictionary()
         self._absent: Any = WeakIdKeyDictionary()  # placeholder -> the event that it stands for
         self._received: dict[int, Tensor] = {}
@@ -149,8 +150,8 @@ class Run(TorchFunctionMode):
     def __call__(self, batches: BatchFormat, loss: Loss, inputs: Tensors) -> Tensors:
         """Return the next stage's inputs; on the last stage, the loss and the further metrics.
 
-        The first stage takes the flat batch. Later ones take the tape, which also describes the batch, the inputs that
-        travel everywhere, and the tensors that are still needed.
+        The first stage takes the flat batch. Later stages take the tape, which also describes the batch, the inputs
+        that travel everywhere, and the tensors that are still needed.
         """
         if self._is_first:
             tree, paths, batch_tensors = batches.parse(inputs)
@@ -286,13 +287,13 @@ class Run(TorchFunctionMode):
         return result, calls, [(path, name, vars(unit.module.get_submodule(path)).get(name)) for path, name in homes]
 
     def _advance(self, position: int, arguments: Sequence[Any]) -> None:
-        """Move to a unit's position, and leave if it belongs to a later stage."""
+        """Move to a unit's position, and leave the forward if that position belongs to a later stage."""
         self._position = max(self._position, position)
         if self._position >= self._stop or position == END:
             self._check_tape_is_used_up()
         if self._position >= self._stop:
             alive = list(self._numbers) if outputs_are_needed() else ()  # the model may return any of them
-            for tensor in (*tensors_in(arguments), *alive):  # whatever the example did
+            for tensor in (*tensors_in(arguments), *alive):  # sent even if the traced example did not read them later
                 if tensor in self._numbers and tensor not in self._absent:
                     self._outgoing[self._numbers[tensor]] = tensor
             raise _Leave
@@ -361,11 +362,11 @@ class Run(TorchFunctionMode):
                 raise _other_path(f"needs {missing} for {name}, which the first batch did not need at this point")
 
     def _missing(self, tensor: Tensor) -> str | None:
-        """Return what a tensor stands for if its value is on another stage, and None if it is here."""
+        """Return what a tensor stands for if its value is on another stage, and None if the value is here."""
         return self._absent.get(tensor) or self._shell.held_elsewhere(tensor)
 
     def _track(self, tensor: Tensor, origin: Origin, *, real: bool = True) -> None:
-        """Number an event's result, and keep it if a later stage reads such results, or nothing is known of them."""
+        """Number an event's result, and send it on if the plan has a later stage read it, or does not list it."""
         self._numbers[tensor] = self._count
         if not real:
             self._absent[tensor] = f"a result of {origin.event}"
@@ -383,7 +384,7 @@ class Run(TorchFunctionMode):
         return tensor
 
     def _adopt(self, target: Tensor, origin: Origin) -> None:
-        """Replay a write to a tensor that this stage has made for itself."""
+        """Replay a write to a tensor that this stage has created locally."""
         received = self._received.get(self._count)
         if received is not None:
             target.copy_(received)
@@ -391,7 +392,7 @@ class Run(TorchFunctionMode):
 
 
 class _ReadOnly(TorchFunctionMode):
-    """Lets the hooks of a replayed unit run until they would change a tensor, or read one that is `missing`."""
+    """Lets the hooks of a replayed unit run until they would change a tensor, or read a `missing` tensor."""
 
     def __init__(self, missing: Callable[[Tensor], str | None]) -> None:
         super().__init__()

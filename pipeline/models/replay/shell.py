@@ -34,7 +34,7 @@ class Home(NamedTuple):
 
     @property
     def identity(self) -> int | str:
-        """What the homes of one tensor have in common."""
+        """A key that is the same for all homes of one tensor."""
         tensor = self.tensor
         return self.name if tensor is None else id(tensor)
 
@@ -51,7 +51,7 @@ def homes_of(model: nn.Module, prefix: str = "") -> Iterator[Home]:
 
 
 class ModuleTree:
-    """A module tree with its units and the homes of its state; the shells of all stages in it share them."""
+    """A module tree with its units and the homes of its state, shared by the shells of all stages in the tree."""
 
     def __init__(self, model: nn.Module, plan: Plan) -> None:
         self.model = model
@@ -63,7 +63,7 @@ class ModuleTree:
 
     @cached_property
     def outer_modules(self) -> dict[str, nn.Module]:
-        """Path -> module, of all that are not part of a unit."""
+        """Path -> module, for all modules that are not part of a unit."""
         inside = {id(part) for path in self.plan.units for part in self.model.get_submodule(path).modules()}
         return {
             path: module
@@ -109,13 +109,13 @@ class ModuleTree:
 
 
 class Shell:
-    """The model as the stage of `blocks` sees it; None holds all of it.
+    """The model as the stage that holds `blocks` sees it; with `blocks` None, the stage holds the whole model.
 
     Args:
         compute: runs the calls of the units that are held here.
 
     Attributes:
-        held: the paths of those units.
+        held: the paths of the units that this stage holds.
     """
 
     def __init__(self, tree: ModuleTree, blocks: range | None, device: torch.device, compute: Compute) -> None:
@@ -152,8 +152,8 @@ class Shell:
     def forward(self, loss: Any) -> Iterator[None]:
         """Context of one forward, after which no replayed value is left in another stage's state.
 
-        It also sets `buffers`, id -> each persistent buffer at its start. Holding them keeps their ids from being used
-        again.
+        It also sets `buffers`: id -> each persistent buffer at the start of the forward. Holding the buffers keeps
+        their ids from being reused.
         """
         before = [(home, is_local, home.tensor) for home, is_local in self._buffers]
         self.buffers = {id(tensor): tensor for _, _, tensor in before if tensor is not None}
@@ -182,7 +182,7 @@ class Shell:
             self.buffers = {}
 
     def restore_afterwards(self, module: nn.Module, name: str) -> None:
-        """Let an attribute that a replayed unit is about to set be as it is now when the forward ends."""
+        """Restore an attribute's current value when the forward ends; a replayed unit is about to set it."""
         self._replaced.append((module, name, vars(module).get(name, _UNSET)))
 
     def _temporary_state(self, loss: Any) -> PythonState | None:
@@ -196,7 +196,7 @@ class Shell:
 
 
 def _after_replay(home: Home, before: Tensor | None) -> Tensor | None:
-    """Return what another stage's buffer is after replayed code has assigned to it."""
+    """Return the tensor to keep for another stage's buffer after replayed code has assigned to the buffer."""
     now = home.tensor
     if now is None or not (before is None or (isinstance(before, Released) and before.shape != now.shape)):
         return None if now is None else before

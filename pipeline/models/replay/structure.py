@@ -1,9 +1,9 @@
 """The structure of a batch as JSON: its containers and Python values, and where its tensors go.
 
-The nodes are those of `models/nested.py`. The classes of objects, and values without a description such as functions,
-are looked up only among those of this process's example batch, so no code runs that the sender names.
+The nodes are defined in `models/nested.py`. The classes of objects, and values without a description such as functions,
+are looked up only in this process's example batch, so the sender cannot name code to run.
 
-A NumPy array inside an object travels in this text, so it should be small. A `BatchEncoding` loses its `encodings`.
+A NumPy array inside an object travels in this JSON, so it should be small. A `BatchEncoding` loses its `encodings`.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from typing_extensions import override
 from pipeline.errors import UserError
 from pipeline.models.nested import Node, ObjectDecoder, ObjectEncoder, class_key
 
-# Plain values that are described as the example's constants, since stored fingerprints have them so.
+# Plain values that are described as the example's constants, since stored fingerprints describe them that way.
 _AS_CONSTANTS = (torch.dtype, torch.layout, torch.memory_format, torch.device, frozenset, complex)
 
 
@@ -28,7 +28,7 @@ class Known:
     """The classes and the opaque values of an example batch.
 
     Attributes:
-        learning: whether new ones are added rather than refused.
+        learning: whether new classes and values are added rather than refused.
     """
 
     def __init__(self) -> None:
@@ -48,7 +48,7 @@ class Known:
         return name
 
     def constant(self, value: Any) -> int | None:
-        """Return the index of an opaque value; None if the example had none like it."""
+        """Return the index of an opaque value; None if the example had no equal value."""
         for index, known in enumerate(self.constants):
             if known is value or (type(known) is type(value) and (known == value) is True):
                 return index
@@ -59,19 +59,19 @@ class Known:
 
 
 class Described(ObjectEncoder):
-    """A batch, taken apart.
+    """A batch, separated into its structure and its tensors.
 
     Attributes:
-        tree: its structure.
-        tensors: its tensors; those of a dict in the order of the sorted keys.
-        paths: where each is, such as "['labels'][*]['boxes']"; the entries of an inner list or tuple share one path.
+        tree: the batch's structure.
+        tensors: the batch's tensors; a dict's tensors are in the order of its sorted keys.
+        paths: each tensor's path, such as "['labels'][*]['boxes']"; the entries of an inner list or tuple share a path.
     """
 
     def __init__(self, batch: Any, known: Known) -> None:
         self.tensors: list[Tensor] = []
         self.paths: list[str] = []
         self._known = known
-        self._path = ""  # of the value at hand
+        self._path = ""  # path of the value that is being encoded
         self.tree = self.encode(batch)
 
     @override
@@ -106,7 +106,7 @@ class Described(ObjectEncoder):
 
     @override
     def other(self, value: Any) -> Node:
-        if type(value) is OrderedDict:  # it may have attributes
+        if type(value) is OrderedDict:  # an OrderedDict may have attributes
             return self.instance(value)
         if type(value) in _AS_CONSTANTS and (index := self._known.constant(value)) is not None:
             return ["constant", index]

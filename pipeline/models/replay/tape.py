@@ -3,7 +3,7 @@
     (hidden, None, 7)   ->   ["tuple", null, ["tensor", "float32", [8, 128, 768], false], null, 7]
 
 A result that is one of the call's arguments is recorded as such, so in-place operations keep their identity. Classes
-are recorded by name, and looked up only among those that this process has traced.
+are recorded by name, and looked up only among the classes that this process has traced.
 """
 
 from __future__ import annotations
@@ -26,7 +26,8 @@ class Event(NamedTuple):
     """A call of a unit or of a torch function.
 
     Attributes:
-        written: for each local tensor that it writes to, the index of the argument, and whether that is a view of it.
+        written: for each local tensor that the call writes to, the argument's index, and whether the argument is a
+            view of that tensor.
     """
 
     name: str
@@ -39,9 +40,9 @@ class StageHeader(NamedTuple):
 
     Attributes:
         events: the tape so far, as the fields of each `Event`.
-        tensor_numbers, have_graphs: of each of those results, its number and whether it needs a gradient.
+        tensor_numbers, have_graphs: for each result that is sent, its number and whether it needs a gradient.
         batch_tree, batch_paths: as in `structure.Described`.
-        travels_everywhere: for each of the batch's tensors.
+        travels_everywhere: for each of the batch's tensors, whether it goes to every stage.
     """
 
     events: Sequence[Sequence[Any]]
@@ -70,7 +71,7 @@ def describe(
         on_tensor: describes any other tensor.
         classes: collects the classes of the containers.
     """
-    if isinstance(value, Tensor):  # most results are
+    if isinstance(value, Tensor):  # the most common case
         return known.get(id(value)) or on_tensor(value)
     return _ResultEncoder(known, on_tensor, classes).encode(value)
 
@@ -96,7 +97,7 @@ class _ResultEncoder(ObjectEncoder):
 
     @override
     def other(self, value: Any) -> Node:
-        if type(value).__module__ == "torch.return_types":  # as of a router's `topk`, in every layer
+        if type(value).__module__ == "torch.return_types":  # such as the result of a router's `topk`, in every layer
             return self._constructed(value)
         return self._known.get(id(value)) or super().other(value)
 
@@ -104,7 +105,7 @@ class _ResultEncoder(ObjectEncoder):
     def unknown(self, value: Any) -> Node:
         kind = type(value)
         opaque = ["opaque", class_key(kind)]
-        # Other objects stay behind: all the tensors of a cache, say, would become results of this event.
+        # Other objects are not sent: all the tensors of a cache, say, would become results of this event.
         if not holds_values(kind) or (isinstance(value, Enum) and type(value.value) not in SCALARS):
             return opaque
         is_model_output = isinstance(value, dict) and dataclasses.is_dataclass(kind)  # its attributes repeat its items
@@ -142,7 +143,7 @@ class _ResultDecoder(ObjectDecoder):
             return kind(**contents) if hasattr(kind, "__dataclass_fields__") else kind(contents)
         if tag == "ancestor" or name in self._classes:
             return super().other(node)
-        # The trace has not met the class. The tensors in the object still take their numbers.
+        # The trace has not seen the class. The tensors in the object still take their numbers.
         if tag == "object":
             self.instance(SimpleNamespace, *children)
         else:

@@ -61,8 +61,8 @@ class Tracer(Run):
         self.temporary: dict[str, tuple[str, Any]] = {}
         self.assigned: dict[str, int] = {}
         self._stop = END + 1
-        self._unit: Unit | None = None  # that is computing
-        self._own: set[int] = set()  # the ids of its state
+        self._unit: Unit | None = None  # the unit that is computing
+        self._own: set[int] = set()  # ids of that unit's parameters and buffers
         self._watch = AttributeWatch(trial.model, watched, lambda: (self._position, self._unit))
         self._state = {name: home.tensor for name, home in self._tree.homes.items() if home.tensor is not None}
         self._names = {id(tensor): name for name, tensor in reversed(self._state.items())}
@@ -73,7 +73,8 @@ class Tracer(Run):
         self._foreign_uses = defaultdict[int, set[int]](set)  # id of a parameter outside the model -> positions
         self._previous = 0  # the position of the last event
         self._regions: dict[Any, int] = {}  # frame of a torch.utils.checkpoint call -> the position at its start
-        self._before = self._outside = PythonState({})  # all Python state at the start, and that outside the units
+        # All Python state at the start, and the part of it that is outside the units.
+        self._before = self._outside = PythonState({})
 
     def trace(self, batches: BatchFormat, loss: Loss, example: Tensors) -> Tracer:
         """Run the forward, and return this tracer."""
@@ -105,7 +106,7 @@ class Tracer(Run):
         return self
 
     def follow_attributes(self) -> None:
-        """Keep together what the watched attributes connect, and send the tensors that they carry to every stage."""
+        """Keep positions that a watched attribute connects on one stage, and send carried tensors to every stage."""
         for name, accesses in self._watch.accesses.items():
             followed = [] if name in self._tree.homes else accesses
             spans, is_carried = dependencies(name, followed, is_put_back=self._watch.is_put_back(name))
@@ -164,7 +165,7 @@ class Tracer(Run):
         return result
 
     def _note_use(self, tensor: Tensor) -> bool:
-        """Record the use of a tensor that was there before the forward; return whether it is the model's state."""
+        """Record the use of a tensor that existed before the forward; return whether it is the model's state."""
         if id(tensor) in self._names:
             self.state_reads[self._names[id(tensor)]].add(self._position)
         elif isinstance(tensor, nn.Parameter):
@@ -179,7 +180,7 @@ class Tracer(Run):
                     raise _foreign_parameter(known, name if self._unit is None else self._unit.path)
 
     def _check_escaped(self, tensors: Iterable[Tensor]) -> None:
-        """Every later stage would run this code too, and lack a tensor that has left a unit unseen."""
+        """Forbid cuts after a unit whose tensor escaped untracked: later stages would run this code without it."""
         for tensor in tensors:
             if tensor in self._escaped and tensor not in self._origins and id(tensor) not in self._names:
                 self.spans.add(Span(self._escaped[tensor], END, _ESCAPED))
@@ -239,8 +240,9 @@ class Tracer(Run):
                 self._forbid(self._source_of(tensor), _CUSTOM)
             if tensor in self._origins:
                 self._read_result(tensor)
-        region = None if name == "requires_grad" else checkpoint_region()  # which asks that of its arguments first
-        if region is not None:  # its backward runs all of it again
+        # A checkpoint call reads `requires_grad` of its arguments before its region starts.
+        region = None if name == "requires_grad" else checkpoint_region()
+        if region is not None:  # the backward pass recomputes the whole region
             self._plan.recomputes = True
             self._forbid(self._regions.setdefault(region, self._position), "torch.utils.checkpoint spans them")
         self._previous = self._position
@@ -284,7 +286,7 @@ def _attribute_tensors(module: nn.Module) -> dict[tuple[str, str], Tensor]:
 
 
 def _outside_units(reachable: Reachable, tree: ModuleTree) -> dict[str, Any]:
-    """Return the holders other than the attributes of units, and torch's own tables in modules."""
+    """Return the holders of Python state, except the attributes of units and torch's own tables in modules."""
     internal = set(vars(nn.Module()))
     skipped = {id(vars(part)) for unit in tree.interceptor.units.values() for part in unit.parts}
     for _, part in reachable.modules.values():

@@ -110,7 +110,7 @@ class Trial:
             yield
 
     def compute(self, unit: Unit, call: Callable[[], Any]) -> Any:
-        """The `Compute` of a trial, which loads the unit's weights for the length of its call."""
+        """Run a unit's call with its weights loaded for the duration; this is the `Compute` of a trial."""
         self._unload()
         unit_tensors = (
             tensor for part in unit.parts for _, tensor in (*part._parameters.items(), *part._buffers.items())
@@ -148,7 +148,7 @@ def keeping_if_needed(run: Callable[[Conditions], T], conditions: Conditions) ->
 
 
 def without_collectives(in_stages: bool) -> AbstractContextManager[None]:
-    """Refuse this thread's collectives in a model that is to run `in_stages`, where they would wait for ever."""
+    """Refuse this thread's collectives in a model that is to run `in_stages`, where they would hang."""
 
     def refuse(_: dist.ProcessGroup, name: str) -> None:
         raise collective_in_stages(name.strip("_").replace("all", "all_", 1))
@@ -203,14 +203,14 @@ def users_line(stack: traceback.StackSummary) -> str:
 def explained(what: str, remedy: str, alternative: str = "") -> Iterator[None]:
     """Turn whatever the model's code raises into a `UserError`: "`what` (the error, and where); `remedy`".
 
-    With an `alternative`, that is a `CannotCut`.
+    With an `alternative`, the error is a `CannotCut`.
     """
     try:
         yield
     except UserError:
         raise
     except Exception as error:
-        if problem := missing_compiler(error):  # no fault of the model
+        if problem := missing_compiler(error):  # not the model's fault
             raise UserError(problem) from error
         reason = f"{type(error).__name__}: {error}".splitlines()[0]
         place = users_line(traceback.extract_tb(error.__traceback__))

@@ -18,8 +18,8 @@ from pipeline.models.tensor_subclasses import is_wrapper
 
 _LISTS = (nn.ModuleList, nn.Sequential, nn.ModuleDict)
 _NOT_UNITS = (nn.ParameterList, nn.ParameterDict, torch.jit.ScriptModule)
-LEVEL_SHARE = 0.4  # if one level has this share of all parameters,
-SPLIT_SHARE = 0.1  # the levels above this share are split
+LEVEL_SHARE = 0.4  # levels are split only if one of them has this share of all parameters
+SPLIT_SHARE = 0.1  # then every level with at least this share is split too
 
 COPY_REMEDY = (
     "heturun.cut and --launcher threads train a copy, so give fit the module itself, with a process per worker"
@@ -32,8 +32,8 @@ Found = list[tuple[str, nn.Module]]
 def find_units(model: nn.Module, *, levels: bool = True) -> list[str]:
     """Return the paths of the units in the order of definition; a module with several paths appears once.
 
-    Units are the submodules with state that are members of a module list, or that contain no such list. One that has
-    most of the model's parameters is split further, unless it is one of several layers of its class.
+    Units are the submodules with state that are members of a module list, or that contain no such list. A unit that
+    has most of the model's parameters is split further, unless it is one of several layers of its class.
 
     Args:
         levels: also split large levels of layers, as in Swin, ConvNeXt and U-Nets.
@@ -57,7 +57,7 @@ def find_units(model: nn.Module, *, levels: bool = True) -> list[str]:
 
 
 def _split(units: Found, path: str, module: nn.Module) -> bool:
-    """Replace a unit by those below it, and return whether it has any."""
+    """Replace a unit by the units below it, and return whether there are any."""
     inner = [] if _has_backward_hooks(module) else list(_units_below(module, f"{path}."))
     index = units.index((path, module))
     units[index : index + 1] = inner or [(path, module)]
@@ -65,7 +65,7 @@ def _split(units: Found, path: str, module: nn.Module) -> bool:
 
 
 def _is_level(module: nn.Module) -> bool:
-    """Whether a module holds a list of layers of one class. Which experts of a list are called depends on the data."""
+    """Whether a module holds a list of layers of one class, other than experts, whose calls depend on the data."""
     for path, part in module.named_modules():
         if isinstance(part, nn.ModuleList | nn.Sequential) and "expert" not in path.lower():
             layers = [child for child in part if child is not None and _has_state(child)]
@@ -127,10 +127,10 @@ def held_tensors(model: nn.Module) -> Iterator[tuple[str, Tensor]]:
 
 
 def alias(tensor: Tensor) -> Tensor:
-    """Return a parameter of the same class over its memory; or a copy of another tensor, which a forward may change."""
+    """Return a same-class parameter that shares a parameter's memory; copy other tensors, which forwards may change."""
     if not isinstance(tensor, nn.Parameter):
         return tensor.detach().clone()
-    if tensor.is_meta:  # it may be released
+    if tensor.is_meta:  # the parameter may be released
         return parameter_like(tensor, torch.empty(tensor.shape, dtype=tensor.dtype, device="meta"))
     twin = parameter_like(tensor, tensor.data)
     for hook in (tensor._backward_hooks or {}).values():
@@ -177,7 +177,7 @@ def check_is_cuttable(model: nn.Module) -> None:
 
 
 def check_is_module(model: nn.Module) -> None:
-    """Raise `UserError` unless this is a module whose parameters can be laid out in a stage's buffer."""
+    """Raise `UserError` unless `model` is a module whose parameters can be laid out in a stage's buffer."""
     if not isinstance(model, nn.Module):
         raise UserError(f"the model is a {type(model).__name__}; expected a torch.nn.Module")
     views = {id(view) for view, _ in views_of_others(model.parameters())}
