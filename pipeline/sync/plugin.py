@@ -35,8 +35,7 @@ class _WithDefaults:
         if member not in MEMBERS or member in self._defined:
             return getattr(self._sync, self._defined.get(member, name))
         default = getattr_static(self._defaults, member)
-        # bound to the proxy, to see sync's members
-        return default.__get__(self) if hasattr(default, "__get__") else default
+        return default.__get__(self) if hasattr(default, "__get__") else default  # bound: sees sync's members
 
 
 def complete_plugin(sync: object, *, name: str) -> BaseSynchroniser:

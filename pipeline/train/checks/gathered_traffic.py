@@ -15,8 +15,7 @@ from pipeline.sync.factory import compressor_name
 
 # The synchronisers that send each replica's message to all other replicas, and their default compressors.
 GATHERING = {"ef_sgd": "sign", "ef21": "sign", "dgc": "top-k", "signum": "sign", "sign_sgd": "sign"}
-# shape of the gradient whose message is measured; a larger gradient would make Numba compile kernels
-PROBE_SHAPE = (128, 256)
+PROBE_SHAPE = (128, 256)  # the gradient whose message is measured; a larger one would make Numba compile kernels
 
 
 def describe_excess_traffic(settings: SyncConfig, places: Sequence[Place]) -> str:

@@ -32,8 +32,7 @@ from pipeline.sync.registry import (
 from pipeline.train.checks.unequal import allows_unequal
 from pipeline.train.choices.measured_options import has_linear_updates, is_variant
 
-# compressor -> bytes per value; other compressors count as int8
-VALUE_BYTES = {"none": 4, "fp16": 2, "bf16": 2, "int8": 1.016}
+VALUE_BYTES = {"none": 4, "fp16": 2, "bf16": 2, "int8": 1.016}  # per compressor; any other counts as int8
 
 
 def strategy_of(settings: Settings) -> Strategy:

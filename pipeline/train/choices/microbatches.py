@@ -47,8 +47,7 @@ logger = get_logger(__name__, rank_zero_only=True)
 OVERHEAD_ROWS = {"cpu": 64, "cuda": 512}
 PIXELS_PER_ROW = 3 * 16 * 16  # a vision transformer's patch
 MAX_PER_STAGE = 4  # most micro-batches per stage that still pay off through a smaller bubble (Huang et al., 2019)
-# micro-batches per stage and update, beyond which splitting a preset's batch costs more than it saves
-ENOUGH_PER_STAGE = 2
+ENOUGH_PER_STAGE = 2  # micro-batches per stage and update; splitting a preset's batch further does not pay
 
 Choice = tuple[int, str]  # a count, and the reason for it
 

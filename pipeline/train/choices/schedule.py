@@ -67,8 +67,7 @@ def _candidates(settings: Settings, memory: MemoryModel) -> list[str]:
     with GENERATOR_LOCK:
         if not tied_size(model):
             return []
-        # a worker with two stages would apply them twice
-        if isinstance(model, CutModel) and model.recipe.plan.outer_changes:
+        if isinstance(model, CutModel) and model.recipe.plan.outer_changes:  # a worker would apply them twice
             return []
     names = ["1f1b-v"]
     if not settings.compile and _may_split(model):

@@ -39,8 +39,7 @@ Gains = dict[str, float]  # an option as it is typed -> its predicted speed-up
 def log_speed_advice(plan: RunPlan, memory: MemoryModel, *, profile: ProfileCache) -> None:
     """Log the options that are predicted to do better. Only long runs on GPUs measure anything for this advice."""
     gains = attempt(lambda: _gains_of_run(plan, memory, profile))
-    # errors are ignored: training needs no costs
-    if not isinstance(gains, UserError) and (line := describe_gains(gains)):
+    if not isinstance(gains, UserError) and (line := describe_gains(gains)):  # training needs no costs
         logger.info(line)
     gain = attempt(lambda: _blocking_gain_of_run(plan, memory, profile))
     if not isinstance(gain, UserError) and gain > WORTH_BLOCKING:

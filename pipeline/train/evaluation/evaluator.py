@@ -173,8 +173,7 @@ class Evaluator:
             outputs = None
             if world.is_last_stage:
                 try:
-                    # all stages get these errors again at their next request for a batch
-                    with suppress(*DEFERRED_ERRORS):
+                    with suppress(*DEFERRED_ERRORS):  # all stages get the error again at their next batch request
                         outcome, outputs = self._exchange(shard, predicts)
                 finally:
                     self._others.offer(None)

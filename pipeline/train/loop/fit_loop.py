@@ -92,8 +92,7 @@ class FitLoop(Worker):
         self._is_first_loss_due = self.settings.task == FIT  # SDPipe logs no first loss
         if self.settings.logs_steps:  # log the first loss, unless the first step gets a progress line anyway
             self._is_first_loss_due = self.settings.disp_batches > self.step_schedule.accumulate
-        # the imitated system's script has different flags
-        self._imitates_other_system = self.task.criterion.log_format == NO_LOG_LINES
+        self._imitates_other_system = self.task.criterion.log_format == NO_LOG_LINES  # its script has other flags
         self.monitor = Monitor(self.plan, self.task, self.collectives)
         self.test_output = PredictionOutput(None, None, {})
         super().build()
@@ -347,8 +346,7 @@ class FitLoop(Worker):
 
     def _save_before_first_validation(self, is_due: bool) -> bool:
         """Write a checkpoint that is due now, since a start's first validation may fail; return whether one was due."""
-        # an elastic job may have gained a pipeline
-        may_be_first = not self._has_validated or self.collectives.is_elastic
+        may_be_first = not self._has_validated or self.collectives.is_elastic  # a pipeline may have joined since
         if self.settings.checkpoint is None or not may_be_first:
             return False
         vote = self.session.vote(Vote(has_validated=self._has_validated))

@@ -112,8 +112,7 @@ class WholeBatches:
     count = None
 
     def keys(self, k: int) -> list[tuple[int, int]]:
-        # the first stage announces one batch more, and its step ends only when that announcement is received
-        if self.stage:
+        if self.stage:  # the first stage announces one batch more, and its step ends only once that is received
             self.assignment.batch_indices.batch_index(k + 1)
         sampler = self.assignment.plan
         index = self.assignment.batch_indices.batch_index(k)

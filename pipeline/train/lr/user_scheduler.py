@@ -104,8 +104,7 @@ class UserLRScheduler(ValuesOnly):
         schedule = plan.steps
         stored = {} if plan.resume is None else plan.resume.settings
         self._length = [schedule.updates_per_epoch, schedule.epochs, schedule.max_updates]
-        # used if the checkpoint records no "length"
-        self._stored_length = [stored.get("epochs"), stored.get("max_steps")]
+        self._stored_length = [stored.get("epochs"), stored.get("max_steps")]  # fallback for older checkpoints
         self._is_endless = task.training_data.size == ENDLESS
         self._has_reported = False
         has_cosine = any(isinstance(part, CosineAnnealingLR) for part in _nested(self._scheduler))
@@ -243,8 +242,7 @@ class UserLRScheduler(ValuesOnly):
         built_state, built_groups = self._as_built
         ends_at_max_steps = schedule.total_updates == schedule.max_updates  # the scheduler may be sized for --max-steps
         epoch_has_changed = updates_per_epoch != schedule.updates_per_epoch
-        # used if the checkpoint records no "functions"
-        assumed_functions = self._functions if ends_at_max_steps else None
+        assumed_functions = self._functions if ends_at_max_steps else None  # fallback for older checkpoints
         stored_functions = values.get("functions", assumed_functions)
         resized = False
         if self._is_new:
