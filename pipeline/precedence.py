@@ -178,7 +178,7 @@ def _replaced(earlier: Mapping[str, Any], later: Mapping[str, Any]) -> dict[str,
         replaced |= dict.fromkeys(FLAGS_BY_FIELD[name].replaced_among(earlier), option(name))
 
     old_synchroniser = chosen(earlier.get)
-    if old_synchroniser in SWITCHES and later.get(old_synchroniser) is False:  # as by --no-preduce
+    if old_synchroniser in SWITCHES and later.get(old_synchroniser) is False:  # for example --no-preduce
         replaced |= dict.fromkeys(sorted(SYNC_FIELDS), as_typed(old_synchroniser, False))
     if chooses_synchroniser(later.get):
         winner = "the command's synchroniser"

@@ -64,7 +64,7 @@ def large_matrices(model: nn.Module) -> dict[int, str]:
         if weight is None or is_lazy(weight):
             continue
         elements = weight.numel()
-        if is_quantised(module):  # its weight is packed
+        if is_quantised(module):  # a quantised weight is packed
             elements = module.in_features * module.out_features
         if elements >= LARGE_MATRIX and (weight.is_meta or is_mapped(weight.data)):
             paths[id(weight)] = path

@@ -54,7 +54,7 @@ class Work(NamedTuple):
     passes: float
 
 
-CAST = Work(2, 3.0)  # to bfloat16 and back
+CAST = Work(2, 3.0)  # the cast to bfloat16 and back
 ENCODE = Work(9, 10.0)
 DECODE = Work(1, 1.25)
 DECODE_TWO = Work(3, 5.5)  # two hosts' messages, and their sum

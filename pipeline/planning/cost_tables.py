@@ -53,7 +53,7 @@ Floats = NDArray[np.float64]
 Indices = NDArray[np.int64]
 Link = tuple[str, str]  # (source host, destination host)
 LARGE_BYTES = 1 << 24  # the message size from which a link's bandwidth is derived
-HOPS_TO_FORM_A_GROUP = 2  # to the coordinator and back
+HOPS_TO_FORM_A_GROUP = 2  # one message to the coordinator, and one back
 CONTENTION = 0.5  # share of the other stages' exchanges that a stage's exchange queues behind on a common link
 # The link never idles if all exchanges together take this many times a mean stage's work. The queue that a stage meets,
 # CONTENTION of that total, has then not cleared when its next backward ends.
@@ -635,7 +635,7 @@ def _held(schedule: Schedule, spec: PipelineSpec) -> list[tuple[int, int, int]]:
 
 
 def _held_by(schedule: Schedule, spec: PipelineSpec, worker: int) -> tuple[int, int, int]:
-    batches = ceil(2 * spec.depth / spec.microbatches)  # until the pipe is full
+    batches = ceil(2 * spec.depth / spec.microbatches)  # enough batches to fill the pipeline
     order = list(updates_of(schedule, spec, worker, range(batches * spec.microbatches)))
     in_flight = accumulate(action.op.traits.begins_graph - action.op.traits.ends_graph for action in order)
     split = accumulate(action.op.traits.makes_input_gradients - action.op.traits.ends_graph for action in order)

@@ -146,7 +146,7 @@ class LayoutTimes:
             period_s = max(passes_s)
             fixed_s -= share * period_s
         if has_bubble:
-            # The bubble: the slowest worker waits while a micro-batch passes the other workers, unless that is hidden.
+            # The bubble, unless the schedule hides it: the slowest worker waits while a micro-batch passes the others.
             idle_share = (replace(self.strategy, microbatches=share).steps(workers, batches) - share) / (workers - 1)
             others_s = max(0.0, sum(passes_s) - period_s) / self.strategy.stages_per_worker
             fixed_s += idle_share * others_s + 2 * sum(messages_s) / batches

@@ -126,7 +126,7 @@ def _merit_at(speed: float, times: LayoutTimes, layout: Pipelines) -> float:
     if times.strategy.synchroniser in EXACT_SYNCHRONISERS:
         value *= efficiency.worth
     else:
-        # Only a single pipeline would be exact, so a margin for exactness would drop the replicas and idle devices.
+        # Only a single pipeline would be exact, so a margin for exactness would leave one replica, and devices idle.
         value *= efficiency.value
     if have_unlike_cuts(layout):
         value /= MIN_GAIN

@@ -5,7 +5,7 @@
 
 The loss alone hardly depends on a model with random weights, so the modules' outputs are compared too. The forward runs
 a second time with its weights rounded as another device's arithmetic might round them, and the change in each value
-sets that value's tolerance. Stopped jobs store the fingerprint, so any change to this method needs a new `FORMAT`.
+sets that value's tolerance. Stopped jobs store the fingerprint, so any change to its values needs a new `FORMAT`.
 
 The weights are derived from their names, so none is sent, and unseeded scripts and models on the meta device agree.
 """

@@ -240,7 +240,7 @@ class Snapshots:
             if self._is_main_rank():
                 imported = attempt(lambda: self._import(settings))
             outcome = attempt(lambda: text_of_one_rank(collectives, imported))
-        name = collectives.broadcast_from_zero(outcome)  # also to ranks that join later
+        name = collectives.broadcast_from_zero(outcome)  # also reaches ranks that join later
         return None if name is None else SnapshotId.parse(name)
 
     def _import(self, settings: Settings) -> str | None:

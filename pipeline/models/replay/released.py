@@ -36,7 +36,7 @@ from pipeline.torch_internals import DisableTorchFunctionSubclass, tree_map_only
 
 # The stage's device while it runs a forward, which must find every weight there, as in `x.to(self.weight.device)`.
 FORWARD_DEVICE: ContextVar[torch.device | None] = ContextVar("forward_device", default=None)
-# Properties that loops over all parameters read at every step; the meta tensor answers them directly.
+# Properties that are read for every parameter at every step; the meta tensor answers them directly.
 _PLAIN_QUERIES = frozenset({"grad", "requires_grad", "shape", "dtype", "numel", "is_floating_point"})
 _KEEPER: ContextVar[Callable[[Sequence[Tensor]], None] | None] = ContextVar("keeper", default=None)
 _MEMORY = frozenset({"data_ptr", "storage", "untyped_storage", "_typed_storage", "share_memory_", "pin_memory"})

@@ -51,7 +51,7 @@ TOKEN_KEYS = ("input_ids", "tokens", "idx", "x", "0")  # a batch's keys for toke
 _HOOKING = frozenset({"register_hook", "retain_grad"})  # the stage that holds the unit has already called these
 _TORCH = str(Path(torch.__file__).parent)
 _HERE = str(Path(__file__).parent)
-# this package wraps forwards in the program, but not on the serving stages
+# The `split` package wraps forwards in the program, but not on the serving stages.
 _SPLIT = str(Path(__file__).parents[2] / "split")
 
 

@@ -108,7 +108,7 @@ class _ResultEncoder(ObjectEncoder):
         # Other objects are not sent: all the tensors of a cache, say, would become results of this event.
         if not holds_values(kind) or (isinstance(value, Enum) and type(value.value) not in SCALARS):
             return opaque
-        is_model_output = isinstance(value, dict) and dataclasses.is_dataclass(kind)  # its attributes repeat its items
+        is_model_output = isinstance(value, dict) and dataclasses.is_dataclass(kind)  # attributes repeat the items
         if not is_model_output and (node := self.instance(value)):
             return node
         return self._constructed(value) if isinstance(value, tuple | dict) else opaque
