@@ -39,7 +39,7 @@ SIGNALLED = "signalled"  # the signal that the rank's agent has received
 
 # Types of the launcher's messages.
 HOLD = "hold"  # to agents and helpers: whether ("on") to ignore the pre-emption signals
-PREEMPT = "preempt"  # save and stop as on "signal"; "whole_job": all pipelines do; "drain_s": see `SignalWatch`
+PREEMPT = "preempt"  # save and stop as if "signal" had arrived; "whole_job", "drain_s": see `SignalWatch`
 END = "end"  # exit now, although the SIGTERM that follows would be caught
 
 
@@ -65,7 +65,7 @@ class SignalWatch:
         self._wakeup_fd: int | None = None  # the wake-up descriptor that `installed` replaced
 
     def begin_training(self) -> None:
-        """Grant the grace period from now on. Until then a signal ends the process, which has nothing to save."""
+        """From now on, a signal gets the grace period. Before this call it ends the process: nothing needs saving."""
         self.is_training = True
         self.publish(SAVES, f"{self._grace_s:g}")
 

@@ -10,7 +10,8 @@ The job key is in HETURUN_KEY (hexadecimal). Under heturun the address is publis
 frame of compact JSON; an oversized, malformed or unknown one is dropped, with one warning on stderr. A worker that does
 not read its messages loses them and blocks nobody. Imports no torch.
 
-Under heturun the coordinator keeps a journal (`state/journal.py`); a replacement continues from it after a failure.
+Under heturun the coordinator keeps a journal (`state/journal.py`). If the coordinator is killed or falls silent, a
+replacement continues from that journal.
 """
 
 from __future__ import annotations

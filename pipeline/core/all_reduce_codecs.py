@@ -17,7 +17,7 @@ ROW_BYTES = BLOCK + 4  # one block's int8 levels and its scale
 EXACT_SHARE = 0.05  # int8 may send this fraction more, to keep the smallest matrices exact
 EXACT_BYTES = 64 << 10  # int8 may always send this many extra bytes, whatever EXACT_SHARE allows
 BUCKET_BYTES = 4 << 20
-CODEC_BUCKET_BYTES = 25 << 20  # bucket size under NCCL, where each costs a codec's launches; DDP's default
+CODEC_BUCKET_BYTES = 25 << 20  # bucket size under NCCL, where a codec launches kernels per bucket; as in DDP
 
 # With this variable, all-reduce divides the pipelines between N hosts, so that one machine can check the codecs.
 PRETEND_HOSTS = "HETURUN_PRETEND_HOSTS"

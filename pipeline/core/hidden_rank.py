@@ -9,7 +9,7 @@ rows of the same stream, so the other samples would never be trained. While the 
 So do the processes that it forks, and the threads that start meanwhile, for as long as they live: there is no way to
 know whose work a pool's thread is doing. All other threads, and heturun's own code, see the real values.
 
-What a stream has read earlier cannot be hidden. The stored value (size is the world size), and the result:
+What a stream has read earlier cannot be hidden. Left: what it has stored ("size" is the world size). Right: the result.
 
     its rank                              the ranks find that their data differ
     the size, and it asks for its rank    a warning, since the stream does not ask for the size

@@ -149,8 +149,8 @@ def size_read_by_data() -> str | None:
 def size_read_without_rank(stream: Any) -> str | None:
     """Return the name of a number of ranks by which a stream may be "rank 0 of N" on every rank, if there is one.
 
-    Either a stream's constructor has read the number, or the script has, and also looked for a process group before one
-    existed. Code that also reads its rank from the environment gives the ranks different shares, which they notice.
+    Either a stream's constructor has read the number, or the script has read it and looked for a process group before
+    one existed. Code that also reads its rank from the environment gives the ranks different shares, which they notice.
     """
     reads = tuple(_reads)
     of_streams = [read for read in reads if any(_is_class_of(stream, kind) for kind in read.under_construction)]

@@ -46,7 +46,7 @@ def recording_warnings(out: Path) -> Iterator[None]:
 
 
 def begin_file(out: Path, *, resumes: bool) -> None:
-    """Clear an earlier job's file; a resumed job keeps its warnings. One rank calls this, before any records."""
+    """Clear an earlier job's file; a resumed job keeps its warnings. One rank calls this, before any rank writes."""
     kept = [line for line in _lines(out) if resumes and line.startswith(WARNING)]
     with suppress(OSError):
         (out / WARNINGS_FILE).unlink()

@@ -207,7 +207,7 @@ def _save_pretrained(model: nn.Module, target: Path, directory: Path) -> None:
 
 
 def _drop_methods_of_original(model: nn.Module) -> None:
-    """Let a shallow copy use its class's `save_pretrained`, if an instance attribute binds it to the original model."""
+    """Drop a shallow copy's `save_pretrained` attribute if it only binds the class's method to the original model."""
     attribute = vars(model).get("save_pretrained")
     of_class = getattr(type(model), "save_pretrained", None)
     if attribute is None or of_class is None:

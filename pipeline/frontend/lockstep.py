@@ -5,9 +5,9 @@ Every stage runs the method's own code. The stage that holds a unit computes it,
     stage 0    embed  layer0  ......  ......  choose a token    embed  layer0 ...      ...... received
     stage 1    .....  ......  layer1  head    choose a token    .....  ......
 
-Code outside the units that reads a weight or draws random numbers is shared in the same way. Unlike the replay that
-trains, lockstep needs no trace, so a unit may be called any number of times and in any order. A key-value cache holds
-the keys and values of the stage's own layers, and for the other layers stand-ins of the right length.
+Code outside the units that reads a weight or draws random numbers also runs on one stage, which broadcasts the result.
+Unlike the replay that trains, lockstep needs no trace, so a unit may be called any number of times and in any order. A
+key-value cache holds the keys and values of the stage's own layers, and stand-ins of the right length for the rest.
 
 Sampling uses the first stage's generator. A static or quantised cache is allocated whole on every stage.
 """

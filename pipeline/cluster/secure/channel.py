@@ -37,7 +37,7 @@ ControlMessage = dict[str, Any]
 MAX_FRAME_BYTES = 64 << 20
 GREETING_BYTES = 32
 RANDOM_BYTES = 24  # length of the greeting's random part
-PADDING = bytes(16)  # pads the first message to its length in older releases, so a server reads either whole
+PADDING = bytes(16)  # pads the first message to its length in older releases, so a server can read both kinds
 HANDSHAKE_S = 10.0  # deadline for the whole handshake
 RETRY_PAUSES_S = (0.1, 0.3, 0.9)  # pauses before reconnecting: a busy server drops pending handshakes
 LOST_S = DEADLINES.host_lost_s
@@ -103,7 +103,7 @@ class Channel:
         self.sock.settimeout(seconds)
 
     def set_lost_after(self, lost_s: int) -> None:
-        """Fail once the peer's host has been silent for this long, or the peer has read none of its pending data."""
+        """Fail once the peer's host has been silent, or the peer has left waiting data unread, for `lost_s` seconds."""
         # With `stalled_s`, Linux goes by the time and not by the count of probes.
         probes = min(lost_s - PROBE_AFTER_S, MAX_PROBES)
         _keep_alive(self.sock, idle_s=PROBE_AFTER_S, every_s=1, probes=probes, stalled_s=lost_s)

@@ -365,7 +365,7 @@ def _fetch_file(
 def _download(
     address: str, peers: Peers, request: channel.ControlMessage, expected: FileChecksum | None
 ) -> Iterator[bytes]:
-    """Yield the bytes of a peer's file; unless it is intact, raises `ConnectionError`, at the latest at its end."""
+    """Yield the bytes of a peer's file. A damaged file raises `ConnectionError`, at the latest after its last chunk."""
     max_bytes = MAX_RECORD_BYTES if expected is None else expected.size
     received = 0
     crc = 0

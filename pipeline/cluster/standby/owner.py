@@ -52,7 +52,7 @@ def standby_directory(environment: Mapping[str, str | None]) -> Path | None:
 
 
 class Standby:
-    """The standby of a job whose workers get `environment`. None starts if `environment` names or forbids a standby.
+    """The standby of a job whose workers get `environment`; not started if `environment` names or forbids a standby.
 
     Args:
         delay_s: how long a worker must have trained before the standby repeats its imports.

@@ -34,7 +34,8 @@ READ_LATER = (
     "HF_DEACTIVATE_ASYNC_LOAD", "SSH_", "XDG_SESSION_",
 )  # fmt: skip
 STARTS_MPI = "mpi4py.MPI"  # importing this module connects to the other ranks
-_ADMITTING = ("HETURUN_KEY", "HETURUN_CONTROL", "MASTER_", "PMI", "PRTE_", "OMPI_")  # prefixes that admit to the job
+# Prefixes of the variables that let a process into the job.
+_ADMITTING = ("HETURUN_KEY", "HETURUN_CONTROL", "MASTER_", "PMI", "PRTE_", "OMPI_")
 _STANDARD_LIBRARY = os.path.dirname(os.__file__) + os.sep
 
 
@@ -325,5 +326,5 @@ def end_recording() -> None:
 
 
 def _recorders() -> list[Any]:
-    # the hook has its own Recorder class
+    # No isinstance: the hook runs its own copy of this module, with its own Recorder class.
     return [finder for finder in sys.meta_path if hasattr(type(finder), "finish_recording")]

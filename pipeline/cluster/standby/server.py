@@ -207,7 +207,7 @@ def become(request: Request, files: Sequence[int]) -> None:
     for number in protocol.CATCHABLE:
         default = signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL
         handler = signal.SIG_IGN if number in request["ignored"] else default
-        if signal.getsignal(number) not in (handler, None):  # otherwise keep a handler that compiled code installed
+        if signal.getsignal(number) not in (handler, None):  # else compiled code may have installed a handler
             signal.signal(number, handler)
     signal.pthread_sigmask(signal.SIG_SETMASK, request["blocked"])
 

@@ -290,7 +290,7 @@ class GroupFormed(NamedTuple):
     """The pipelines to average with. `round` is -1 for a pipeline that is not live and stays alone.
 
     `generations` has (pipeline, generation) for each member whose generation was not 0 when the group was formed. All
-    members must see the same values, however late this reply reaches them. `parts` is the largest that they proposed.
+    members must see the same values, however late this reply reaches them. `parts` is the members' largest proposal.
     """
 
     round: int

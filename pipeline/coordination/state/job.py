@@ -181,7 +181,7 @@ class JobState:
             self._expire(now)
 
     def _expire(self, now: float) -> None:
-        """Fail overdue requests. At start-up, also declare the awaited pipelines lost, or they would remain alone."""
+        """Fail overdue requests. At start-up, also declare the awaited pipelines lost, or only they would survive."""
         late: dict[int, str] = {}
         for requester, ask in self.replies.expired(self.membership.asking(), now):
             member = requester.member

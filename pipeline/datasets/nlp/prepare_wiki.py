@@ -187,7 +187,7 @@ class _Report:
 
 @contextmanager
 def _work_directory(output: Path) -> Iterator[Path]:
-    """Create `output`, and provide a temporary directory in it. The name is fixed, to reuse what a killed run left."""
+    """Create `output`, and provide a temporary directory in it, whose fixed name lets a run reuse a killed run's."""
     work = output / WORK_DIRECTORY
     try:
         work.mkdir(parents=True, exist_ok=True)

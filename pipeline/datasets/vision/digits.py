@@ -1,7 +1,7 @@
 """scikit-learn's bundled handwritten digits: 1797 images of 8x8, enlarged; needs no download.
 
-A fixed fifth of each class is held out for validation. Training images are shifted by up to two
-of 32 pixels, half an original pixel.
+A fixed fifth of each class is held out for validation. Training images are shifted by up to two of 32 pixels, half an
+original pixel.
 (E. Alpaydin, C. Kaynak, Optical Recognition of Handwritten Digits, UCI, 1998.)
 """
 

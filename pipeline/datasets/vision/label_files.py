@@ -45,7 +45,8 @@ KNOWN_NAMES = (
 REMEDY = f"put {DEVKIT}.tar.gz or Kaggle's {KAGGLE_LABELS} into --data DIR, or give --val-labels FILE"
 _IMAGE_NUMBER = re.compile(r"_val_(\d{8})")
 _DELIMITED = re.compile(r'("[^"]*"|[^\s,;]*) *(?P<delimiter>[,;\t])')
-_HEADING = re.compile(r"[^\d.]+")  # the first cell of a heading row, such as Kaggle's ImageId, is no image's name
+# matches the first cell of a heading row, such as Kaggle's ImageId, but no image name
+_HEADING = re.compile(r"[^\d.]+")
 _HEADING_ROWS = 5  # rows that are searched for the heading, which may have a title above it
 _NUMBER = re.compile(r"-?\d+", re.ASCII)
 _SPREADSHEET_NUMBER = re.compile(r"\d{1,9}(\.\d+)?(E\+0\d)?")
@@ -139,7 +140,7 @@ def _read_text_file(path: Path) -> _LabelFile:
 
 
 def _rows(path: Path) -> list[list[str]]:
-    """Return the cells of each line that is not blank or a comment; a line without a delimiter has one or two."""
+    """Return the cells of each line that is not blank or a comment; at most two cells if the line has no delimiter."""
     rows = []
     for line in map(str.strip, read_text(path, remedy=REMEDY).splitlines()):
         if len(line) > csv.field_size_limit():

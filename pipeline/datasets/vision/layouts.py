@@ -96,7 +96,7 @@ def with_unpacked_classes(directory: Path) -> Source | None:
 
 
 def unread(directory: Path | None, sources: Sequence[Source]) -> list[Path]:
-    """Return the unused paths next to the splits and label files, in --data `directory` and the splits' folders."""
+    """Return the paths that are neither splits nor label files, in --data `directory` and in the splits' folders."""
     used: set[Path] = set()
     for source in sources:
         used.update([source.directory, *source.directory.parents, *source.shards, *source.folders])

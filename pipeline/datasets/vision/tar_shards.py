@@ -140,7 +140,7 @@ class _IndexCache:
 
 @contextmanager
 def _locked(path: Path, wait_s: float) -> Iterator[bool]:
-    """Yield whether no other process holds the lock. The lock only avoids repeated work, so errors count as free."""
+    """Yield whether no other process holds the lock; True if locking fails, since it only avoids repeated work."""
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         file = path.open("wb")
