@@ -246,7 +246,7 @@ class Checkpoints:
                 self._stock._load_optimizer_and_scheduler(checkpoint)
 
     def _relocate_best_checkpoint(self) -> None:
-        """Point the best checkpoint's path, perhaps another host's, to this host; clear it if it is no checkpoint."""
+        """Point the best checkpoint's path, perhaps another host's, to this host; clear a path to anything else."""
         trainer = self._trainer
         name = f"checkpoint-{trainer.state.best_global_step}"
         if re.fullmatch(r"checkpoint-\d+", name) and Path(trainer.args.output_dir, name).is_dir():

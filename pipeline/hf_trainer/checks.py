@@ -291,7 +291,7 @@ def _pipeline_batch_sizes(args: Any, pipelines: int) -> int | tuple[int, ...]:
 
 
 def _cudnn_benchmark() -> str | None:
-    """Return an unchanged program's own cudnn.benchmark. With varying shapes, cuDNN would search again for each."""
+    """Return an unchanged program's own cudnn.benchmark, since a search for each new input shape may be slow."""
     if not is_trainer_program():
         return None
     return "on" if torch.backends.cudnn.benchmark else "off"

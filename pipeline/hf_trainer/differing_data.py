@@ -100,7 +100,7 @@ class TrainingData:
         if has_length(loader):
             steps_per_epoch = math.ceil(len(loader) / trainer.args.gradient_accumulation_steps)
         share = None
-        # these functions read other libraries' attributes
+        # These functions read other libraries' attributes, which may change.
         with suppress(AttributeError, LookupError, TypeError, ValueError):
             share = _share_of_sampler(loader) or _share_of_dataset(trainer.train_dataset)
         return {

@@ -92,7 +92,7 @@ class Precomputing:
                 )
             with job.passes.with_fixed_weights():
                 parts = self._reference_of_rows(job, dataset, name)
-        # `add_column` would run the transform on a filtered data set, and store the results
+        # `add_column` would run the transform on a filtered data set, and store the results.
         if has_batched_transform(dataset):
             dataset = dataset.with_format(None).flatten_indices().with_format(**_format_of(dataset))
         for column in COLUMNS:

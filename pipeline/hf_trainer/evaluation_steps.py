@@ -63,7 +63,7 @@ class EvaluationSteps:
         self._amp = AMP[job.settings.amp]
         self._trl_class = trl_class(trainer)
         has_own_loss_of_rows = job.loss.is_custom and job.loss_kind.has_rows
-        # TRL's loss sees whole batches
+        # TRL's loss sees whole batches.
         self._has_trl_batches = self._trl_class is not None and not has_own_loss_of_rows
         self._functions: dict[Hashable, Microbatched] = {}  # keyed by purpose and the form of the batches
         self._refused = set(job.passes.storing_objects)

@@ -60,7 +60,7 @@ class UpdateGradients:
 
     @contextmanager
     def showing(self) -> Iterator[None]:
-        """Let the body read the kept gradients, or raise if it reads missing ones. Trainer's loop clears them."""
+        """Let the body read the kept gradients, which Trainer's loop clears later; reading a missing one raises."""
         why = self._why_missing()
         if why is not None:
             with refusing_reads(self._loop.model, "a callback's on_optimizer_step", why):

@@ -29,7 +29,7 @@ class Output(NamedTuple):
 
 
 class Tolerance(NamedTuple):
-    """What rounding may change, as fractions of the loss, of a tensor's norm, and of its integers (from an argmax)."""
+    """What rounding may change: fractions of the loss, of a tensor's norm, and of integers such as an argmax's."""
 
     loss: float
     norm: float

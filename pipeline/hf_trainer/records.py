@@ -47,7 +47,7 @@ def mean_log_calls(sums: ByBatch) -> list[Logs]:
 
 
 def log_from_last_stages(trainer: Any, peers: Peers, is_last_stage: bool, logs: Logs, *more: Any, **named: Any) -> None:
-    """Run the subclass's `log`, and log on every rank the entries that it makes on the last stages. All ranks call."""
+    """Run the subclass's `log`, and log on every rank the entries that it makes on the last stages. Collective."""
     entries: list[Logs] = []
     with patches.TRAINING_LOG.applied(transformers.Trainer, log=lambda _, logs, *__, **___: entries.append(logs)):
         try:

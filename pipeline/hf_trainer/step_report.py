@@ -14,7 +14,7 @@ class StepReport(NamedTuple):
     A pipeline's loss and metrics are given by its first stage, whose micro-batches are the ones that run.
 
     Attributes:
-        checksum: the first batch's checksum, if all ranks have loaded that batch whole; None if the ranks' differ.
+        checksum: the first batch's checksum, if all ranks have loaded that batch whole; None if checksums differ.
         recorded_in: see `TrainerLoss`.
         live: the pipelines that have made the update.
         weighted_loss: the mean loss times its `weight`.

@@ -65,7 +65,7 @@ class StepTotals(NamedTuple):
         return Total(round(sums["samples"]), sums["count"], self.minima[index]["count"], self.maxima[index]["count"])
 
     def usage(self, *, is_packed: bool, counts_padding: bool) -> Usage:
-        """Return what a single process would count, which pads a batch's rows to the longest unless it packs them."""
+        """Return the counts of a single process, which pads a batch's rows to the longest unless it packs them."""
         flos = 0.0
         tokens = 0
         for index, sums in self.sums.items():

@@ -61,7 +61,7 @@ class Training:
     """A trainer's `train`. Unless its docstring says otherwise, a method implements the trainer's method of that name.
 
     Args:
-        stock: the trainer's `super()`, which gives the methods of the classes beneath heturun's.
+        stock: `super()` of `heturun.Trainer`, which gives the methods without heturun's overrides.
     """
 
     def __init__(

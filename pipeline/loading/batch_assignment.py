@@ -71,7 +71,7 @@ class SegmentBatches:
 
 @dataclass(frozen=True)
 class DataPace:
-    """The job's progress through the data: it starts at global batch `position`, adds `stride`, and ends at `stop`."""
+    """The job's progress in global batch indices: from `position`, by `stride` per batch, to `stop` (exclusive)."""
 
     position: int
     stride: int

@@ -42,7 +42,7 @@ _DIGESTED_BYTES = 1 << 16  # leading bytes of an image's file that identify the 
 def sample_digest(sample: Any) -> int | None:
     """Return a checksum of a sample in any format, the same in every process; None unless all of it can be read.
 
-    Never raises, decodes an image, changes a file's position or runs a lazy mapping's `__getitem__`. Never stored.
+    Never raises, decodes an image, seeks in a file or runs a lazy mapping's `__getitem__`. The result is never stored.
 
     >>> sample_digest({"a": [1, 2], "b": "text"}) == sample_digest({"b": "text", "a": [1, 2]})
     True

@@ -92,7 +92,7 @@ class StepSchedule:
         max_updates: ends the run early.
         validate_every: epochs between validations; 0 for none.
         validate_steps: updates between validations, in place of epochs; below 1, a fraction of the run.
-        pause_every: batches between sync points that only let callbacks act, as an epoch's end does; 0 for none.
+        pause_every: an epoch's batches between sync points that only let callbacks act, as its end does; 0 for none.
         cuts_on_request: whether a callback may end a segment early, in place of such pauses.
         checkpoint_every: updates between checkpoints, in addition to one per epoch; None if none are written.
         syncs_at_epoch_end: replicas synchronise after every epoch, which makes its end a sync point.
@@ -215,7 +215,7 @@ class StepSchedule:
 
 @dataclass(kw_only=True)
 class Segments:
-    """A run divided at its sync points, in global batch indices. Segments may number millions, so are found on demand.
+    """A run divided at its sync points, in global batch indices. The segments, perhaps millions, are found lazily.
 
     Attributes:
         global_batches_per_epoch: batches of an epoch, over all pipelines.

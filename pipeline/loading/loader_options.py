@@ -45,7 +45,7 @@ class LoaderOptions:
         return self.has_callbacks if self.persistent is None else not self.persistent
 
     def following(self, loader: DataLoader[Any] | None) -> LoaderOptions:
-        """Return these options with `loader`'s replacing any earlier DataLoader's; None means data without a loader."""
+        """Replace any earlier DataLoader's options by the options of `loader`; None means data without a loader."""
         if loader is None:
             return replace(self, worker_init_fn=None, context=None, persistent=None)
         workers = self.workers

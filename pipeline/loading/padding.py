@@ -108,7 +108,7 @@ class Padding:
 
 
 def _pad_id(tokenizer: Any, model: Any) -> int | None:
-    """Return the token to pad with. The mask hides padding, so the end-of-text token can replace a missing one."""
+    """Return the token to pad with. The mask hides padding, so end-of-text can replace a missing pad token."""
     candidates = [tokenizer.pad_token_id, tokenizer.eos_token_id]
     vocabulary_size = None
     if model is not None:

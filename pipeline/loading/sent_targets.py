@@ -179,7 +179,7 @@ class SentTargets:
                 held[microbatch] = inputs
                 held_bytes += size_bytes
             elif is_on_host and not self._updates.can_read_again:
-                # a subclass would have to be unpickled
+                # A tensor subclass stays in memory, since reading it from the file would need unpickling.
                 has_subclass = any(type(tensor) is not Tensor for tensor in inputs)
                 held[microbatch] = inputs if has_subclass else file.write(inputs)
         return held, all_targets

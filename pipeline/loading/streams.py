@@ -382,7 +382,7 @@ def validation_samples(stream: Iterable[Any], seed: int) -> list[Any]:
 
 
 def _has_state(stream: Any) -> bool:
-    """Whether a stream can store its position by itself. litdata's and MosaicML's need their loader's counts."""
+    """Whether a stream can store its position by itself. litdata and MosaicML streams need loader counts."""
     if not (hasattr(stream, "state_dict") and hasattr(stream, "load_state_dict")):
         return False
     try:

@@ -15,7 +15,7 @@ from typing_extensions import override
 def _attention(
     query: Tensor, key: Tensor, value: Tensor, attn_mask: Any = None, dropout_p: float = 0.0, *args: Any, **kwargs: Any
 ) -> Tensor:
-    """Attend without dropout, which the CPU's fused attention requires. A GPU's never saves the scores."""
+    """Attend without saving the scores, as a GPU's fused kernel does. The CPU's fused kernel allows no dropout."""
     return F.scaled_dot_product_attention(query, key, value, attn_mask, 0.0, *args, **kwargs)
 
 

@@ -26,7 +26,7 @@ from typing_extensions import override
 from pipeline.models.tensor_subclasses import flattened
 from pipeline.torch_internals import TorchDispatchMode, tree_leaves
 
-# an attribute of a meta tensor: the `stored_bytes` of the real tensor that it stands for
+# An attribute of a meta tensor: the `stored_bytes` of the real tensor that it stands for.
 STORED_BYTES = "_stored_bytes"
 
 

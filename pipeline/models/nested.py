@@ -7,8 +7,8 @@ objects may be sent. It also supplies their classes, so decoding imports nothing
 
 The fingerprints in checkpoints include the text of a batch's nodes, so existing nodes must keep their form.
 
-As they share this codec, a plain value that a batch may hold can also pass between stages. Checkpoints store states of
-optimisers and modules in a form of their own (`stage/json_state.py`).
+Batches and stage boundaries share this codec, so any plain value in a batch can also pass between stages. Checkpoints
+store the state of optimisers and modules in a form of their own (`stage/json_state.py`).
 """
 
 from __future__ import annotations
@@ -156,7 +156,7 @@ class ObjectEncoder(Encoder):
         kind = type(value)
         if id(value) in self._ancestors:
             return ["ancestor", self._ancestors.index(id(value))]
-        # such as a reference from a graph's storage to the graph
+        # A weak reference to an enclosing object, such as from a graph's storage to the graph.
         if kind is weakref.ref and id(value()) in self._ancestors:
             return ["weak", None, self.encode(value())]
         if isinstance(value, Enum):

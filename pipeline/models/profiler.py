@@ -531,7 +531,7 @@ def load_profile(
                 found.append(f"{name} {measured}, not {wanted}")
         return found
 
-    # the first device that matches, if any
+    # The stable sort puts the first matching device, if any, in front.
     candidates = sorted(profile.all_devices, key=lambda entry: bool(differences(entry)))
     if mismatches := differences(candidates[0]):
         raise _mismatch(path, mismatches[0])

@@ -59,7 +59,7 @@ ENCODE = Work(9, 10.0)
 DECODE = Work(1, 1.25)
 DECODE_TWO = Work(3, 5.5)  # two hosts' messages, and their sum
 DECODE_PIECES = Work(2, 2.5)  # every host's piece, and their sum
-POWERSGD = Work(29, 32.0)  # at rank 4; kernels per block, which holds for both ResNet-50 and BERT-base
+POWERSGD = Work(29, 32.0)  # at rank 4; the kernel count is per block, for both ResNet-50 and BERT-base
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -1,7 +1,7 @@
 """The automatic partition: balance the stages of a given layout by the planner's cost model (`cost_tables.py`).
 
 The slowest stage limits a pipeline's throughput. As in PipeDream (Narayanan et al., 2019, section 3.1), dynamic
-programming finds the partition that fits in memory and has the fastest slowest stage. Stages also wait for each
+programming finds the partition that minimises the slowest stage's time and fits in memory. Stages also wait for each
 other's transfers, so another partition is chosen if it makes the time of the whole pipeline clearly shorter.
 
 `LayoutCosts.balanced` makes that choice for start-up, `heturun simulate`, `heturun plan`, --replan and --split.

@@ -13,7 +13,7 @@ from pipeline.planning.links import CPU, profiled_host
 from pipeline.planning.problem import DeviceKind
 
 GB = 1e9
-WAITED_FOR_DEVICE = 0.9  # a launch this share of a block's time may be waiting for the GPU, so it scales with speed
+WAITED_FOR_DEVICE = 0.9  # a launch taking this share of a block's time may be GPU-bound, and scales with the GPU
 SAME_BENCHMARK = 1.15  # the ratio within which two devices' benchmarks count as equal
 
 

@@ -274,7 +274,7 @@ class FreeAssignment:
         return tuple(rows)
 
     def _row(self, groups: Sequence[int], pools: list[list[int]], before: Sequence[int] | None) -> tuple[int, ...]:
-        """Take one device per group from `pools`: on its pipeline's previous host, else on the host with most free."""
+        """Take one device per group from `pools`: on its pipeline's previous host, else where most devices remain."""
         row = []
         host_of = self._problem.host_of
         for pipeline, group in enumerate(groups):

@@ -4,7 +4,7 @@
     stage t          ──► F B ──►
 
 Stage s starts a forward only when an earlier micro-batch has come back. So a round trip limits the pipeline, unless
-enough micro-batches share the trip: their number is those in flight at stage s, minus those at stage t, plus one. Under
+enough micro-batches share the trip: their count is the number in flight at stage s, minus that at t, plus one. Under
 PipeDream that is one per stage of the trip, which leaves no time for the transfers. The slowest trip sets the speed.
 
 A wait for the replicas after every micro-batch is part of the round trips that start at its stage. A rarer and longer

@@ -104,7 +104,7 @@ class _Recorder:
 
 
 def _project(tensor: Tensor) -> list[float]:
-    """Return a few random projections; the relative distance of two tensors' projections estimates the tensors' own."""
+    """Return a few random projections; their relative distance for two tensors estimates that of the tensors."""
     flat = tensor.detach().reshape(-1).float().nan_to_num(0.0, 0.0, 0.0)
     if len(flat) <= PROJECTIONS:
         return [float(f"{value:.6g}") for value in flat.tolist()]

@@ -38,7 +38,7 @@ def export_for_hosts(directory: str | None, export: Callable[[str], object], *, 
             Path(directory).mkdir(exist_ok=True)
     try:
         export(directory)
-    except PeerLost:  # a peer's timeout is also an OSError, which is caught below
+    except PeerLost:  # a peer's timeout is also an OSError, and must not be caught below
         raise
     except (UserError, OSError) as error:
         logger.warning(f"warning: the hosts with heturun join --export get no weights: {error}")

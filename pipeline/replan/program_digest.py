@@ -33,7 +33,7 @@ from pipeline.core.program_code import is_loose_file, is_users_file
 from pipeline.models.checksums import checksum
 from pipeline.models.python_state import is_ours, is_users_class, names_in
 
-MAX_OBJECTS = 1_000_000  # more objects mean a data set, which would take longer to describe than to run a trial
+MAX_OBJECTS = 1_000_000  # more objects mean a data set, and describing that would take longer than a trial
 MAX_COMPARED_ELEMENTS = 1 << 16  # a larger tensor counts as a weight
 _PLAIN = frozenset({bool, int, float, complex, str, bytes, type(None), torch.dtype, torch.device})
 _TABLES = frozenset({dict, OrderedDict, set, frozenset, list, tuple})
@@ -93,7 +93,7 @@ def _installation() -> list[str]:
         for package in Path(directory).glob("*.dist-info"):
             _check_is_older(package)
             packages.add(package.name)
-            # installed from a repository, so the version does not fix the code
+            # A package installed from a repository can change its code under one version.
             if (package / "direct_url.json").exists():
                 packages.add(_file_hash(str(package / "RECORD")))
     return [version_string(), sys.version, *sorted(packages)]

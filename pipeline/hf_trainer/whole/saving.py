@@ -4,7 +4,7 @@ transformers writes on rank 0 only, and another rank would then load files that 
 wait: the main rank may save elsewhere, or not at all. So the main rank announces what it saves:
 
     main rank      "begun" ── write ── "done"
-    other ranks    wait briefly for "begun", then for "done"; write as well if either, or the files, are missing
+    other ranks    wait briefly for "begun", then for "done"; write as well if a message or the files are missing
 
 No write is a collective, so a barrier or an exit may follow it. Files get their names only when they are complete.
 """
@@ -49,7 +49,7 @@ logger = get_logger(__name__)
 
 SAVE_PATIENCE_S = 2.0  # how long to wait for the main rank to begin the same save
 UPLOAD_PATIENCE_S = 30.0  # longer, since two uploads to one repository may conflict
-# How long to wait for the main rank to finish a save or an upload. An elastic job may have lost it, so uses --timeout.
+# How long to wait for the main rank to finish a save or an upload. An elastic job, which may lose it, uses --timeout.
 WRITE_TIMEOUT_S = 6 * 3600.0
 
 

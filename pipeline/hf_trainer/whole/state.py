@@ -192,7 +192,7 @@ class ModelState:
             yield
         finally:
             stop_offloading(self._model)
-            self._foreign.hide_in_files(with_trained=True)  # the next call reuses them if no update comes first
+            self._foreign.hide_in_files(with_trained=True)  # the next call reuses the files if no update comes first
 
     # --- from whole to split
 

@@ -271,7 +271,7 @@ def check_copy_is_private(recipe: Recipe, original: nn.Module, *, threads: bool)
     of_copy = Reachable(copy)
     of_loss = Reachable(None, {"loss": recipe.loss})
     modules = {id(vars(part)) for part in original.modules()} | {id(part._buffers) for part in original.modules()}
-    # state that only hooks and closures reach
+    # The state that only hooks and closures reach.
     of_code = _holder_ids(of_copy) - _holder_ids(Reachable(copy, functions=False))
     shared = _holder_ids(of_copy) & _holder_ids(of_loss) | of_code - _holder_ids(Reachable(original))
     reachable = Reachable(copy, {"loss": recipe.loss})

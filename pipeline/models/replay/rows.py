@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from pipeline.models.nested import Node
 from pipeline.models.replay.structure import Described, Known, rebuild
 
-LONGEST_SHAPE = 4  # a list of at most this many numbers may be a shape, such as (height, width)
+LONGEST_SHAPE = 4  # a list of at most this many numbers may be a shape (height, width), not per-sample data
 
 
 class Samples(NamedTuple):

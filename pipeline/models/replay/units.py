@@ -65,7 +65,7 @@ def _split(units: Found, path: str, module: nn.Module) -> bool:
 
 
 def _is_level(module: nn.Module) -> bool:
-    """Whether a module holds a list of layers of one class, other than experts, whose calls depend on the data."""
+    """Whether a module holds a list of layers of one class. Experts do not count: the data decide which run."""
     for path, part in module.named_modules():
         if isinstance(part, nn.ModuleList | nn.Sequential) and "expert" not in path.lower():
             layers = [child for child in part if child is not None and _has_state(child)]
