@@ -48,7 +48,8 @@ class _LoadedBatch(NamedTuple):
     """The global batch of a checkpoint that was loaded.
 
     Attributes:
-        is_recorded: whether `size` was stored; else it follows from the options, which ignore a loop's own batches.
+        is_recorded: whether the checkpoint records `size`. If not, `size` follows from the stored options, which do not
+            describe a loop's own batches.
         has_schedule: whether a scheduler that counts steps was restored.
     """
 

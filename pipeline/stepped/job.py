@@ -279,7 +279,7 @@ class SteppedJob:
         self.has_failed = True
 
     def _load_state(self) -> None:
-        # `load` has set the options; the user may have changed them
+        # `load` has set the groups' options, and the user may have changed them since.
         with kept_group_options(self._optimizer.optimizer):
             self._worker.load(self.resume)
 
@@ -347,7 +347,7 @@ class SteppedJob:
         return stage_weights(self._worker.stage, copy=False)
 
     def origins(self) -> dict[str, Origin]:
-        """Return where in the --init files each weight is stored that this rank's stage has loaded from them."""
+        """Return the location in the --init files of each weight that this rank's stage has loaded from them."""
         return {name: loaded.origin for name, loaded in self._worker.stage.origins.loaded.items()}
 
     # --- calls of the model that a rank may make alone

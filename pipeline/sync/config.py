@@ -173,7 +173,7 @@ class ReplicaConfig(OptimizerConfig, ScheduleConfig):
         return {}
 
     def _unsuited(self, declared: Flag) -> str:
-        """Return the error for an option that the synchroniser does not read, with the nearest that do read it."""
+        """Return the error for an option that the synchroniser does not read, naming similar synchronisers that do."""
         readers = nearest(self.synchroniser, declared.requires_sync)
         if declared.field == "compressor" and getattr(self, "compressor", None) not in CODECS:
             readers = [name for name in readers if not SYNCHRONISERS[name].codecs]

@@ -155,7 +155,7 @@ class BaseSynchroniser(OldSynchroniserNames):
         yield
 
     def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
-        """Return the gradient for update `step`, given this replica's `gradient`, (weights,); otherwise as `mix`."""
+        """Return the gradient for update `step`, given this replica's `gradient`, (weights,); conventions of `mix`."""
         return gradient
         yield
 

@@ -98,7 +98,11 @@ def report_prediction(stage: Stage, collectives: Collectives) -> None:
 
 
 def prediction_line(reasons: Mapping[tuple[int, int], str | None]) -> str:
-    """Return `report_prediction`'s line. `reasons` maps (stage, pipeline) to why it makes no trial step, or to None."""
+    """Return the line that `report_prediction` logs.
+
+    Args:
+        reasons: (stage, pipeline) of each predicting worker -> why it makes no trial step; None if it makes one.
+    """
     by_stage = defaultdict[int, set[str | None]](set)
     for (stage, _), reason in reasons.items():
         by_stage[stage].add(reason)

@@ -173,9 +173,10 @@ class BufferPool:
             return taken
 
     def _evict(self) -> None:
-        """Evict the least recently used sizes until the older sizes hold at most twice the largest (an input, a mean).
+        """Evict the least recently used sizes until all but the newest hold at most two of the largest buffers.
 
-        Groups of 3, 4 or 5 replicas send thirds, quarters or fifths, and each size would keep a whole vector's memory.
+        Two buffers are an input and a mean. Groups of 3, 4 or 5 replicas send thirds, quarters or fifths, and without
+        eviction each size would keep a whole vector's memory.
         """
         allowed = 2 * max(self._rings) + ALWAYS_CACHED_BYTES
         while sum(size * len(ring) for size, ring in list(self._rings.items())[:-1]) > allowed:

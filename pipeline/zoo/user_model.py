@@ -167,7 +167,7 @@ def _check_is_only_a_container(given: str, made: nn.Module) -> None:
 
 
 def _keep_eval_modes(made: nn.Module) -> None:
-    """Keep in eval mode the parts that the outermost module's own `train()` leaves so; stages do not call it."""
+    """Keep the parts in eval mode that the outermost module's `train()` keeps there, since stages do not call it."""
     if type(made).train is nn.Module.train:
         return
     made.train()

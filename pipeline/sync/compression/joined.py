@@ -132,7 +132,7 @@ class JoinedSign(StatelessCompressor):
         return self._padding.remove(decoded)
 
 
-# A compressor's exact class (a subclass may compute differently) -> the factory of its joined form.
+# A compressor's exact class (a subclass may compute differently) -> its joined form for given lengths and a device.
 JOINED: Mapping[type, Callable[[Any, Sequence[int], torch.device], Compressor]] = {
     Uncompressed: lambda compressor, lengths, device: compressor,
     BFloat16: lambda compressor, lengths, device: compressor,

@@ -163,7 +163,7 @@ class WeightRounding:
     def correct_for_all(
         self, mean: Tensor, sent: Sequence[Payload], members: Sequence[int], own: int
     ) -> dict[int, Payload]:
-        """Like `correct`, but return the other hosts' corrections, rounded; this host's correction cancels them."""
+        """Like `correct`, but also return the other hosts' corrections, rounded; its own correction cancels them."""
         own_correction = torch.zeros_like(mean)
         self.correct(own_correction, sent, members, own)
         corrections = {}

@@ -37,7 +37,7 @@ ROUNDED_SWAP = "rounded swap"  # the stream of a pair on two hosts, under --comp
 
 
 def passive_neighbours(live: Sequence[int], pipeline: int) -> tuple[int, ...]:
-    """Return the peers that this pipeline may swap with: every second live pipeline; none if it is passive or lost."""
+    """Return the peers that `pipeline` may swap with: every second live one; none if `pipeline` is passive or lost."""
     active, passive = sides(live)
     return passive if pipeline in active else ()
 

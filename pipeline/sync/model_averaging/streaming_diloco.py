@@ -325,7 +325,8 @@ class StreamingDiLoCo(BaseSynchroniser):
             fragment.updates = 0
             fragment.rounds = 0
             fragment.is_seeded = False
-            if fragment.codec is None and fragment.parts and self._state:  # built early, since it loads kernels
+            # Build the codec before training, since building it loads kernels.
+            if fragment.codec is None and fragment.parts and self._state:
                 like = fragment.take(self._state[ANCHOR])
                 fragment.codec = PerParameterCodec(self._compressor, like, fragment.packed)
 

@@ -262,7 +262,8 @@ class ParameterServerClient:
         """Push the part of the gradient that has not been pushed yet, for `mean`.
 
         Args:
-            start: the gradient is final from this element on; None: all is final, and the next call has a new gradient.
+            start: the gradient is final from this element on. None: the whole gradient is final, and the next call
+                starts a new gradient.
             unused: the parameters that have no gradient, for `unused_by_all`.
         """
         left = yield from self._take_unpushed(gradient, start)

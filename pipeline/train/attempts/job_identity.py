@@ -451,7 +451,7 @@ def _why_in_clear(options: Mapping[str, Any]) -> str | None:
 
 
 def _options(settings: Settings, pipelines: int) -> dict[str, Any]:
-    """Return the options that all hosts must share; a plug-in or a file is compared without its path."""
+    """Return the options that all hosts must share; plug-ins count by name, and files only as "a file"."""
     values = settings.to_values()
     ignored = [*_OF_LAYOUT.split(), *_OF_SYNC.split(), *OPTIONS_OF_HOST]
     sizes = settings.nominal_batch_sizes or settings.batch_sizes or (settings.batch_size,) * pipelines

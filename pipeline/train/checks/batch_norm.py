@@ -70,7 +70,9 @@ def _small_microbatch_warning(plan: RunPlan, task: Task) -> str:
 
 
 def warn_of_cudnn_batch_norm(blocks: Iterable[nn.Module], who: str) -> None:
-    """Warn once if a BatchNorm uses cuDNN's channels-last kernel, which is known only after a training forward.
+    """Add hooks that warn once if a BatchNorm uses cuDNN's channels-last kernel in its first training forward.
+
+    Only a forward reveals which kernel torch chooses.
 
     Args:
         who: the worker that holds these blocks, such as "stage 1".

@@ -27,7 +27,7 @@ def check_sections(sections: Sequence[StageSection], collectives: Collectives) -
     """Compare this worker's sections with the other pipelines' sections; all ranks call it.
 
     Raises:
-        UserError: on all ranks, if names, shapes, strides or types differ; a rank that joins late raises alone.
+        UserError: on all ranks, if names, shapes, strides or types differ; on a late joiner alone, if its own differ.
     """
     descriptions = {str(part.section.number): part.describe() for part in sections}
     local_digests: dict[str, str | None] = {}

@@ -20,7 +20,7 @@ logger = get_logger(__name__, rank_zero_only=True)
 
 
 def max_logit_bytes(settings: ComputeConfig, device: torch.device) -> float:
-    """Return the size of the example's logits from which start-up chunks the loss, before memory is estimated."""
+    """Return the logit bytes at which start-up chunks the loss, judged on its example before any memory estimate."""
     if settings.chunked_loss == "on":
         return 0
     if settings.chunked_loss == "auto":

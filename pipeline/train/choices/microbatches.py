@@ -6,7 +6,7 @@
     BatchNorm, or loss= without count=  4 in place of either range
     a Trainer with coupled samples      1
 
-A small batch may force fewer, and scarce memory more. A checkpoint or an existing --profile keeps its count.
+A small batch may lower the count, and scarce memory may raise it. A checkpoint or existing --profile keeps its count.
 
 The scripts use 4, but split a preset's batch only as far as needed to give each update enough micro-batches.
 """
@@ -129,7 +129,7 @@ def _log_count(count: int, reason: str) -> None:
 
 
 def kept_microbatches(decisions: Decisions, stored: Mapping[str, Any], *, workers: int) -> int | None:
-    """Return the micro-batch count in a checkpoint's `stored` settings; None if a count is given, or it is unusable."""
+    """Return the micro-batch count of a checkpoint's `stored` settings; None if unusable, or if the user gives one."""
     settings = decisions.before_startup
     if not settings.chooses_microbatches:
         return None

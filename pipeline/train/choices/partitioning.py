@@ -271,7 +271,7 @@ def _table(
 def balance(
     settings: Settings, memory: MemoryModel, *, profile: ProfileCache, pipeline: int | None = None
 ) -> tuple[LayoutCosts, tuple[int, ...]]:
-    """Return the costs of the layout, and the best partition of the profile's blocks, which are measured only once."""
+    """Return the layout's costs and the best partition of the profile's blocks. The blocks are measured only once."""
     task = memory.task
     world = memory.world
     _write_missing_profile(settings, task, world, profile)

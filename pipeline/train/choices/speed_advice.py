@@ -58,7 +58,7 @@ def _repays_measuring(plan: RunPlan, world: World) -> bool:
 
 
 def costs_of_plan(plan: RunPlan, memory: MemoryModel, profile: ProfileCache) -> Profile | None:
-    """Return the costs of the blocks of equal pipelines, if they are known or the run is worth measuring them for."""
+    """Return the block costs of equal pipelines, if they are known or the run is long enough to repay measuring."""
     settings = plan.settings
     has_costs = settings.emulates_profile or profile.quick is not None or isinstance(attempt(profile.read), Profile)
     if plan.unequal or not (has_costs or _repays_measuring(plan, memory.world)):

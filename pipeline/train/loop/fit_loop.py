@@ -92,7 +92,8 @@ class FitLoop(Worker):
         self._is_first_loss_due = self.settings.task == FIT  # SDPipe logs no first loss
         if self.settings.logs_steps:  # log the first loss, unless the first step gets a progress line anyway
             self._is_first_loss_due = self.settings.disp_batches > self.step_schedule.accumulate
-        self._imitates_other_system = self.task.criterion.log_format == NO_LOG_LINES  # its script has other flags
+        # The script of an imitated system has different flags.
+        self._imitates_other_system = self.task.criterion.log_format == NO_LOG_LINES
         self.monitor = Monitor(self.plan, self.task, self.collectives)
         self.test_output = PredictionOutput(None, None, {})
         super().build()
@@ -428,7 +429,7 @@ class FitLoop(Worker):
     # --- validation
 
     def _may_give_up_validation(self) -> bool:
-        """Return whether a signal may abandon a validation; not if the pipelines that stay may need its result."""
+        """Return whether a validation may be abandoned on a signal; not if pipelines that stay may need its result."""
         settings = self.settings
         callbacks = self.task.evaluation.callbacks
         is_needed = self.lr_scheduler.stateful or settings.keeps_best or settings.early_stopping_patience or callbacks

@@ -20,7 +20,7 @@ Log = TrainingLog | NullTrainingLog
 
 
 def log_changed_options(log: Log, plan: RunPlan) -> None:
-    """Log the options that differ from the resumed checkpoint or snapshot, unless a relaunch changed the layout."""
+    """Log the options that differ from the resumed state's, except after a relaunch, where only the layout can."""
     if plan.resume is None:
         return
     is_snapshot = local_snapshot(plan.resume.folder) is not None

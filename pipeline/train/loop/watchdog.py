@@ -17,9 +17,9 @@ from pipeline.core.worker_status import Activity
 from pipeline.train.loop.activity import activity_of
 from pipeline.train.loop.fit_loop import FitLoop
 
-# timeouts allowed for one action of a step; more than one, so that a wait for a peer reports itself first
+# Timeouts allowed for one action of a step; more than one, so that a wait for a peer reports itself first.
 STEP_TIMEOUTS = 2
-# timeouts allowed where code may compile or save: up to the first update, and between two programs
+# Timeouts allowed where code may compile or save: up to the first update, and between two programs.
 OTHER_TIMEOUTS = USERS_CODE_TIMEOUTS
 CHECKS = 10  # checks per timeout
 

@@ -108,7 +108,7 @@ class MemoryModel:
         elsewhere: the job will run on other hosts, whose memory is unknown.
 
     Attributes:
-        devices: each rank's device. Only the leader learns them, in `ask_leader`; until then all equal this rank's.
+        devices: each rank's device. All are assumed to be like this rank's, except on the leader after `ask_leader`.
     """
 
     def __init__(self, task: Task, world: World, *, elsewhere: bool = False) -> None:

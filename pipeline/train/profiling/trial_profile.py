@@ -39,6 +39,6 @@ def shared_profile(
         (measured,) = measure().all_devices
         with suppress(OSError):  # `save_profile` reports the failure
             directory.mkdir(parents=True, exist_ok=True)
-        # includes estimates for other kinds of GPU
+        # The saved profile includes estimates for the job's other kinds of GPU.
         save_profile(path, profile_of(cache.devices.for_all_kinds(measured)))
     return read_profile_file(path)

@@ -433,7 +433,7 @@ class CheckpointManager:
 
     @property
     def save_s(self) -> float:
-        """The seconds that this rank took to write its last shared checkpoint; 0 if it has written none."""
+        """The duration of the last shared checkpoint that this rank has written, in seconds; 0 if there is none."""
         return self._store.save_s
 
     def snapshot(self, batches: int, *, background: bool, unvalidated: bool = False) -> None:

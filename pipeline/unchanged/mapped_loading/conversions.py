@@ -1,4 +1,4 @@
-"""Map each weight to a file once transformers, torch or peft has made it, so that a rank holds only one at a time."""
+"""Map each weight to a file as soon as transformers, torch or peft makes it, so a rank holds only one at a time."""
 
 from __future__ import annotations
 

@@ -257,7 +257,7 @@ def _host_bytes(model: nn.Module) -> int:
 
 
 def _gpu_for(named: torch.device) -> torch.device:
-    """Return the GPU that a script means. A script calls this rank's GPU 0 if written for one GPU, else by its rank."""
+    """Return the GPU that a script means. A one-GPU script names this rank's GPU by 0, other scripts by the rank."""
     own_names = ("0", os.environ.get("RANK"), os.environ.get("LOCAL_RANK"))
     if named.index is None or str(named.index) in own_names:
         return torch.device("cuda", torch.cuda.current_device())

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 DEPENDENT = 1e-10  # relative norm below which a column counts as linearly dependent
-# rows above which matrices, such as embeddings, are batched apart, so others are not padded to their height
+# Matrices with more rows, such as embeddings, form their own batch, so that the others are not padded to their height.
 TALL = 4096
 
 
