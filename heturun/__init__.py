@@ -88,7 +88,7 @@ _is_split = SPLIT_ENTRY in sys.orig_argv  # a program under --split must not see
 if _is_worker and not _is_split and DDP_ENTRY not in sys.orig_argv:
     from pipeline.cluster.early_device import is_importing_hook, select_gpu_early
 
-    if not is_importing_hook():  # a DDP program chooses its own GPU, and needs all ranks
+    if not is_importing_hook():  # a DDP program chooses its own GPU, and its libraries must see all ranks
         select_gpu_early()  # this is a worker of some launcher, and its script may load the model next
         from pipeline.core.rank_reads import note_reads
         from pipeline.unchanged.accelerate_state import note_prepared_loaders

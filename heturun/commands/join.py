@@ -71,7 +71,7 @@ def parser() -> Parser:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Serve the job; return 0 if it has finished or this host has left it, and 2 if this host is refused."""
+    """Serve the job; return 0 if it has finished or this host has left, 1 if --export has failed, 2 if refused."""
     at = argv.index("--") if "--" in argv else len(argv)
     (options, unknown) = parser().parse_known_args(argv[:at])
     command = argv[at + 1 :]

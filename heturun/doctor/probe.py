@@ -28,7 +28,7 @@ MAX_ERROR_LENGTH = 400
 
 
 class NcclReport(NamedTuple):
-    """What a host's ranks have found.
+    """The result of the NCCL test on one host's ranks.
 
     Attributes:
         error: the first error; "" if all ranks have succeeded.
@@ -103,7 +103,7 @@ def take_inventory(*, env: Mapping[str, str | None], directory: str, timeout_s: 
 def run_ranks(
     ranks: Sequence[int], *, size: int, init_method: str | None, env: Mapping[str, str], timeout_s: int
 ) -> NcclReport:
-    """Run these ranks on GPU 0, 1, ... of this host.
+    """Run the NCCL test as these ranks, one process each, on GPU 0, 1, ... of this host.
 
     Args:
         init_method: where the ranks meet, as torch.distributed spells it; None if all of them are on this host.

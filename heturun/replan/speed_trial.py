@@ -45,7 +45,7 @@ class SpeedMeter:
     readings: Mapping[int, tuple[Reading, ...]] = field(default_factory=dict)
 
     def read(self, newest: Mapping[int, Reading]) -> SpeedMeter:
-        """Return the meter with each live pipeline's newest reading. It starts afresh if the set of them changes."""
+        """Return the meter with each live pipeline's newest reading added; reset it if the live pipelines change."""
         if newest.keys() != self.readings.keys():
             return replace(self, readings={pipeline: (reading,) for pipeline, reading in newest.items()})
         readings = {}
@@ -123,7 +123,7 @@ class SpeedTrials:
 
     Attributes:
         baseline: the layout whose progress the running one must match; None if the running layout is not on trial.
-        slower_hosts: host -> measured progress over promised progress, of the layout that added it and was slower.
+        slower_hosts: host -> measured / promised progress of the layout that added the host and failed its trial.
         slower_layouts: layout -> the same ratio, for slower layouts that added no host.
     """
 

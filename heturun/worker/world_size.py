@@ -81,7 +81,8 @@ def _explain(name: str, habits: Habits, size: int) -> None:
 
 def _count_pipelines(me: RankInfo, directory: Path) -> int:
     attempt = current_attempt(os.environ)
-    if attempt is not None and attempt.first_pipelines:  # a relaunch must arrive at the first attempt's arguments
+    # The script must compute the same arguments from WORLD_SIZE in a relaunch as in the first attempt.
+    if attempt is not None and attempt.first_pipelines:
         return attempt.first_pipelines
     if me.placement is not None:
         return me.placement.num_pipelines

@@ -82,7 +82,7 @@ def replay_throughput(
     *,
     updates: int | None = None,
 ) -> float:
-    """Simulate `updates` updates (by default as many as simulate quickly), and return samples per second."""
+    """Simulate `updates` updates (by default fewer for more workers, to stay fast); return samples per second."""
     pipelines = sorted({pipeline for pipeline, _ in history})
     workers = 1 + max(worker for _, worker in history)
     rows = [
@@ -119,7 +119,7 @@ def replay_throughput(
 
 
 def _costs(entries: Sequence[TimedAction], worker: int, stages: int, factor: float) -> list[Costs]:
-    """Return each stage's recorded times per pass; an update or a trial step counts towards the pass before it."""
+    """Return each stage's recorded times per pass; an update or weight prediction counts towards the previous pass."""
     seconds = scaled_costs(entries, factor)
     last = list[float]()
     by_stage = [{op: list[float]() for op in SLOWED} for _ in range(stages)]

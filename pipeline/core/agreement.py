@@ -5,7 +5,7 @@
         error: Annotated[str | None, Fold.FIRST]    None      "full"   ─►  "full"
 
 `Collectives.agree` exchanges them. A record travels as JSON with the names of its folds, so the coordinator folds it
-without knowing its class. Every rank receives the result: avoid a union to which each rank adds a value of its own.
+without knowing its class. Every rank receives the result, so avoid a union whose size grows with the number of ranks.
 """
 
 from __future__ import annotations

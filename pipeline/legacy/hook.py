@@ -39,14 +39,14 @@ class LegacyFinder:
 def _belongs_to_other_datasets(fullname: str) -> bool:
     """Return whether an old `datasets.*` path must be left to the `datasets` package that has been imported.
 
-    That package may be our forwarder, Hugging Face's, a released checkout's or the user's own. A module that it really
-    has always wins, and an unrelated package gets no modules from us.
+    That package may be heturun's forwarding package, Hugging Face's, a released checkout's or the user's own. Its real
+    submodules take precedence over old paths, and a package unrelated to heturun or Hugging Face gets no old paths.
     """
     package, *submodules = fullname.split(".")
     if package != "datasets":
         return False
     directories = list(getattr(sys.modules.get(package), "__path__", ()))
-    markers = ("prepare_wiki.py", "arrow_dataset.py")  # mark heturun's directory and Hugging Face's
+    markers = ("prepare_wiki.py", "arrow_dataset.py")  # files that identify heturun's package and Hugging Face's
     if not any(Path(directory, marker).is_file() for directory in directories for marker in markers):
         return True
     spec = PathFinder.find_spec(f"{package}.{submodules[0]}", directories)
@@ -56,7 +56,8 @@ def _belongs_to_other_datasets(fullname: str) -> bool:
 class _MovedModuleLoader:
     """Loads an old module from the modules that hold its contents now.
 
-    With one such module, the old path gives that module itself. With several, the first that has a name supplies it.
+    If there is one such module and the old path has no `OLD_NAMES`, the path is an alias of that module. Otherwise the
+    modules' names are copied, and the first module that has a name supplies it.
     """
 
     def __init__(self, current: Sequence[str]) -> None:
@@ -110,7 +111,7 @@ def _add_old_names(module: ModuleType, names: Mapping[str, str]) -> None:
             *(old for old, new in names.items() if new in exported or new.endswith(f":{old}")),
         ]
     protocols = [old for old, new in names.items() if new.startswith("pipeline.legacy.sync_protocols:")]
-    if protocols:  # `import *` gave these too
+    if protocols:  # `import *` exported the old protocol classes too, even without an `__all__`
         public = vars(module).get("__all__", [name for name in vars(module) if not name.startswith("_")])
         vars(module)["__all__"] = [*public, *protocols]
 

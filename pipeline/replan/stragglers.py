@@ -16,7 +16,11 @@ from pipeline.replan.workload import Workload
 
 
 class _Rule(NamedTuple):
-    """A straggler is `factor` times as slow as the median worker, `measurements` times in a row, and costs `gain`."""
+    """When to report a straggler.
+
+    It is `factor` times as slow as the median worker, `measurements` times in a row, and replanning would make the job
+    at least `gain` times as fast.
+    """
 
     factor: float
     measurements: int

@@ -108,7 +108,7 @@ def _reason(error: BaseException) -> str:
 
 
 class JsonLines:
-    """Writes one flat JSON object per line, unbuffered; NaN and infinity become null. A failed write leaves nothing.
+    """Writes one flat JSON object per line, unbuffered; NaN and infinity become null. A partial line is truncated away.
 
     Raises:
         UserError: the file cannot be written.
@@ -150,10 +150,10 @@ def _ends_in_mid_line(path: Path) -> bool:
 
 
 class TensorBoard:
-    """Writes scalars under SDPipe's tags (x = epoch), and the speed under Performance/ (x = update).
+    """Writes scalars under SDPipe's tags; x is the update for windows, consensus and eval_ metrics, else the epoch.
 
     Args:
-        means: the names of the criterion's metrics; each gets a tag in every group.
+        means: the names of the criterion's metrics; each gets a tag in every group of `TAG_GROUPS`.
         purge_step: the first update of a resumed run; TensorBoard hides earlier records of this and later updates.
 
     Raises:
@@ -246,11 +246,11 @@ class TensorBoard:
         self._writer.close()
 
 
-GROUPS = "groups_of_"  # key prefix: "groups_of_N" is the number of groups of size N
+GROUPS = "groups_of_"  # key prefix: "groups_of_N" counts the groups of N replicas that averaged weights
 
 
 def group_sizes(values: Mapping[str, Any]) -> dict[int, float]:
-    """Return the number of groups of each size among an event's values."""
+    """Return group size -> number of replica groups of that size, from an event's values."""
     sizes = {int(name.removeprefix(GROUPS)): times for name, times in values.items() if name.startswith(GROUPS)}
     return {size: times for size, times in sorted(sizes.items()) if times}
 

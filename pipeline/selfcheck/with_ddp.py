@@ -29,14 +29,14 @@ from pipeline.selfcheck.experiment import (
     updates_between,
 )
 
-WIDTH = 192  # so that int8 rounds the square matrices, and spares the head
+WIDTH = 192  # large enough that the square matrices are sent as int8, while the small head is sent exactly
 CLASSES = 4
 LARGEST_SHARE = 0.3  # most bytes sent between hosts, as a fraction of an exact all-reduce's
 SAVING = "the bytes that compression saves"
 
 
 class DdpHook(Experiment):
-    """Every second rank has a threefold share, and the ranks count as at least two hosts."""
+    """DDP with the hook, on at least two real or pretended hosts; even ranks have a three times larger batch."""
 
     @override
     def reference(self) -> Outcome:
@@ -54,7 +54,7 @@ class DdpHook(Experiment):
             ddp = nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True)
             ddp.register_comm_hook(state, comm_hook)
             updates = self._train(model, ddp, DataLoader(data, sampler.batch_size, sampler=sampler), sampler)
-        # PRETEND_HOSTS splits at most one real host in two.
+        # PRETEND_HOSTS splits at most one real host in two, so at most `hosts` + 1 hosts exchange gradients.
         exact_bytes = STEPS * 2 * hosts * sum(parameter.nbytes for parameter in model.parameters())
         is_compressed = 0 < state.bytes_between_hosts <= LARGEST_SHARE * exact_bytes
         return Outcome(updates, {SAVING: torch.tensor(float(is_compressed))})

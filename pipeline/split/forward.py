@@ -1,4 +1,4 @@
-"""One stage's forward of a call that the program has made, which ends with the model's own outputs."""
+"""One stage's part of a program's call of its model. The last stage ends with the model's outputs, not a loss."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def _parts(value: Any) -> list[Any]:
 def loss_of_all_outputs(model: nn.Module, call: Call) -> Tensor:
     """The loss that the splitter traces. It reads every output, since the program's own loss may read any of them."""
     total = torch.zeros(())
-    with muted():  # only trials call this
+    with muted():  # only the splitter's trial forwards get here, and what they print is hidden
         output = call_model(model, call)
     for tensor in output_tensors(output):
         values = tensor.abs() if tensor.is_complex() else tensor
@@ -102,7 +102,7 @@ class StageForward(Run):
         try:
             return call_model(model, call)
         except Exception as error:
-            if isinstance(error, UserError) or self._stop > END:  # the last stage raises it in the program
+            if isinstance(error, UserError) or self._stop > END:  # the last stage passes the error on to the program
                 raise
             self.error = error
             raise _Leave from None

@@ -1,7 +1,8 @@
 """Find out whether other ranks make the same call, for a call that any rank may make alone.
 
 A collective cannot find that out, since it is unusable once it has timed out. So a rank posts what it is about to do on
-a `Board`, and waits for a limited time. If the board cannot be reached, the rank assumes that it is alone.
+a `Board`, and waits for a limited time. If the board cannot be reached, the rank assumes that it is alone. In the keys,
+PERIOD counts the points that all ranks pass together, and ROUND counts the votes since the last such point.
 
 `CallVote` asks whether all stages of a pipeline make the same call of the model:
 
@@ -166,7 +167,7 @@ class NumberedCall(NamedTuple):
 
 
 class MainRankCalls:
-    """One rank's calls whose work the main rank does for all, if it makes them too.
+    """One rank's saves and uploads. If the main rank makes the same call, the main rank does the work for all ranks.
 
     Attributes:
         is_main: whether this is the main rank.
@@ -188,7 +189,7 @@ class MainRankCalls:
 
     def next_call(self, description: str) -> NumberedCall:
         self._counts[description] += 1
-        digest = hashlib.sha256(os.fsencode(description)).hexdigest()[:16]  # the description may include a token
+        digest = hashlib.sha256(os.fsencode(description)).hexdigest()[:16]  # the description may hold an access token
         return NumberedCall(f"saving/{self._job_token}/{self._period}/{digest}", self._counts[description])
 
     def begin(self, call: NumberedCall) -> None:

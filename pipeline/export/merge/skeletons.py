@@ -40,7 +40,7 @@ def with_adapter(base: Any, config: Any, adapter: str) -> nn.Module:
     """Return the `PeftModel` of a model on the meta device."""
     config = copy.deepcopy(config)
     config.base_model_name_or_path = None  # peft would query the hub for the base model
-    if isinstance(getattr(config, "init_lora_weights", None), str):  # such as PiSSA, which needs values
+    if isinstance(getattr(config, "init_lora_weights", None), str):  # PiSSA and the like need real weights
         config.init_lora_weights = True
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # peft's warnings concern training
@@ -105,7 +105,7 @@ def _library_class(library: str, name: str) -> Any:
 
 
 def model_of_shapes(shapes: Shapes, adapter_config: Any, adapter: str) -> nn.Module:
-    """Return a stand-in for a script's own module: its tensors, and torch's layers where a checkpoint has a LoRA."""
+    """Return a stand-in for a script's own module: meta tensors of `shapes`, and a torch layer under each LoRA."""
     # Shapes do not say which square matrices are transposed.
     if adapter_config.peft_type != "LORA" or adapter_config.fan_in_fan_out:
         raise UserError(f"this adapter cannot be merged without the model's class; {IN_THE_SCRIPT}")

@@ -34,11 +34,11 @@ def _with_halves(durations: Durations) -> Durations:
 
 @dataclass
 class EmulatedHost:
-    """What an emulated device and its NCCL (`nccl.py`) know of their host.
+    """The host's delays, shared by an emulated device and its emulated NCCL transport (`nccl.py`).
 
     Attributes:
         stalled_until: the end of the host's last pause or slowed pass; it launches no receive before then.
-        blocked_until: the end of the host's last wait for a header; it queues no work before then.
+        blocked_until: the end of the host's last wait for a message header; it queues no work before then.
     """
 
     stalled_until: float = -inf

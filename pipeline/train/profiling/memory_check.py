@@ -7,7 +7,8 @@ may be too high, so it refuses a run only beyond its error margin. --no-memory-c
 A CPU run that fits only without heap fragmentation (`cluster/malloc_tuning.py`) returns freed memory to the system, and
 is slower.
 
-The estimate omits servers, start-up measurements, outputs kept for metrics, a star's hub and NCCL's own buffers.
+The estimate omits parameter servers, start-up measurements, outputs kept for metrics, the extra neighbours of a star
+topology's centre, and NCCL's own buffers.
 Activations are sized on one device, so an older GPU that lacks that device's fused attention kernel may need more.
 """
 
@@ -221,7 +222,7 @@ def snapshot_bytes(plan: RunPlan, memory: MemoryModel, found: Sequence[WorkerMem
     has_source = settings.init or (isinstance(model, CutModel) and model.recipe.stored)
     by_reference = has_source and not settings.self_contained
     copies = memory.optimizer(settings).state
-    if by_reference:  # only the trained weights are stored, which count as one more copy in the optimiser's state
+    if by_reference:  # only the trained weights are saved; count them as one more copy of optimiser state
         copies += 1
     workers = _estimate(plan, plan.settings, memory, _weights(memory, settings), OptimizerMemory(copies))
     if by_reference:

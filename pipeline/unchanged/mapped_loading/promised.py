@@ -45,7 +45,8 @@ _SAME_ON_HOST = frozenset(
     __getitem__ contiguous clone float double half bfloat16
     """.split()  # noqa: SIM905
 )
-# These modules see the real host tensors. Optimiser state would fill the GPU; it follows its weights at the first step.
+# These modules see the real host tensors. An optimiser thus creates its state on the host instead of filling the GPU;
+# the state moves to its weights' device at the first step.
 _INSIDERS = ("pipeline.", "torch.optim.optimizer", "torch.optim.adagrad", "bitsandbytes.optim.")
 _PASSING_ON = ("torch._tensor", "torch.overrides", "torch.utils._device", "pipeline.split.program")
 
@@ -149,7 +150,7 @@ def fulfil(tensors: Iterable[Tensor]) -> None:
 
 
 def fulfil_all_but(kept: Container[int]) -> None:
-    """Move all promised tensors, except the tensors whose ids are in `kept`, and their views."""
+    """Move all promised tensors to their GPUs, except those with an id in `kept` and the views of those tensors."""
     with DisableTorchFunction():
         fulfil([tensor for tensor in _bases if id(_base_of(tensor)) not in kept])
 
@@ -217,7 +218,7 @@ def _call_on_copies(function: Any, args: Any, kwargs: Any, gpu: torch.device) ->
         if result is twin:
             return originals[key]
         if not twin._version and any(is_alias_of(twin, tensor) for tensor in tensors_in(result)):
-            fulfil(originals.values())  # a write to that view must reach the tensor
+            fulfil(originals.values())  # the result is a view of a copy, but writes to it must reach the original
             return function(*args, **kwargs)
     return result
 
@@ -231,7 +232,7 @@ def _copy_on(gpu: torch.device, tensor: Tensor) -> Tensor:
 
 
 def _pass_gradient(weight: Tensor, twin: Tensor) -> None:
-    """Add a copy's gradient to its weight's gradient; the weight may have moved to another stage since."""
+    """Move `weight` to its GPU and add the gradient of its copy `twin`; `weight` may belong to another stage by now."""
     fulfil([weight])
     if weight.grad is None:
         weight.grad = torch.zeros_like(weight)
