@@ -124,7 +124,7 @@ def look(*, address: str | None, interface: str | None, connected: str, director
         gpus=gpu_lines,
         driver=gpus[0].driver if gpus else None,
         capabilities=["{}.{}".format(*gpu.capability) for gpu in gpus if gpu.capability],
-        open_files=resource.getrlimit(resource.RLIMIT_NOFILE)[1],  # the hard limit; heturun raises the soft limit
+        open_files=resource.getrlimit(resource.RLIMIT_NOFILE)[1],  # heturun raises the soft limit to this hard limit
         shared_bytes=shutil.disk_usage(SHARED_MEMORY).free if os.path.isdir(SHARED_MEMORY) else None,
         directory=os.path.isdir(directory),
     )

@@ -18,7 +18,8 @@ from contextlib import suppress
 MASK = "***"
 _VARIABLE_NAME = re.compile(r"TOKEN(?!IZER)|SECRET|PASS(WORD|WD|PHRASE)|CREDENTIAL|AUTH|KEY", re.IGNORECASE)
 _OPTION_NAME = re.compile(r"[-+\w.]*(token|key|secret|pass(word|wd|phrase)|credentials?|auth)", re.IGNORECASE)
-_SPECIAL_TOKEN = re.compile(r"(^|[-_.])(bos|eos|pad|unk|sep|cls|mask)[-_]token$")  # a tokenizer's, as in --eos_token
+# A tokenizer's special token, as in --eos_token.
+_SPECIAL_TOKEN = re.compile(r"(^|[-_.])(bos|eos|pad|unk|sep|cls|mask)[-_]token$")
 _SECRET_FORM = re.compile(r"(?<=://)[^/\s]+(?=@)|\bhf_[A-Za-z0-9]{30,}")  # a URL's login, a token of Hugging Face
 _ORDINARY_WORD = re.compile(r".{,7}|[A-Za-z]{,15}")  # may appear in a message by coincidence, like --text_key's value
 

@@ -137,9 +137,8 @@ class Journal:
                 self.continues = True
             if entry.topic is Topic.TRAINING:
                 continued = False
-            # a different command was refused, and has changed nothing
             elif entry.topic is Topic.END and last_command != command:
-                self.continues = continued
+                self.continues = continued  # a different command was refused, and has changed nothing
             has_ended = entry.topic is Topic.END
             reached = REACHED.search(entry.text)
             if reached is not None:

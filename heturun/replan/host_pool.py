@@ -52,7 +52,7 @@ class HostPool:
         return hosts, [device for device in broken if Part(Kind.DEVICE, device) not in blocked]
 
     def follow(self, recovery: Recovery) -> list[str]:
-        """Apply `recovery`, and describe the newly left-out parts. Such a host stays a member and serves snapshots."""
+        """Apply `recovery`, and describe newly left-out parts. A left-out host stays a member to serve snapshots."""
         before = self.left_out()
         self._recovery = recovery
         return sorted(f"{part} is left out for {recovery.of(part).delay_s:g} s" for part in self.left_out() - before)

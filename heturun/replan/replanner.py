@@ -188,7 +188,7 @@ class Replanner:
         return self._forecast
 
     def calibrate(self, ratios: Mapping[int, float], loading: Mapping[int, Loading]) -> None:
-        """Correct the devices' speeds, given each rank's ratio of measured to predicted compute time, and loading."""
+        """Correct the devices' speeds, given each rank's `loading` and ratio of measured to predicted compute time."""
         forecast = self.forecast()
         if forecast is None:
             return

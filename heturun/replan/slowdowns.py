@@ -424,7 +424,7 @@ class SlowDevices:
         return SlowDevices(measuring_s=self.measuring_s)
 
     def retry_at(self, idle_share: float, pause_s: float, *, short_s: float) -> float:
-        """Return the next trial's time. The first is due once the devices, if healthy, would have repaid its cost.
+        """Return the next trial's time. The first is due once the work lost by idling the devices equals its cost.
 
         Args:
             short_s: if slowdowns have proved short, a duration that they do not reach; else 0.

@@ -208,7 +208,7 @@ class SnapshotKeeper:
                     f"{host} cannot convert its snapshots of heturun 0.2.0: {failure}; they are kept, so fix that and "
                     "start heturun there again"
                 )
-            with suppress(AttributeError, KeyError, TypeError, ValueError):  # no inventory: the host is silent
+            with suppress(AttributeError, KeyError, TypeError, ValueError):  # no inventory: the host counts as silent
                 inventories[host] = {SnapshotId.parse(name): set(parts) for name, parts in reply["held"].items()}
         self._last_seen |= inventories
         newest = self._to_resume(inventories)

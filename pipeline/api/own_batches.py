@@ -84,7 +84,7 @@ class OwnBatchCheck:
             )
 
     def _check_later_epoch(self) -> None:
-        """Warn if the data query the process group's size, which the first epoch's loader has not done yet."""
+        """Warn if the data query the process group's size in a later epoch, but did not in the checked steps."""
         if self._is_division_judged or self._checked[-1].read_by_data is not None:
             return
         if rank_reads.size_read_by_data() == rank_reads.GROUP_SIZE:

@@ -591,7 +591,7 @@ def _write_manifest(
 
 
 def _job_and_number(directory: Path, step: int, writer: Writer, *, pipelines: int | None) -> tuple[str, int]:
-    """Return a new checkpoint's job and number; keeping a replaced checkpoint's job keeps its per-replica state."""
+    """Return a new checkpoint's job and number. A replacement finds the old per-replica state by the old job."""
     replaced = find_replaced(directory, step, writer)
     if replaced is None:
         return writer.job, next_number(directory)

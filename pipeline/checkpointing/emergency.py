@@ -22,7 +22,7 @@ SAVED_BY = "saved_by"  # key in an emergency checkpoint's values: the pipeline w
 
 
 class SaverElection:
-    """The election, as run by a pipeline's first stage with the job's `lock`; `clock`, `sleep`: see `DirectoryLock`."""
+    """A first stage's part in the election. `lock` is the job's lock; `clock` and `sleep` are as in `DirectoryLock`."""
 
     def __init__(
         self, lock: DirectoryLock, pipeline: int, *, clock: Callable[[], float], sleep: Callable[[float], None]

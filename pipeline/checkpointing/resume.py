@@ -95,7 +95,7 @@ class ResumeState:
     folder: str
     position: DataPosition
     updates: int
-    settings: Mapping[str, Any] = dataclasses.field(default_factory=dict, compare=False)  # the checkpoint's, migrated
+    settings: Mapping[str, Any] = dataclasses.field(default_factory=dict, compare=False)  # stored settings, migrated
     damaged: tuple[str, ...] = ()
 
     def to_values(self) -> dict[str, Any]:

@@ -269,7 +269,8 @@ class CheckpointStore:
         self._quota_saves_left = max(0, self._quota_saves_left - 1)
         self._has_deleted_in_vain = False
         world = self._collectives.world
-        if world.stage == 0 and checkpoint != self._reported:  # an equal path has replaced an unvalidated checkpoint
+        # A checkpoint that replaces an unvalidated one has the same path, which has been reported already.
+        if world.stage == 0 and checkpoint != self._reported:
             self._reported = checkpoint
             report_save(world, Save(str(checkpoint), step, self.run))
 

@@ -5,7 +5,7 @@ Service                 headless, so that pods have DNS names: heturun-a1b2c3-0.
 PersistentVolumeClaim   for --checkpoint, unless a --volume holds that directory
 Job                     indexed: pod i runs the workers of host i; if one pod is lost, all fail and are replaced
 
-All objects share a label to delete them by: a printed object cannot name its owner, since the Job has no UID yet.
+The objects are deleted by a common label: a printed object cannot name the Job as its owner, as the Job has no UID yet.
 """
 
 from __future__ import annotations

@@ -691,7 +691,7 @@ class SupervisorState:
 
     @property
     def _user_error(self) -> RootCause | None:
-        """The usage error that ends the job. After a restart, it costs only a pipeline, as the command has run."""
+        """The usage error that ends the job. An error after a restart costs only its pipeline: the command has run."""
         for loss in self.losses:
             if loss.fault.cause is Cause.DIVERGED:  # no replica can fix a diverged loss
                 return loss.verdict

@@ -21,7 +21,8 @@ from typing import NamedTuple
 from pipeline.core.worker_status import STILL_S, Activity, WorkerStatus
 
 SUSPECT_S = 5.0  # a rank that has begun an action within this time is working, unless the whole wait was short
-# Share of the wait for which a rank must be still to be blamed; its action may begin a step after the others' waits.
+# Share of the wait for which a rank must be still to be blamed. A rank that hangs may have begun its action up to a
+# step after the others began to wait.
 BLAMED_SHARE = 0.75
 
 

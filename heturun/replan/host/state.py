@@ -121,7 +121,7 @@ class SavedState:
         return lock is None
 
     def holder(self) -> str:
-        """Describe the process that uses the directory. It may be a service that waits unseen for a new launcher."""
+        """Describe the process that uses the directory. A killed launcher's service waits unseen for a new launcher."""
         with suppress(OSError):
             if process := (self.path / "lock").read_text():
                 return process
@@ -265,7 +265,7 @@ class StateDirectory:
                 state.job.is_linked and state.job.directory in ("", self.job.directory)
             )
             if state.run == self.job.run or (self.job.is_linked and is_of_directory):
-                with suppress(OSError):  # on an error, a running service deletes the directory
+                with suppress(OSError):  # a service is using the directory, or is deleting it
                     state.delete()
         for preserved_key in self.path.parent.glob(f"heturun.{os.getuid()}.{self._digest}.*.key"):
             preserved_key.unlink(missing_ok=True)

@@ -69,8 +69,8 @@ def splice(one: StreamEnd, other: StreamEnd) -> None:
 
 def _copy(source: StreamEnd, target: StreamEnd) -> None:
     while data := source.receive_bytes(FRAME_BYTES):
-        # Keep reading if the target has gone: closing the source with unread data would discard data in flight to it.
-        # The other direction tells the source to stop.
+        # Keep reading if the target has gone: closing the source with unread data would discard the data that is in
+        # flight to the source. The other direction tells the source to stop.
         with suppress(OSError):
             target.send_bytes(data)
     target.finish()
