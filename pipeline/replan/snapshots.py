@@ -164,7 +164,7 @@ class Snapshots:
         self._directory = Path(directory) if directory is not None and self.is_shared else None
 
     def _alike(self, value: object) -> str | None:
-        """Return `value` as text if it is equal on all ranks; a rank that joins late gets the result from the start."""
+        """Return `value` as text if it is equal on all ranks, else None; a late joiner gets the start-up result."""
         unanimous = None
         if not self._collectives.joined_late:
             seen = _SeenOnDisk(str(value))

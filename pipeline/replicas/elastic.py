@@ -421,7 +421,8 @@ class ElasticReplicas:
                 return f"pipeline {source} is still starting"
             tensors = self._common_frozen | tensors
         is_rejoining = self.segment < 0
-        if is_rejoining and self._healer is not None:  # the source's per-replica state is not taken over
+        # The per-replica state is dropped: it stems from batches that other pipelines have trained since.
+        if is_rejoining and self._healer is not None:
             tensors = without_sync_keys(tensors, self.sync.per_replica_keys)
         local = self._state.load_state_dict(tensors, pulled.values)
         for section, values, asked in zip(self._sections, pulled.descriptions, pulled.asked_at, strict=True):

@@ -32,7 +32,7 @@ def _statistics_of(stage: Stage, section: StageSection | None) -> Sequence[Home]
 
 
 def _overlaps(sizes: Sequence[int], span: slice) -> Iterator[tuple[int, slice, slice]]:
-    """For consecutive tensors, yield the index of each that a span overlaps, and the overlap in tensor and in span.
+    """For tensors laid end to end, yield each overlap with a span as (index, slice of that tensor, slice of the span).
 
     >>> list(_overlaps([4, 4, 4], slice(3, 6)))
     [(0, slice(3, 4, None), slice(0, 1, None)), (1, slice(0, 2, None), slice(1, 3, None))]

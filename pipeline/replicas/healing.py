@@ -48,7 +48,7 @@ class Standings(NamedTuple):
 
     @property
     def reference(self) -> int:
-        """The pipeline that all copy; a new pipeline comes last, as its stages copied at different updates."""
+        """The pipeline whose state all adopt. New pipelines rank last: their stages copied at different updates."""
         return min(self.steps, key=lambda pipeline: (self.are_new[pipeline], -self.steps[pipeline], pipeline))
 
     def sources(self) -> dict[int, int]:

@@ -38,7 +38,7 @@ def all_finite(x: Tensor) -> bool:
 
 
 class Measures(NamedTuple):
-    """A sample of the weights, and `values`, (3,): their sum, distance from the last sample, that sample's norm."""
+    """A sample of the weights; `values`, (3,): the weights' sum, distance from the last sample, that sample's norm."""
 
     sample: Tensor
     values: Tensor

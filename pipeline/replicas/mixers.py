@@ -129,7 +129,7 @@ class Mixer:
         self._ready_at = -inf  # when a blocking round last found its update complete
         self._grouped_at = -inf  # when a blocking round last had its group
         self._lock = threading.Lock()
-        self._published: Tensor | None = None  # weights served to peers: last mix action's plus later corrections
+        self._published: Tensor | None = None  # for peers: the last mix action's weights plus later corrections
         self._published_step = 0
         self._correction: Tensor | None = None  # not yet applied to the weights
         self._since = 0  # the step of the oldest pending correction

@@ -103,7 +103,7 @@ class SynchroniserReducer:
     def share(self, counts: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
         """Average the loss normalisers (scalars) over the group that will combine the next update's gradients.
 
-        The plain mean of the gradients then weights each replica by its samples. Equal batches need no exchange; but
+        The plain mean of the gradients then weights each replica by its samples. Equal batches need no exchange, but
         batches can differ at the end of an epoch, and in any update once a pipeline has been lost.
         """
         if not averages_gradients(self._sync):

@@ -32,7 +32,7 @@ class LiveBatch:
         self._schedule = schedule
         self._sizes = sizes
         self._planned = planned
-        self._samples: int | None = planned  # samples per update; None while this pipeline does not know them
+        self._samples: int | None = planned  # the job's samples per update; None while this pipeline does not know
         self._step = schedule.made
         self.extra_updates = 0.0
 

@@ -248,7 +248,7 @@ class MetricsLogger:
     def validation(
         self, *, epoch: int, update: int, sums: Sums, trained_epochs: float | None = None, **extra: Any
     ) -> None:
-        """Log a validation; `sums` covers the whole validation set; `extra` has all metrics, if any go beyond sums."""
+        """Log a validation. `sums` covers the whole validation set; `extra`, if given, has all metrics to print."""
         means = self._criterion.means(sums)
         line_format = self._criterion.log_format.validation
         if self._step_lines is None:

@@ -216,7 +216,7 @@ def staleness_text(reports: Sequence[RankReport]) -> str:
 
 
 def whole_job_text(reports: Sequence[RankReport], job: Totals | None) -> str:
-    """Say what the whole job has trained, if the reports cover only a part of the job."""
+    """Say what the whole job has trained, if the reports cover only a part of that training."""
     if job is None or not _was_interrupted(reports, job):
         return ""
     attempts = "1 attempt" if job.attempt == 1 else f"{job.attempt} attempts"

@@ -44,7 +44,8 @@ def nominal_delay(spec: PipelineSpec, source: int, to: int) -> int:
 
     Each extra batch in flight across a boundary adds a forward and a backward to its round trip. The gradient's delay
     is one forward, the activation's the rest. A longer gradient delay would put the earlier stage further ahead, and
-    its kernels would hold SMs all the time. If no pass can overlap a transfer, it is 0, so that both directions cross.
+    its kernels would hold SMs all the time. If no pass can overlap a transfer, the gradient's delay is 0, so that both
+    directions cross.
 
     >>> spec = PipelineSpec(stages=3, in_flight=6)
     >>> [nominal_delay(spec, *ends) for ends in ((0, 1), (1, 0), (1, 2), (2, 1))]

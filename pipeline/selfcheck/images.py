@@ -105,7 +105,7 @@ class ResNet(Experiment):
 
 
 def _squared_error(model: nn.Module, batch: Any) -> Any:
-    """Return a loss that never makes the host wait for its GPU, as the check of class labels would."""
+    """Return a loss without class labels, since checking such labels would make the host wait for its GPU."""
     images, targets = batch
     return (model(images).float() - targets).square().mean()
 

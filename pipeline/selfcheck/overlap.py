@@ -51,7 +51,7 @@ class BusyLayer(nn.Module):
 
 
 def _loss(model: nn.Module, batch: Any) -> Any:
-    """Return a loss that never makes the host wait for its GPU, as the check of class labels would."""
+    """Return a loss without class labels, since checking such labels would make the host wait for its GPU."""
     inputs, targets = batch
     return (model(inputs) - targets).mean()
 

@@ -121,7 +121,7 @@ class Agreement:
         self._operations.watched_tensors |= self._watched
 
     def _checksum(self, tensor: Tensor) -> object:
-        """Return a value that changes on a write; only the version for weights and large tensors outside the model."""
+        """Return a value that changes on a write. Outside the model, weights and large tensors give their version."""
         is_gpu_buffer = type(tensor) is Tensor and tensor.is_cuda and id(tensor) in self._members
         if is_gpu_buffer and not (tensor.requires_grad or tensor.is_inference() or self._operations.data_aliases):
             return tensor._version, self._operations.data_uses[id(tensor)]  # a checksum would wait for the GPU
@@ -273,7 +273,7 @@ class Agreement:
         return written
 
     def after_backward(self, stages: Iterable[int]) -> bool:
-        """Wait for these stages' backwards, and send their changes to all other stages; return True if there is any."""
+        """Wait for these stages' backwards, and send their changes to all other stages; return whether any exist."""
         ask = self._servers.ask
         answers = {stage: ask(stage, "of_model", self._division.number, "effects_of_backward") for stage in stages}
         if not any(effects for effects, _ in answers.values()):

@@ -59,7 +59,7 @@ def _has_forward(module: nn.Module) -> bool:
 
 
 def _is_wrapper(module: nn.Module) -> bool:
-    """Whether a module only forwards calls. It may call the wrapped module twice, and the program may call that too."""
+    """Whether a module only wraps another. It may call the inner module twice, and the program may call that too."""
     if isinstance(module, nn.DataParallel) or "_orig_mod" in module._modules:  # `_orig_mod` is from torch.compile
         return True
     if type(module).__name__.endswith("Loss"):

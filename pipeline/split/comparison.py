@@ -1,6 +1,6 @@
 """Decide whether a stage computes what the program's own model does, and at which calls that is checked.
 
-Usually it is enough to compare the stage's outputs. But between different kernels, rounding errors grow by layer.
+Usually it is enough to compare the stage's outputs. But between different kernels, rounding errors grow with depth.
 So if the outputs differ, each layer is compared on equal inputs (`guide.py`), allowing for how it amplifies rounding.
 """
 

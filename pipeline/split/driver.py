@@ -153,7 +153,7 @@ class Driver:
         self._watch = Watch()
         self._roots: list[Root] = []  # where the waiting backward continues
         self._waiting: tuple[Modes, bool] | None = None  # the waiting backward's modes and `retain_graph`
-        self._stamps: Stamps = []  # this stage's tensors when the backward began to wait
+        self._stamps: Stamps = []  # stamps of this stage's tensors when the backward began to wait
         self._is_overlapping = False
         self._unsent: list[tuple[int, Handle, list[Any]]] = []  # backwards, each with the call that it must follow
         self._with_gradients: set[int] = set()  # the stages whose gradients the program has not seen yet

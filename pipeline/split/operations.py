@@ -188,7 +188,7 @@ class Operations:
         if traits.written and operator._opname.startswith("_foreach_"):  # these kernels bump versions themselves
             increment_version([tensor for tensor in arguments[traits.written[0]] if isinstance(tensor, Remote)])
         results: dict[int, Tensor] = {}
-        for place in sorted(positions, key=lambda stage: stage is None):  # the stages overlap with the program
+        for place in sorted(positions, key=lambda stage: stage is None):  # stages first: they compute in parallel
             chosen = positions[place]
             part = arguments | {name: [value[position] for position in chosen] for name, value in lists.items()}
             if isinstance(arguments.get("scalars"), Tensor):

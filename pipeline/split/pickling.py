@@ -225,7 +225,7 @@ def _only_in_program(name: str) -> str:
 
 # --- on a stage
 
-_weakly_referred: list[Any] = []  # keeps alive what the program's own references keep alive
+_weakly_referred: list[Any] = []  # keeps weak references' targets alive, as the program's own references do
 
 
 class _Unpickler(pickle.Unpickler):

@@ -286,7 +286,7 @@ def _link(stock: Any, /, src: Any, dst: Any, **options: Any) -> None:
 
 
 def _make_scratch_directory(stock: Any, /, suffix: Any = None, prefix: Any = None, dir: Any = None) -> Any:
-    """Make a directory without redirection: its name is new, and compilers such as Triton's must find its sources."""
+    """Make a directory without redirection: its name is new, and a compiler must find sources there (Triton's)."""
     if dir is not None:
         return stock(suffix, prefix, dir)
     with _overlay_at_work() as overlay:

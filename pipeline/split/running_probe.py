@@ -65,7 +65,7 @@ class _RunningProbe(Probe):
         }
         for original in originals.values():
             if original.value is not None and original.value.nbytes >= LARGE_BUFFER:
-                original.is_weight = True  # a weight is copied only while it is read
+                original.is_weight = True  # treated as a weight, it is copied only while it is read
         self.stop_sketching()
         return originals
 

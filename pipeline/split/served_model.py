@@ -74,7 +74,7 @@ class ServedModel:
     """Keeps this stage's share of a model, and frees the rest. Each public method is a command of the program's stage.
 
     Args:
-        tensors: the tensors that all stages identify by their position in this mapping; None if this stage lacks one.
+        tensors: the tensors that all stages identify by position in this mapping; None for each that this stage lacks.
     """
 
     def __init__(self, link: Link, kept: Kept, division: Division, tensors: Mapping[str, Tensor | None]) -> None:
@@ -310,7 +310,7 @@ class ServedModel:
             if holder_name in attributes.of_process or holder_name in self._caches or is_hook_table(holder_name):
                 continue
             value = attributes.value(holder_name, key)
-            if not (issubclass(type(value), Tensor) and value.grad_fn is not None):  # such tensors stay here
+            if not (issubclass(type(value), Tensor) and value.grad_fn is not None):  # such tensors stay here anyway
                 changes[name] = holder_name, key
         return changes
 

@@ -28,7 +28,7 @@ from pipeline.split.operations import is_shared
 from pipeline.split.remote import GRAD, Remote, become, stage_of
 from pipeline.torch_internals import DisableTorchFunction
 
-# These optimisers update a weight in place, from only its own gradient, state and group, and count "step".
+# These optimisers update a weight from only its own gradient, state and group, change state in place, and count "step".
 STEPPED_BY_STAGES = {
     "torch.optim": ("Adam", "AdamW", "SGD"),
     "bitsandbytes.optim": ("AdamW", "Adam8bit", "AdamW8bit", "PagedAdamW", "PagedAdamW8bit", "PagedAdamW32bit"),

@@ -29,7 +29,7 @@ from pipeline.core.actions import Action, Handlers, Op
 from pipeline.transport.device_wait import DEFAULT_WAITER, DeviceWaiter
 
 FIRST_TIMED_STEPS = 16  # always timed at a program's start, while the pipeline fills and kernels are selected
-MAX_UNTIMED_STEPS = 6  # longest untimed run; one step in seven avoids the usual intervals of mixing and logging
+MAX_UNTIMED_STEPS = 6  # timing one step in seven stays out of phase with the usual mixing and logging intervals
 MAX_UNTIMED_S = 1.0  # most untimed computation in a row, so that a slowdown shows soon
 REFERENCE_BACKWARDS = 3
 RENEWAL_GROWTH = 1.25  # ratio of the step numbers of two successive renewals of the reference

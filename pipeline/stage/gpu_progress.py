@@ -2,7 +2,7 @@
 
 Hosts run ahead, so all have queued the same operations when one GPU hangs, and all then wait. Only the GPUs differ:
 
-    queued on every host     1 ── backward ── 2 ── backward ── 3         an event before each, in the compute stream
+    queued on every host     1 ── backward ── 2 ── backward ── 3         a compute-stream event before each operation
     a healthy GPU            ● ────────────── ● ────────────── ●         has begun 3
     the one that hangs       ● ───── x        ○                ○         has begun 1
 """

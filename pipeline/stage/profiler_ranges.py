@@ -12,7 +12,7 @@ _NO_RANGE = nullcontext()
 
 
 def profiler_range(name: str) -> AbstractContextManager[object]:
-    """Return the range `heturun::NAME` if a profiler runs, else a no-op: `record_function` always calls operators."""
+    """Return the range `heturun::NAME`; a no-op without a profiler, as `record_function` would still call operators."""
     if is_profiling():
         return record_function(f"heturun::{name}")
     return _NO_RANGE

@@ -625,7 +625,7 @@ class Stage:
     def _check_still_frozen(self) -> None:
         """Reject a gradient for a parameter that was frozen at the start, and so is neither optimised nor synced."""
         with_gradient = [name for name, parameter in self.weights.frozen.items() if parameter.grad is not None]
-        # gradients that no link has sent
+        # A frozen copy's gradient stays here, since no link carries it.
         with_gradient += [loan.name for loan in self.borrowed if loan.gradient is not None]
         if with_gradient:
             raise UserError(

@@ -82,7 +82,7 @@ class HostCopier:
         """Start copying tensors of one GPU to the host.
 
         Args:
-            stream: a side stream that has waited for the tensors' values; by default the copies follow the current one.
+            stream: a side stream that has waited for the tensors' values; by default, wait for the current stream.
         """
         if stream is None:
             stream = self.stream(tensors[0].device, "out")

@@ -7,7 +7,7 @@ for it. With three members on host a and one on host b:
     host b    |              3              |
     pieces    |  0, 3   |  1, 3   |  2, 3   |      the members that have the hosts' sums of these elements
 
-Two hosts swap their sums, and both compute the mean. With more hosts, each piece is divided again: one host reduces a
+Two hosts swap their sums, and both compute the mean. With more hosts, each piece is divided again: each host reduces a
 part and returns its mean. Either way, 2 (hosts - 1) / hosts of the vector leaves a host, however many members it has.
 
 With a share each, all members' cores encrypt, and no leader has to be chosen. The routes follow from the group and the

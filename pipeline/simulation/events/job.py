@@ -147,7 +147,7 @@ class JobRun:
         sync_points: segment -> the batches after which the workers have ended that segment.
         written: the batches after which a pipeline has written a checkpoint.
         after_rounds: (stage, round) -> the different states in which that exchange of gradients has left its members.
-        after_segments: (section, segment) -> the members' states at its sync point. Both start once a pipeline is lost.
+        after_segments: (section, segment) -> the different states at a sync point. Both start once a pipeline is lost.
         ending: the fault that has ended the job from outside, if any.
         timeouts: the workers that have failed after a timeout, with the pipelines that were live then.
         scheduler: the group scheduler, made by `schedulers` when the job starts.

@@ -83,7 +83,7 @@ class Lane:
         self._read_headers(max(min(self._launched, MIN_REPEATS), self._launched - self.reserved))
 
     def wait_for_header(self) -> None:
-        """Block the receiver's host until it may use the next message; on a reserving lane, a transfer has only one."""
+        """Block the receiver's host until it may use the next message; a reserving lane has one message a transfer."""
         self._used += 1
         if self.reserved:
             self._read_headers(self._used)

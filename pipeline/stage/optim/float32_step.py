@@ -100,7 +100,7 @@ def _slices(optimizer: Optimizer, update: ParameterUpdate) -> Iterator[_Slice]:
 
 
 def part_of(tensor: Tensor, start: int, size: int, count: int) -> Tensor:
-    """Return a tensor's part for `size` of `count` weights from `start`; it has one value per weight or per block."""
+    """Return the part of `tensor` (a value per weight or per block) for `size` of `count` weights from `start` on."""
     flat = tensor.flatten()
     if count <= size:
         return flat
