@@ -87,7 +87,8 @@ class Settings(  # fields, and so the groups of --help, come in the reverse orde
     @property
     @override
     def looks_ahead(self) -> bool:
-        return super().looks_ahead and not self.model_ema  # the moving average would take in the look-ahead
+        # HetPipe's look-ahead adds estimated updates to the weights, and the moving average would include them.
+        return super().looks_ahead and not self.model_ema
 
     @property
     def logs_steps(self) -> bool:
@@ -98,11 +99,11 @@ class Settings(  # fields, and so the groups of --help, come in the reverse orde
 
     @property
     def waits_for_transfers(self) -> bool:
-        """Whether torch gives BatchNorm a cooperative kernel of cuDNN, which starts only once no NCCL transfer runs.
+        """Whether BatchNorm must wait for NCCL transfers to end, since torch gives it a cooperative cuDNN kernel.
 
-        In bfloat16 torch does not use that kernel, and a prediction treats --amp auto as bfloat16.
+        In bfloat16 torch does not use that kernel. --amp auto is assumed to mean bfloat16.
         """
-        if self.emulate is not None and self.amp == "off":  # --amp auto becomes off on the CPUs that emulate
+        if self.emulate is not None and self.amp == "off":  # emulation runs on CPUs, where "off" may stand for auto
             return False
         return self.channels_last and self.amp in ("off", "fp16")
 
@@ -155,7 +156,7 @@ FIT_DEFAULTS: Mapping[str, Any] = {
 
 
 def fit_settings(given: Mapping[str, Any]) -> Settings:
-    """Return the settings of `heturun.fit` with these options; AdamW has torch's defaults, others no weight decay."""
+    """Return `heturun.fit`'s settings. AdamW and Muon default to torch's AdamW decay and eps, others to no decay."""
     values = {**FIT_DEFAULTS, "steps_set_length": "max_steps" in given and "epochs" not in given, **given}
     is_adamw = values["optimizer"] in ("adamw", "adamw8bit", "muon")
     of_optimizer: dict[str, Any] = {"weight_decay": 0.01, "adam_eps": 1e-8} if is_adamw else {"weight_decay": 0.0}
@@ -163,7 +164,7 @@ def fit_settings(given: Mapping[str, Any]) -> Settings:
 
 
 def default_settings(task: str) -> Settings:
-    """Return the settings of a task ("resnet" or "bert") for an empty command line."""
+    """Return the settings of a task ("resnet", "bert" or `FIT`) for an empty command line."""
     if task == FIT:
         return fit_settings({})
     defaults = {flag.field: flag.task_defaults[task] for flag in FLAGS if task in flag.task_defaults}

@@ -33,7 +33,7 @@ BACKING_VARIABLES = (  # segment directories of Open MPI 5, Open MPI 4 and one-s
 )
 DAEMONS = ("prted", "orted")
 REMOVE_S = 2.0
-SAVING_S = 600.0  # longest wait for a suspended daemon's other agents, which end after the grace period
+SAVING_S = 600.0  # longest wait for the other agents of a suspended daemon, whose ranks may still be saving
 DISMISS = b"."
 
 

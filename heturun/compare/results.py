@@ -53,7 +53,7 @@ COMMAND_FOR_TRIAL = RegistryEntry(
 # and 5 the gaps in their metrics. A file is written in the lowest format that can hold its content.
 RESULTS_FORMAT = 5
 DIVERGED = "the training has diverged"  # part of the message of every `TrainingDiverged`
-WINDOWS = 25  # speed lines per run: the resolution of the warm-up's end and of the loss curve
+WINDOWS = 25  # throughput lines that a run logs; sets the resolution of the warm-up's end and of the loss curve
 
 
 class Trial(NamedTuple):
@@ -76,7 +76,7 @@ class Outcome(Enum):
     MISSED = "missed"
     FAILED = "failed"
     UNFINISHED = "unfinished"
-    UNRECORDED = "incompletely recorded"  # the validations that would tell are missing
+    UNRECORDED = "incompletely recorded"  # the metrics have a gap, which may hide a validation that met the target
 
 
 UNKNOWN = (Outcome.UNFINISHED, Outcome.FAILED, Outcome.UNRECORDED)
@@ -90,8 +90,8 @@ class Result:
         figures: its metrics.
         why: the error message if it failed, else empty.
         folder: its output directory; empty if it has not begun.
-        program: a digest of the files and environment flags that the trial runs with, if it may be resumed.
-        set_aside: the directories in which the trial has begun under other programs, by program digest.
+        program: a digest of the trial's files and environment flags; empty if the trial cannot be resumed.
+        set_aside: digest -> directory, for the trial's unfinished runs with another `program`.
         idle: the run's warning that the --hetero scenario never took effect, if any.
         version: the heturun version that has measured the trial; empty for 0.8.0 and earlier.
         usage_error: the launcher's last line, if its exit status indicates a usage error. It is not stored.
@@ -219,7 +219,7 @@ class Comparison:
         script = find_training_script(self.command, Path())
         start = 0 if script is None else script.position
         own_flags = () if script is None else script.own_flags()
-        if script is not None:  # a run's --replan is for the launcher
+        if script is not None:  # move a variant's --replan flags from the script to the launcher
             words, replan_flags = without_replan_flags([*self.command[: start + 1], *flags])
             flags = words[start + 1 :]
             launcher += replan_flags

@@ -2,7 +2,7 @@
 
     the epoch's order    | rank 0: 48 | rank 1: 16 | rank 0: 48 | rank 1: 16 | ... | rank 0: 30 | rank 1: 10 |
 
-DDP weights all ranks equally, so a mean over a rank's samples needs a weight. The sampler checks that it is weighted.
+DDP weights all ranks equally, so each rank must weight its mean loss by its batch size. The sampler checks for this.
 """
 
 from __future__ import annotations
@@ -45,8 +45,8 @@ class ShareSampler(DistributedSampler[int]):
     """Divides each global batch between the ranks, which all get the same number of batches.
 
     Load it with `DataLoader(dataset, sampler.batch_size, sampler=sampler)`, and pass each loss through `weigh`. The
-    sampler may be created before the process group. If `set_epoch` is never called, a pass has a new order if it
-    follows training with `weigh`, with the hook's weights, or under `reduction="sum"`.
+    sampler may be created before the process group. If `set_epoch` is never called, the sampler reshuffles after each
+    pass that has trained, whether with `weigh`, with a `HookState` that has the sampler, or under `reduction="sum"`.
 
     Args:
         batch_sizes: each rank's batch size; the same list on all ranks.
@@ -95,10 +95,10 @@ class ShareSampler(DistributedSampler[int]):
         self._has_hook = False  # whether a hook applies the weights
         self._whole_passes = 0  # passes completed with gradients enabled
         self._trained_passes = 0
-        self._ended_pass_began: int | None = None  # first step of the ended pass; None once that pass is counted
+        self._ended_pass_began: int | None = None  # step count when the last pass began; None once it is counted
         self._is_reading = False
         self._has_read_last = False  # whether this pass's short last batch has been read
-        self._is_far_from_last = False  # whether the program cannot be at a short batch
+        self._is_far_from_last = False  # whether training cannot be at this or the previous pass's short last batch
         self._is_checked = False
         self._has_warned = False
         STEPS.follow(self)
@@ -169,7 +169,7 @@ class ShareSampler(DistributedSampler[int]):
         self.passes += 1
         began = STEPS.count
         if self._ended_pass_began is not None and began > self._ended_pass_began:
-            self._trained_passes += 1  # count passes, not steps, since one rank may have a further optimiser
+            self._trained_passes += 1  # count passes, not steps: a rank with an extra optimiser has more steps
         self._ended_pass_began = None
         whole_batches, last_batch = self._indices()
         early = MAX_READ_AHEAD * self.batch_size
@@ -260,9 +260,10 @@ class ShareSampler(DistributedSampler[int]):
         return False
 
     def _weigh_together(self, loss: Tensor, samples: int, weights: Sequence[float]) -> Tensor:
-        """Weigh a loss by the sum of the ranks' samples. Only a rank in doubt waits for it, never on a GPU's host.
+        """Weigh a loss, using an all-reduce of the ranks' sample counts to recognise the short last batch.
 
-        Counting would not identify the last batch, since loaders read ahead, and a batch may have several losses.
+        Only a rank that cannot tell by itself waits for the sum, and on a GPU only its stream waits. Counting calls
+        would not identify the last batch, since loaders read ahead, and a batch may have several losses.
         """
         if max(self.batch_sizes) == 1:
             raise UserError("with batches of 1, weigh cannot tell a repeated sample; give ShareSampler drop_last=True")
@@ -274,7 +275,7 @@ class ShareSampler(DistributedSampler[int]):
         return torch.where(total[0] == self.global_batch_size, loss * weights[0], loss * weights[1])
 
     def leave_weights_to_hook(self) -> None:
-        """Note that a hook is going to call `take_weight`, and refuse a second weight."""
+        """Note that a hook is going to call `take_weight`; raise if the loss is already weighted or needs no weight."""
         if self.reduction == "sum" or (self._weights_taken and not self._has_hook):
             raise UserError(_TWO_WEIGHTS)
         self._has_hook = True
@@ -321,11 +322,13 @@ class ShareSampler(DistributedSampler[int]):
 
     @property
     def _is_training(self) -> bool:
-        """Whether the optimiser's step under way follows from these samples, as far as that is known."""
+        """Whether the current optimiser step trains on this sampler's samples, as far as the sampler can tell."""
         return self._weights_taken > 0 or (self.reduction == "sum" and self._is_reading)
 
     def check_step(self, samplers: Sequence[ShareSampler], *, is_resumed: bool) -> None:
-        """Check the first optimiser step of a pass. A count of batches would not do, since loaders read ahead.
+        """After a pass's first optimiser step, check that the loss is weighted and that the ranks' samplers agree.
+
+        The check follows a step, not a number of batches, since loaders read ahead.
 
         Args:
             samplers: all samplers of this process.

@@ -1,8 +1,8 @@
 """Error handling for training scripts: report the error to the launcher, print it and set the exit status.
 
 UserError            one line      status 2
-lost peer, timeout   one line      status 1     secondary: the launcher shows the peer's error, or else this traceback;
-                                                under --replan nothing is printed
+lost peer, timeout   one line      status 1     the launcher shows the failed peer's error, or else this rank's
+                                                traceback; under --replan this rank prints nothing
 UntrustedMessage     one line      status 1
 anything else        traceback     status 1
 """

@@ -4,7 +4,7 @@
                           refs/main                                   the name of the current snapshot
                           snapshots/b04c/train-00000-of-00041.parquet     a link into blobs/
 
-Names that begin with a dot are skipped. Whatever else is left out is named in the log.
+Names that begin with a dot are skipped silently. The log counts all other skipped files, and names a few.
 """
 
 from __future__ import annotations

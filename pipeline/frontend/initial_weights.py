@@ -97,7 +97,7 @@ def _copy_first(
                 )
     for name in first:
         checksums = {of_rank[name][1] for of_rank in (first, *others)}
-        # a tensor without a checksum is read from `init` or a snapshot
+        # a tensor without a checksum is loaded later, from the `init` option's weights or from a snapshot
         if len(checksums) > 1 and None not in checksums:
             value = tensors[name].detach().cpu().contiguous()
             dist.broadcast(as_bytes(value), src=dist.get_global_rank(group, 0), group=group)

@@ -1,4 +1,4 @@
-"""A Trainer's snapshots under --replan: the stages' state, with the Trainer's own state among the values.
+"""A Trainer's snapshots under --replan: the stages' state, plus the Trainer's state, scheduler and random state.
 
 A checkpoint stores the scheduler and the random state as pickles. A snapshot is sent between hosts, so it uses JSON.
 """

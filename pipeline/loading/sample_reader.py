@@ -1,8 +1,8 @@
 """Read a user's map-style data set as if each sample were read alone, under a seed of its own.
 
-Two shortcuts give the same samples sooner. Data that are only stored are not seeded, as seeding takes far longer than
-the read. And a data set with `__getitems__` is asked for a whole micro-batch, as by torch's DataLoader, unless it draws
-random numbers or its samples depend on their batch.
+Two shortcuts give the same samples sooner. A data set whose indexing runs no user code is not seeded, as seeding takes
+far longer than the read. And a data set with `__getitems__` is asked for a whole micro-batch, as by torch's DataLoader,
+unless it draws random numbers or its samples depend on their batch.
 
 As in torch, a data set may have only `__getitems__`, which may return a whole batch in place of a list of samples.
 """
@@ -34,7 +34,7 @@ COMPARED_SAMPLES = 16  # samples that are read both alone and together before `_
 
 
 class SampleReader:
-    """Reads the samples of `data` by (epoch, index). An index may exceed its length; see `SamplerOrder`.
+    """Reads the samples of `data` by (epoch, index). Indices wrap around at `len(data)`; see `SamplerOrder`.
 
     Args:
         has_collate_fn: whether a DataLoader has a `collate_fn`, to which torch would pass the result of `__getitems__`.

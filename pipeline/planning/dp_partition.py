@@ -2,7 +2,7 @@
 
     stage 0          stage 1               a partial plan: where its last stage ends, which devices it has used,
     0 ─► 3, AAB      3 ─► 7, ABB           and a lower bound of each pipeline's time
-    0 ─► 4, AAA      4 ─► 7, BBB     ...
+    0 ─► 4, AAA      4 ─► 7, BBB     ...   (numbers are block boundaries; a letter is one replica's kind of device)
 
 It is optimal to put the slowest devices of all stages into the same pipeline: any other pairing makes the n-th slowest
 pipeline no faster, for every n. So times are kept sorted, and pairings are not enumerated.
@@ -68,7 +68,7 @@ def best_chain(
         available: the available devices of each kind.
         speed: (row, ...) times of the pipelines -> the job's batches per second.
         at_most: (devices used, end of the last stage) -> an upper bound of the speed of any completion.
-        max_pairs: the beam width, in (partial plan, option) pairs per stage. With more, the result may not be optimal.
+        max_pairs: most (partial plan, option) pairs tried per stage; if more exist, the result may not be optimal.
     """
     pipelines = stages[0].times.shape[1]
     plans = _PartialPlans(
@@ -103,7 +103,7 @@ def best_chain(
 
 
 def _pairs(ends: Indices, options: Options, most: int) -> tuple[Indices, Indices]:
-    """Return the indices of all (plan, option) pairs in which the option starts where the plan ends."""
+    """Return the (plan, option) index pairs whose option starts where the plan ends; `most` limits the plans tried."""
     first = np.searchsorted(options.starts, ends, "left")
     last = np.searchsorted(options.starts, ends, "right")
     many = last - first
@@ -128,9 +128,9 @@ def _deduplicate(order: Indices, ends: Indices, used: Indices, times: Floats) ->
 
 
 def balanced_partition(times: Floats) -> tuple[int, ...] | None:
-    """Return the stage ends that minimise the slowest stage, from times (stage, i, j); None if no partition is finite.
+    """Return the stage ends that minimise the slowest stage's time; None if no partition has a finite time.
 
-    Ties are broken in favour of the most even partition, which has the least sum of squared stage times.
+    `times[stage, i, j]` is a stage's time for the blocks i:j. Ties go to the least sum of squared stage times.
     """
     slowest, _ = _best_partition(times, np.maximum)
     if not np.isfinite(slowest):
@@ -139,7 +139,7 @@ def balanced_partition(times: Floats) -> tuple[int, ...] | None:
 
 
 def _best_partition(costs: Floats, join: Callable[[Floats, Floats], Floats]) -> tuple[float, tuple[int, ...]]:
-    """Minimise the `join` (maximum or sum) of the stages' costs (stage, i, j); return the minimum and stage ends."""
+    """Minimise the `join` (maximum or sum) of `costs[stage, start, end]`; return the minimum and the stage ends."""
     best = np.full(costs.shape[1], np.inf)
     came = []
     best[0] = 0.0

@@ -85,7 +85,7 @@ class ScheduleConfig(TrainingConfig):
     The global batch stays what --batch-size makes it, and `batch_sizes` holds each pipeline's share of it.
 
     Attributes:
-        nominal_microbatches: the micro-batches of all pipelines together that go with `nominal_batch_sizes`.
+        nominal_microbatches: the micro-batch count, summed over the pipelines, before any relaunch divided the batch.
         flushes_each_batch: as in `PipelineSpec`; start-up decides it.
     """
 
@@ -267,7 +267,7 @@ class ScheduleConfig(TrainingConfig):
 
     @property
     def has_preset_batch_to_cut(self) -> bool:
-        """Whether start-up has yet to choose the micro-batches of a preset's batch, which accumulation may supply."""
+        """Whether start-up has yet to split a preset's batch; with accumulation, fewer micro-batches may suffice."""
         is_open = self.microbatches is None and "batch_size" in self.from_preset
         return is_open and self.pipeline in SCHEDULES and SCHEDULES[self.pipeline].spans_updates
 
@@ -284,7 +284,7 @@ class ScheduleConfig(TrainingConfig):
         return self.stages_per_worker or (2 if self.pipeline in INTERLEAVING or self.pipeline in V_SHAPED else 1)
 
     def stage_placement(self, workers: int) -> PipelineSpec:
-        """Return a spec that says only which of a pipeline's `workers` holds which stage, and how far it runs ahead."""
+        """Return a partial spec: which of a pipeline's `workers` holds which stage, and the batches in flight."""
         return PipelineSpec(
             stages=workers * self.num_stages_per_worker,
             stages_per_worker=self.num_stages_per_worker,
@@ -297,7 +297,7 @@ class ScheduleConfig(TrainingConfig):
 
 
 def stored_microbatches(stored: Mapping[str, Any]) -> int | None:
-    """Return the micro-batches per batch of a run with these migrated settings; None if it did not split batches."""
+    """Return the micro-batches per batch in a checkpoint's settings; None if its run did not split batches."""
     smallest: int = min(stored["batch_sizes"] or [stored["batch_size"]])
     counts = stored.get("microbatch_counts")
     count: int | None = sum(counts) // len(counts) if counts else stored["microbatches"]

@@ -123,7 +123,7 @@ def estimate_memory(
         filling = math.ceil(spec.stages / spec.microbatches)
     if schedule.spans_updates and spec.batches_per_flush > 1:  # further batches only repeat the steady state
         repeating = max(0, spec.accumulate - 4 * filling)
-        # Whole rounds of the workers are left out, so that an interleaved schedule's groups get no smaller.
+        # Drop a multiple of `workers` batches, so that an interleaved schedule's groups of micro-batches do not shrink.
         steady = replace(steady, accumulate=spec.accumulate - repeating // spec.workers * spec.workers)
         filling = 1
     feed = range(2 * spec.microbatches * steady.accumulate * filling)  # long enough to reach the steady state
@@ -137,7 +137,7 @@ def estimate_memory(
         for op, gradients, activations in _candidate_peaks(stages, schedule, steady, worker, feed, recomputed)
     )
     gradients, activations, stepping, exchanged = max((*training, (0, 0, 0, trained * footprint.stop)), key=sum)
-    # One copy is being received. Without flushes, sent copies also wait for a peer that is some updates away.
+    # Tied parameters: an owner buffers one message per weight version; a borrower one, or two without flushes.
     links = bytes_by_link(tied, [cost.name for cost in costs], counts, spec)
     lent = sum(versions * nbytes for (owner, _), nbytes in links.items() if owner == worker)
     lent += sum((1 + (not schedule.flushes)) * nbytes for (_, to), nbytes in links.items() if to == worker)
@@ -203,7 +203,7 @@ def _candidate_peaks(
     recomputed: set[int],
 ) -> Iterator[tuple[Op, int, int]]:
     """Yield (operation, gradient bytes, activation bytes) at every point of the program that may be the peak."""
-    persistent = set(stages) if spec.replicas > 1 else set()  # the buckets of a reduction are the gradients
+    persistent = set(stages) if spec.replicas > 1 else set()  # with replicas, gradients stay allocated in buckets
     in_flight = Counter[int]()
     postponed = Counter[int]()
     with_gradients = set(persistent)
@@ -240,7 +240,7 @@ def _received_ahead(
     worker: int,
     feed: range,
 ) -> int:
-    """Return the bytes of the buffers that NCCL receives fill ahead of use, beyond the first of each channel."""
+    """Return the bytes of the extra buffers, beyond one per channel, into which NCCL receives messages ahead of use."""
     sizes: dict[Partner | None, int] = {}
     for name, stage in spec.stages_of(worker).items():
         sizes[spec.partner(Action(Op.RECV_ACTIVATION, 0, name), worker)] = stages[stage].entering

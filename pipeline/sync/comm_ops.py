@@ -30,10 +30,10 @@ class ReplicaContext(NamedTuple):
 
     Attributes:
         live: the live pipelines in ascending order, including this one.
-        stage, stages: this replica's section number, and the number of sections; equal pipelines have one per worker.
+        stage, stages: this replica's section number, and the number of sections (stages, if all partitions are equal).
         shares: the fraction of this stage that each parameter server stores.
         generations: how often each pipeline has been lost, as far as this replica knows.
-        workers: [section][pipeline] -> the position of the worker that holds it; empty if the pipelines are equal.
+        workers: [section][pipeline] -> the position of the section's worker; empty if all partitions are equal.
     """
 
     stage: int
@@ -52,7 +52,7 @@ class Locate(NamedTuple):
 class Average(NamedTuple):
     """Request for the mean of the members' x, bit-identical on all members; `part` numbers the averages of one round.
 
-    Only for a registered synchroniser with `codecs`, under --compressor, do the hosts' results differ by a rounding.
+    Exception: if --compressor rounds the values between hosts, the hosts' results differ by about one rounding step.
     """
 
     group: Group
@@ -71,9 +71,9 @@ class Broadcast(NamedTuple):
 class Exchange(NamedTuple):
     """Request to send each peer its payload and receive theirs.
 
-    Without a `number`, the peers serve the stream (with `answer`): each replies at once, whatever it is doing, or
-    declines with None. With a `number`, the peers make the same request under that number; a stream's numbers must
-    ascend. Within a group, pass the group's round as the number, and the group's `generations`.
+    `stream` names the kind of exchange. Without a `number`, each peer replies at once through its synchroniser's
+    `answer`, whatever it is doing, or declines with None. With a `number`, the peers make the same request under that
+    number; a stream's numbers must ascend. Within a group, pass the group's round as the number, and its `generations`.
     """
 
     payloads: Mapping[Peer, Payload]

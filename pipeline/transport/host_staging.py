@@ -78,7 +78,7 @@ class StagedTransport(BaseTransport):
     def _to_host(self, tensors: Tensors) -> tuple[Tensors, Any]:
         if self._stream is None:
             return tuple(tensor.to("cpu") for tensor in tensors), None
-        tensors = tuple(map(dense, tensors))  # an expanded tensor's strides cannot be written through
+        tensors = tuple(map(dense, tensors))  # `copy_` cannot write to a buffer with an expanded tensor's strides
         self._stream.wait_stream(torch.cuda.current_stream(self._device))
         copies = []
         with torch.cuda.stream(self._stream):

@@ -1,4 +1,4 @@
-"""A member's outbox: shared memory that only this member writes, and that its peers map read-only.
+"""The outbox of a member of an averaging group: shared memory that only it writes, and that its peers map read-only.
 
     control segment   | state | length | notice: stream, round, part, generation; where each peer's payload is |
     data segment      | payload | payload | ...          replaced when it is too small
@@ -48,11 +48,6 @@ _BYTES_PER_PEER = 32
 Pieces = Sequence[View | bytes]
 
 
-# A 32-bit word in shared memory that one process writes and others can sleep on, through Linux's futex(2).
-#
-# It is no lock: a process that dies or freezes while it waits, or between two writes, holds nothing.
-
-
 @cache
 def _syscall(*, blocks: bool) -> Any:
     """Return libc's `syscall`. The non-blocking variant keeps the GIL, since reacquiring the GIL may take long."""
@@ -62,7 +57,10 @@ def _syscall(*, blocks: bool) -> Any:
 
 
 class Futex:
-    """The first word of a segment. Its loads and stores stay in order with the memory accesses around them.
+    """A segment's first 32-bit word, which one process writes and others can sleep on, through Linux's futex(2).
+
+    Its loads and stores stay in order with the memory accesses around them. It is not a lock: a process that dies or
+    freezes while it waits, or between two writes, holds nothing.
 
     Raises:
         SharedMemoryUnavailable: the processor is neither x86-64 nor ARM64.

@@ -1,7 +1,7 @@
 """Run a timed job on the virtual clock.
 
     forward, backward       take the time of their stage's profile, stretched by --hetero
-    a GPU's host            launches them in NCCL's order, which takes time too (`gpu_host.py`)
+    a GPU's host            launches passes and NCCL transfers in order, which takes time too (`gpu_host.py`)
     message in a pipeline   takes the time of its bytes on the link between two hosts
     average of replicas     one event, after the last member has arrived and the bytes have been sent
     weights                 a thousand constant elements, each standing for many
@@ -67,7 +67,7 @@ class TimedConnection(VirtualConnection):
 
 
 class TimedClient(VirtualClient):
-    """The client of a job without losses. Group requests, made at every update, bypass the session for speed."""
+    """The client of a job that loses no pipeline. For speed, each update's group request bypasses the session."""
 
     def __init__(self, *arguments: Any, **more: Any) -> None:
         super().__init__(*arguments, **more)
@@ -144,7 +144,7 @@ class TimedRun(JobRun):
         self._left = sum(map(job.depth, range(job.pipelines)))
         self._training = False
         sync = job.sync()
-        self.gossips = sync.gossips  # in gossip, only some replicas may have all others as neighbours
+        self.gossips = sync.gossips  # if so, one replica may exchange with all others although the rest do not
         self.streams = sync.timing == "delayed"
         # The cached programs, shared by workers with the same program.
         self.programs: dict[tuple[int, int, PipelineSpec], CachedProgram] = {}
@@ -153,7 +153,7 @@ class TimedRun(JobRun):
             self.client_class = VirtualClient
         super().__init__(job, GroupScheduler, watched)
         disturbed = job.hetero.leaving or sync.timing != "blocking" or sync.uses_servers or sync.serves
-        # Running ahead is safe only if nothing can affect a worker while it computes; a GPU's host can.
+        # A worker may run ahead of the global clock only if nothing can affect it while it computes; a GPU's host can.
         self.engine.allows_run_ahead = not disturbed and job.launch_costs is None
 
     @override

@@ -6,7 +6,7 @@ x ── conv1 bn1 relu ─ conv2 bn2 relu ─ conv3 bn3 ── + ─ relu ─�
 resnet-v1    a bottleneck has 1/4 of the output channels, and the stride in its first convolution
 resnext      1/2 of the output channels in 32 groups, stride in the second; the input is normalised as in `resnet`
 
-Depths and widths are those of `resnet`, except that a resnext has the narrow units for images of up to 32 pixels.
+Depths and widths are those of `resnet`, but a resnext has the CIFAR widths for images of up to 32 pixels, not 28.
 """
 
 from __future__ import annotations
