@@ -8,7 +8,7 @@
 
 The job key is in HETURUN_KEY (hexadecimal). Under heturun the address is published as "coordinator". A message is one
 frame of compact JSON; an oversized, malformed or unknown one is dropped, with one warning on stderr. A worker that does
-not read its messages loses them and blocks nobody. Imports no torch.
+not read its messages loses them and blocks nobody. Does not import torch.
 
 Under heturun the coordinator keeps a journal (`state/journal.py`). If the coordinator is killed or falls silent, a
 replacement continues from that journal.

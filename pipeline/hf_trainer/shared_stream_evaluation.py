@@ -145,7 +145,7 @@ class SharedStreamEvaluation(SharedEvaluation):
         return number == self._last
 
     def _note_size(self, size: int | None) -> None:
-        self.remainder = remainder_of_stream(self.remainder, size, self._trainer.args)
+        self.remainder: int = remainder_of_stream(self.remainder, size, self._trainer.args)
 
     @override
     def _evaluate(self, inputs: Any) -> list[Any]:

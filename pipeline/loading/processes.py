@@ -273,7 +273,8 @@ class _Process:
         method = context.get_start_method()
         own_pipe, childs_pipe = context.Pipe()
         self._pipe: Connection = own_pipe
-        self._stack_pipe, childs_stack_pipe = context.Pipe(duplex=False)
+        stack_pipe, childs_stack_pipe = context.Pipe(duplex=False)
+        self._stack_pipe: Connection = stack_pipe
         self._is_fork = method == "fork"
         inherited_pipe = self._pipe if self._is_fork else None
         parent = None if method == "forkserver" else os.getpid()

@@ -19,7 +19,7 @@ def fastest_count(batch: int, counts: range, *, steps: Callable[[int], float], o
         overhead: the time that every micro-batch takes to read the weights and add up their gradients, in samples.
 
     >>> fastest_count(64, range(4, 17), steps=lambda count: count + 3, overhead=1.0)
-    13
+    16
     """
     return min(counts, key=lambda count: steps(count) * (overhead + ceil(batch / count)))
 

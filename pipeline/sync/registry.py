@@ -412,7 +412,7 @@ def nearest(name: str, candidates: Iterable[str]) -> list[str]:
     All-reduce is the default, and so says nothing about what the user wants: for it, the candidates keep their order.
 
     >>> nearest("d_psgd", ["ef_sgd", "preduce", "parallel_choco", "parallel_choco_v"])
-    ['parallel_choco', 'preduce', 'ef_sgd']
+    ['parallel_choco', 'ef_sgd', 'preduce']
     """
     names_by_entry: dict[SynchroniserEntry, str] = {}
     for candidate in candidates:

@@ -17,7 +17,7 @@ has ended `SAME_ERRORS` attempts with one error or native     never
 fails in any other way                                        at once, then by `ERRORS`;         yes
                                                                 after a kill by `BLOCKED`
 
-An obstacle is any failure that the first two rows do not cover. After an edit of the program, it is only a kill, a
+An obstacle is a failure that may pass, as most do. After an edit of the program, it is only a kill, a
 timeout, or the lack of a host, a device, memory or a file. Once the job validates its checkpoint, the same list applies
 without the missing file.
 

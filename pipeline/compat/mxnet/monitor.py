@@ -22,7 +22,7 @@ from pipeline.zoo.mxnet.params import to_mxnet_names
 def root_mean_square(x: Tensor) -> float:
     """Return ||x|| / sqrt(numel).
 
-    >>> root_mean_square(torch.tensor([3.0, -3.0]))
+    >>> root_mean_square(torch.tensor([3.0, -3.0, 3.0, -3.0]))
     3.0
     """
     return float(x.detach().float().norm()) / math.sqrt(max(1, x.numel()))

@@ -85,8 +85,7 @@ def plan_launch(args: Mapping[str, Any], *, gpus: int, environment: Mapping[str,
 def parse_dist_url(url: str | None) -> tuple[str, int]:
     """Return the host and port of --dist-url. A multicast address, the original default, means a free local port.
 
-    >>> parse_dist_url("tcp://127.0.0.1:23453"), parse_dist_url("tcp://224.66.41.62:23457"),
-    parse_dist_url("tcp://[fd00::1]:80")
+    >>> tuple(map(parse_dist_url, ["tcp://127.0.0.1:23453", "tcp://224.66.41.62:23457", "tcp://[fd00::1]:80"]))
     (('127.0.0.1', 23453), ('127.0.0.1', 0), ('fd00::1', 80))
     """
     if url is None:

@@ -55,7 +55,7 @@ def split_lists(
 ) -> Iterator[tuple[str, list[ListEntry]]]:
     """Yield (file name suffix, images) for every list; `train` and `test` are fractions of a chunk.
 
-    >>> images = [Listed(number, (0.0,), "x.jpg") for number in range(10)]
+    >>> images = [ListEntry(number, (0.0,), "x.jpg") for number in range(10)]
     >>> [(name, len(listed)) for name, listed in split_lists(images, chunks=1, train=0.75, test=0.1)]
     [('_test', 1), ('_val', 2), ('_train', 7)]
     """

@@ -52,7 +52,8 @@ def optimizer_obstacle(optimizer: Optimizer, *, is_built_in: bool) -> str | None
     kind = type(optimizer)
     if not is_built_in and not any(kind is getattr(torch.optim, name) for name in ELEMENTWISE):
         return f"{kind.__name__} may keep state that a copy would miss"
-    tables = [optimizer._optimizer_step_pre_hooks, optimizer._optimizer_step_post_hooks, *global_hook_tables()]
+    tables: list[dict[int, Any]] = [optimizer._optimizer_step_pre_hooks, optimizer._optimizer_step_post_hooks]
+    tables += global_hook_tables()
     for table in tables:
         for hook in list(table.values()):  # another thread may register one
             if not f"{getattr(hook, '__module__', None)}.".startswith(OBSERVERS):

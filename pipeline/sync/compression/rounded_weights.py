@@ -30,13 +30,13 @@ from pipeline.sync.compression.cast import BFloat16, Float16
 from pipeline.sync.compression.int8 import MAX_LEVEL, Int8
 from pipeline.sync.compression.int8_rows import is_quantised
 from pipeline.sync.compression.ops.dispatch import LEAST, numba_kernels_for
-from pipeline.sync.compression.protocol import StatelessCompressor
+from pipeline.sync.compression.protocol import Compressor
 from pipeline.sync.protocol import Part
 
 LARGEST_VALUE = 1e36  # largest value that int8 rounds; above it, as in a learnt mask, level differences could overflow
 LEFT_OUT = -128  # level that marks a larger value; if either of two hosts sends it, neither corrects that weight
 MODELS_DIFFER = "another replica has sent rounded weights of other sizes: the replicas' models differ"
-COMPRESSORS: dict[torch.dtype, StatelessCompressor] = {
+COMPRESSORS: dict[torch.dtype, Compressor] = {
     torch.int8: Int8(),
     torch.bfloat16: BFloat16(),
     torch.float16: Float16(),
