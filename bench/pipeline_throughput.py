@@ -326,10 +326,13 @@ def launch(models: Sequence[str], variants: Sequence[str], rounds: int) -> dict[
 def show(name: str, times: dict[str, list[float]]) -> None:
     """A table: milliseconds per micro-batch, speed-up over the single process, share of the ceiling, ratio to torch."""
 
-    def ratio(base: str, variant: str) -> float:
+    def ratios(base: str, variant: str) -> list[float]:
         if base not in times:  # left out by --variants
-            return math.nan
-        return statistics.median(a / b for a, b in zip(times[base], times[variant], strict=True))
+            return [math.nan]
+        return [a / b for a, b in zip(times[base], times[variant], strict=True)]
+
+    def ratio(base: str, variant: str) -> float:
+        return statistics.median(ratios(base, variant))
 
     peers = (variant for variant in times if variant.startswith("torch"))
     best = min(peers, key=lambda variant: statistics.median(times[variant]), default="")
@@ -340,10 +343,11 @@ def show(name: str, times: dict[str, list[float]]) -> None:
         base = "single, update per microbatch" if each else "single"
         ceiling = "two independent, update per microbatch" if each else "two independent"
         pairs = 2 if variant.startswith("two") else 1
+        over_best = [pairs * value for value in ratios(best, variant)]
         print(
             f"{variant:40} {statistics.median(seconds) * 1e3:8.3f} {pairs * ratio(base, variant):9.2f} "
             f"{pairs * ratio(ceiling, variant) / 2:11.2f} {pairs * ratio('torch 1F1B', variant):13.2f} "
-            f"{pairs * ratio(best, variant):11.2f}"
+            f"{statistics.median(over_best):11.2f} ({min(over_best):.2f} to {max(over_best):.2f})"
         )
 
 
