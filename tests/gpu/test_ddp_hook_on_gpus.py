@@ -184,7 +184,8 @@ def test_the_first_bucket_warms_nccl_up_and_a_slow_gpu_is_named_without_a_wait_o
     lines, launches, waits = zip(
         *cuda_stand_in.run_ranks(2, time_on_the_stand_in, env={PRETEND_HOSTS: "2"}), strict=True
     )
-    assert launches == (4 + 2, 4 + 2)  # two sizes, exact and as int8; then the matrix and the bias
+    # The warm-up has two sizes, exact and as int8. Then come the matrix, the bias and DDP's map of used parameters.
+    assert launches == (4 + 3, 4 + 3)
     assert waits == (0, 0)
     (warning,) = [line for line in lines[0] + lines[1] if "computes" in line]
     assert re.match(r"warning: rank 1 \(host .+, GPU 1, .+\) computes .* in place of \[32, 32\]", warning)
