@@ -28,7 +28,7 @@ from tests.simulated_gpu import ddp
 
 pytestmark = [thorough, pytest.mark.integration]
 
-EXCHANGES = [("aabb", "nccl"), ("abaa", "nccl"), ("abcc", "nccl"), ("aabb", "gloo")]
+EXCHANGES = [("aabb", "gloo"), ("abaa", "nccl"), ("abcc", "nccl"), ("aabb", "nccl")]
 BUCKETS = [[list(SHAPES)], [["odd", "bias", "faint"], ["zero"], ["tied", "large", "rare", "never"]]]  # by update
 
 
@@ -87,12 +87,12 @@ def all_exchanges(folder):
     rank = int(os.environ["RANK"])
     torch.cuda.set_device(rank)
     results = []
-    for backend in ("gloo", "nccl"):
-        dist.init_process_group(backend, f"file://{folder}/{backend}", rank=rank, world_size=4)
-        results += [(hosts, exchange(rank, hosts, backend)) for hosts, kind in EXCHANGES if kind == backend]
-        if backend == "gloo":
+    for hosts, backend in EXCHANGES:
+        if dist.is_initialized():  # the hook finds the ranks' hosts once for each default group
             dist.barrier()
             dist.destroy_process_group()
+        dist.init_process_group(backend, f"file://{folder}/{hosts}-{backend}", rank=rank, world_size=4)
+        results.append((hosts, exchange(rank, hosts, backend)))
     return results, warnings_of_a_frozen_matrix(rank)
 
 

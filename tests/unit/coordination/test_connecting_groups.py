@@ -1,9 +1,11 @@
 """Partial reduce's bound on the rounds that connect all replicas, and who is left without a partner."""
 
+import pytest
+
 from pipeline.coordination.groups.events import Entered, Left, Ready, Tick
 from pipeline.coordination.groups.policy import Rules
 from pipeline.coordination.groups.scheduler import GroupScheduler
-from tests.unit.coordination.test_groups import forms
+from tests.unit.coordination.test_groups import forms, wake
 
 
 def test_a_group_joins_enough_components_for_the_remaining_rounds_to_join_the_rest():
@@ -42,3 +44,32 @@ def test_a_replica_that_was_left_over_has_a_partner_in_the_next_round():
         groups = [group for pipeline in range(3) for group in forms(scheduler.handle(Ready(0, pipeline, step), step))]
         alone += [group for group in groups if len(group) == 1]
     assert len(alone) == 6 and all(alone[step] != alone[step + 1] for step in range(5))
+
+
+def test_one_stage_holds_at_a_time():
+    scheduler = GroupScheduler(2, 2, Rules(connect_within=1))
+    scheduler.handle(Ready(0, 0, 1), 0.0)
+    scheduler.handle(Ready(1, 1, 1), 0.0)
+    assert scheduler.holding == 0
+    assert forms(scheduler.handle(Tick(), 10.0)) == [(1,)]
+
+
+def test_a_stage_holds_early_enough_to_wait_for_the_other_stages_holds():
+    def rounds_alone(stages):
+        scheduler = GroupScheduler(stages, 2, Rules(connect_within=10, wait="reference"))
+        for step in range(20):
+            scheduler.handle(Ready(0, 0, step), step)
+            if not forms(scheduler.handle(Tick(), step + 0.5)):
+                return step
+
+    assert [rounds_alone(stages) for stages in (1, 2, 3)] == [9, 7, 5]
+
+
+def test_a_lone_replica_waits_longer_once_its_rounds_block_nobody():
+    def deadline(hides_waits):
+        scheduler = GroupScheduler(1, 2, Rules())
+        if hides_waits:
+            scheduler.hide_waits()
+        return wake(scheduler.handle(Ready(0, 0, 1, elapsed_s=0.1), 0.1))
+
+    assert deadline(False) < 0.2 and deadline(True) == pytest.approx(1.1)  # a second, while its speed is unknown

@@ -93,3 +93,33 @@ def test_only_the_weights_must_be_finite_and_not_the_statistics_behind_them():
     replica.update()
     replica.run_rounds()
     assert len(torch.cat(replica.sent)) == 128 and not replica.fenced
+
+
+def test_a_drain_ends_long_rounds_with_the_one_that_is_running():
+    replica = Replica(StageVector(zeros()), parts=LONG_ROUND)
+    replica.start = SlowRounds
+    replica.update()
+    replica.mixer.drain()
+    assert len(replica.proposals) == 1
+
+
+def test_a_round_is_timed_from_when_its_first_part_is_ready():
+    def proposal_after(wait_s):
+        replica = Replica(StageVector(zeros()), parts=1)
+        average_slices = replica.average_slices
+
+        def wait_and_average(*arguments, **options):
+            replica.clock_s += wait_s
+            average_slices(*arguments, **options)
+
+        replica.average_slices = wait_and_average
+        replica.update()
+        replica.clock_s += 1.0
+        replica.update()
+        replica.run_rounds()
+        replica.mixer.drain()
+        replica.update()
+        replica.run_rounds()
+        return replica.proposals[-1]
+
+    assert proposal_after(100.0) == proposal_after(0.0) == 1

@@ -3,10 +3,12 @@
 import sys
 from concurrent.futures import Future
 from functools import partial
+from threading import Timer
 
 import pytest
 import torch
 
+from pipeline.errors import GroupBroken
 from pipeline.replicas.p2p.allreduce import GroupAverage
 from pipeline.replicas.p2p.slices import SlicedVector
 from pipeline.transport.buffer_pool import BufferPool
@@ -86,3 +88,24 @@ def test_a_bias_in_a_shorter_last_slice_is_not_rounded_like_the_matrix_before_it
         means = one_round(contexts_of(members, rounding_of("int8"), slice_bytes=1 << 14), xs)
     for mean in means.values():
         assert torch.equal(mean[FAINT.stop :], exact_mean(xs)[FAINT.stop :])
+
+
+def test_a_broken_round_returns_only_when_its_sends_have_stopped_reading_the_vector():
+    sends = []
+
+    class BreakingLink(SlowLink):
+        def start_sending(self, payloads, part):
+            send = Future()
+            send.set_running_or_notify_cancel()
+            sends.append(send)
+            return [send]
+
+        def collect_bytes(self, senders, part):
+            for send in sends:
+                Timer(0.05, send.set_result, [None]).start()
+            raise GroupBroken(1)
+
+    link = BreakingLink()
+    with pytest.raises(GroupBroken):
+        GroupAverage(SlicedVector(torch.arange(12.0), BufferPool(), count=3), ((0,), (1,)), link, link, 0).run()
+    assert sends and all(send.done() for send in sends)

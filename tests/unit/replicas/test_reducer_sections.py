@@ -24,3 +24,15 @@ def test_a_late_parameter_does_not_hold_up_the_buckets_of_an_earlier_section():
         return sent_in_backward / reducer.bytes_sent, [gradient.unique().item() for gradient in weights.gradients]
 
     assert job.run(update) == [(0.5, [1.5, 3.0])] * 2
+
+
+def test_the_replicas_share_the_mean_of_their_loss_normalisers():
+    job = Job("ab")
+
+    def share(rank):
+        weights = Weights([("", nn.ParameterDict([("only", torch.ones(4))]))])
+        group = job.rendezvous(rank).new_group(range(2), "gloo")
+        reducer = GradientReducer(weights, [ReducedSection([0], group, "the others", hosts="ab")], timeout_s=60)
+        return [count.item() for count in reducer.share((torch.tensor(2.0 + 4 * rank), torch.tensor(1.0)))]
+
+    assert job.run(share) == [[4.0, 1.0]] * 2

@@ -47,3 +47,11 @@ def test_a_prediction_costs_what_the_workers_rule_does_and_nothing_on_the_last_w
     spec = PipelineSpec(stages=4, extra_in_flight=2, accumulate=4, predicts_weights=True)
     costs = [prediction_cost(worker, spec) for worker in range(4)]
     assert costs == [LAST_STEP_COST, TRIAL_STEP_COST, TRIAL_STEP_COST, 0]
+
+
+def test_a_program_waits_for_the_round_that_it_ends_with():
+    assert render(passes.with_late_rounds(parse("B0 U0 W0 X0 SG0"))) == "B0 U0 W0 X0 SG0 C0"
+
+
+def test_a_program_of_one_update_drops_the_version_that_it_has_kept():
+    assert render(passes.with_delayed_weights(parse("F0 B0 U0"), lambda microbatch: True)) == "F0 B0 K0 U0 D0"

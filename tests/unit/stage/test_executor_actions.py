@@ -93,3 +93,12 @@ def test_a_tied_weight_that_is_on_its_way_is_not_changed_by_the_next_update():
     run_threads(job, [KeepingTransport(end, stage) for stage, end in enumerate(local_transports(2, timeout_s=60))])
     assert not torch.equal(sent[0][1], sent[-1][1])
     assert all(torch.equal(now, when_sent) for now, when_sent in sent)
+
+
+def test_after_an_evaluation_the_modules_train_again_and_its_time_is_not_that_of_training():
+    executor = lone_executor()
+    executor.run(parse("L0 F0 B0 U0"))
+    busy_s = executor.busy_s
+    executor.evaluate(parse("L1 F1"))
+    assert executor.busy_s == busy_s > 0
+    assert all(module.training for _, module in executor.stage.modules)

@@ -9,6 +9,7 @@ import pytest
 import torch
 
 from pipeline.stage import tied_weights
+from pipeline.stage.protocols import NoReducer
 from pipeline.stage.stage import Stage, StageOptions
 from pipeline.transport.local import local_transports
 from tests.helpers.pipeline_harness import OPTIMIZERS, Unsplit, assert_equal, run_threads
@@ -83,3 +84,22 @@ def test_elastic_replicas_log_what_they_do_under_1f1b(tmp_path, name, more):
     assert losses(tmp_path / name) == pytest.approx(losses(tmp_path / "1f1b"), abs=1e-6) != []
     ours, theirs = ({each["event"]: each.get("loss") for each in found} for found in events.values())
     assert ours.keys() == theirs.keys() and ours["validation"] == pytest.approx(theirs["validation"], abs=1e-6)
+
+
+def test_the_replicas_reduce_the_whole_gradient_of_a_tied_weight():
+    reduced = []
+
+    class Recording(NoReducer):
+        def __init__(self, weights):
+            self._weights = weights
+
+        def finish(self):
+            if TIED in self._weights.slot_of:
+                reduced.append(self._weights.gradients[self._weights.slot_of[TIED]].clone())
+
+    job = bert_job(4, "1f1b-v", stages_per_worker=2, microbatches=2, batches=1, reducer=Recording)
+    trained(job)
+    plain = Unsplit(job)
+    for microbatch in range(2):
+        plain.loss(plain.modules, microbatch).backward()
+    torch.testing.assert_close(reduced, [plain.modules[0].get_parameter("word_embeddings.weight").grad])
