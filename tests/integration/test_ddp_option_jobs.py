@@ -134,7 +134,8 @@ def test_a_bar_from_rich_is_seen_on_a_terminal_while_it_runs_and_the_log_has_no_
     log = tmp_path / "rank0-localhost-stage0-pipeline0.log"
     words = ["-w", "1", "--log-dir", str(tmp_path), "--ddp", sys.executable, str(tmp_path / "bar.py"), str(log)]
     shown = run_in_terminal([*HETURUN, *words])
-    assert 2 <= shown.count("30%") == shown.count("60%") < 10
+    assert 2 <= shown.count("60%") < 10
+    assert shown.count("30%") - shown.count("60%") in (0, 1)  # the display's height is unknown until its second frame
     assert "\x1b" not in log.read_text()
 
 

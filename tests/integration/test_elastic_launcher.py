@@ -405,6 +405,16 @@ def test_a_silent_host_is_blamed_for_the_ranks_that_mpi_ends_but_not_for_their_o
     assert (loss.verdict.rank, loss.secondary) == (blamed, blamed == 3)
 
 
+def test_a_rebooted_host_is_blamed_although_its_connections_end_seconds_after_mpi_has_ended_the_others() -> None:
+    told = Harness()
+    told.at(1.0, HostUnresponsive((3,), True))
+    told.at(9.0, BACK, *exit_events(2, 137))
+    told.at(12.0)
+    told.at(12.1, VANISHED)
+    told.at(20.0)
+    assert [loss.verdict.rank for loss in told.job_state.losses] == [3]
+
+
 def test_unresponsive_host_is_not_awaited_after_the_others_finish() -> None:
     told = Harness()
     assert told.at(1.0, *exit_events(0), *exit_events(1)) == []

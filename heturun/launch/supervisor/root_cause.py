@@ -32,6 +32,7 @@ from pipeline.core.deadlines import DEADLINES
 from pipeline.core.error_report import ErrorReport
 
 SETTLE_S = DEADLINES.root_cause_s
+RESET_S = DEADLINES.host_lost_s  # time for a host that has rebooted to reset the connections of its lost ranks
 USER_ERROR_STATUS = 2
 SIGNALLED = 128  # statuses above this mean death by signal
 EXIT_S = 2.0  # time for a rank that reported a failure to exit with its own status
@@ -166,7 +167,17 @@ class RankStates:
         if not self.failures:
             return None
         chosen = self._chosen(now)
-        return self.failures[0].time + SETTLE_S if chosen is None else chosen.time + EXIT_S
+        return self._settled_at if chosen is None else chosen.time + EXIT_S
+
+    @property
+    def _may_lose_host(self) -> bool:
+        """Whether a rank on a host that has been silent may yet turn out to have vanished."""
+        return bool(self.once_silent - self.closed)
+
+    @property
+    def _settled_at(self) -> float:
+        """When the wait for a better explanation of the first failure ends."""
+        return self.failures[0].time + SETTLE_S + (RESET_S if self._may_lose_host else 0.0)
 
     @property
     def primary(self) -> FailureRecord | None:
@@ -183,11 +194,10 @@ class RankStates:
     def _chosen(self, now: float) -> FailureRecord | None:
         """Return the first primary failure or, once none can be expected, a silent host's failure or the first one."""
         primary = self.primary
-        may_lose_host = bool(self.once_silent - self.closed)
-        if primary is not None and (primary.reported or not may_lose_host):
+        if primary is not None and (primary.reported or not self._may_lose_host):
             return primary
         known = self.over and all(failure.explained for failure in self.failures)
-        if self.failures and (known or now >= self.failures[0].time + SETTLE_S):
+        if self.failures and (known or now >= self._settled_at):
             return primary or next((failure for failure in self.failures if failure.fell_silent), self.failures[0])
         return None
 
