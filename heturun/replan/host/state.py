@@ -106,7 +106,7 @@ class SavedState:
     def key_file(self) -> Path:
         """Return the launcher's --key-file if it ran on this host, else this host's copy of the key."""
         link = self.path / KEY_LINK
-        if os.path.exists(link):
+        if os.path.islink(link) and os.path.exists(link):  # a copy of the directory may have a plain file instead
             return link.readlink()
         return self.path / KEY_FILE
 
