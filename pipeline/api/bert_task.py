@@ -94,7 +94,7 @@ def find_vocabulary(settings: Settings) -> Vocabulary | None:
     of_option = None if not settings.vocab else _usable(Path(settings.vocab))
     if of_data is not None and of_option is not None and of_data.ids != of_option.ids:
         raise UserError(
-            f"--vocab {settings.vocab} is not the vocabulary that lies beside the shards in {settings.data}; leave out "
+            f"--vocab {settings.vocab} is not the vocabulary next to the shards in {settings.data}; leave out "
             "--vocab, or prepare the shards with it"
         )
     vocabulary = of_data or of_option or _of_checkpoints(settings.resume_directory)

@@ -153,7 +153,7 @@ class Trackers:
         for thread, _ in self._threads:
             thread.join(max(0.0, deadline - monotonic()))
             if thread.is_alive():
-                logger.warning(f"warning: --report-to {thread.name} has not finished in {CLOSE_S:g} s, and is given up")
+                logger.warning(f"warning: --report-to {thread.name} has not finished in {CLOSE_S:g} s, and is abandoned")
 
 
 def _serve(name: str, tracker: Tracker, queue: SimpleQueue[Any], opening: tuple[Any, ...]) -> None:
@@ -167,7 +167,7 @@ def _serve(name: str, tracker: Tracker, queue: SimpleQueue[Any], opening: tuple[
             except Exception as error:
                 failures += 1
                 if failures in (1, MAX_FAILURES):
-                    _warn(name, f"has lost step {item[0]}" if failures == 1 else "is given up", error)
+                    _warn(name, f"has lost step {item[0]}" if failures == 1 else "is disabled", error)
         tracker.close()
     except (Exception, SystemExit) as error:
         _warn(name, "has failed", error)
