@@ -257,11 +257,11 @@ def _draw_bar(axes: Any, aggregate: Aggregate, bars: Bars, *, place: int, colour
             axes.barh(place, median(values), height=0.7, **style)
         if len(reached) > 1:
             axes.plot([min(reached), end], [place, place], "|-", color=axes.title.get_color(), linewidth=1)
-    label = _bar_label(aggregate, values, bars.ratio(aggregate))
+    label = _bar_label(aggregate, values, bars)
     axes.annotate(label, (end, place), (6, 0), textcoords="offset points", va="center", fontsize=8, linespacing=0.9)
 
 
-def _bar_label(aggregate: Aggregate, values: Sequence[float], ratio: float | None) -> str:
+def _bar_label(aggregate: Aggregate, values: Sequence[float], bars: Bars) -> str:
     is_unfinished = aggregate.figures.is_unfinished
     if not values:
         if aggregate.why:
@@ -272,9 +272,10 @@ def _bar_label(aggregate: Aggregate, values: Sequence[float], ratio: float | Non
     parts = []
     length = median(values)
     if length < math.inf:
-        number = f"{length:,.0f}" if length >= 100 else f"{length:.3g}"
+        digits = 4 if bars.as_dots and length < 10 else 3  # the dots' axis spreads out close losses
+        number = f"{length:,.0f}" if length >= 100 else f"{length:.{digits}g}"
         parts.append(f"{number} so far" if is_unfinished else number)
-    if ratio is not None:
+    if (ratio := bars.ratio(aggregate)) is not None:
         parts.append(f"{ratio:.2f}x")
     if misses := values.count(math.inf):
         parts.append("missed" if misses == len(values) else f"missed in {misses} of {len(values)}")

@@ -185,7 +185,10 @@ def _caption(name: str, section: Section) -> list[str]:
         base = first.label if len(set(first_labels.values())) == 1 else "the first of its scenario"
         sentences.append(f"A factor says how many times as fast as {base} a run is, round by round.")
     if name == TIME_TO_TARGET:
-        sentences.append("A run has no factor if the validations are too rare to tell which of the two was sooner.")
+        sentences.append(
+            "A run has no factor if either of the two has missed the target in a round, or if the validations are too "
+            "rare to tell which was sooner."
+        )
     if any(aggregate.figures.uncompressed for aggregate in section.aggregates):
         mark = "A hatched bar" if name in (*COMPARED_BARS, "costs") else "A dotted line"
         sentences.append(f"{mark} is a run whose compressor did nothing.")

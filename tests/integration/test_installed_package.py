@@ -250,7 +250,9 @@ def test_compare_works_after_init(installed: Installation, project: Path) -> Non
     train = "python3 train_resnet.py --placement 1x2 --pipeline dp --batch-size 8"
     train += " --model examples/paced.py:perceptron --dataset examples/paced.py:digits"
     installed.run(f"heturun compare -w 2 --launcher threads {variants} -- {train}", project)
-    assert "preduce" in (project / "page" / "index.html").read_text()
+    page = (project / "page" / "index.html").read_text()
+    assert "preduce" in page
+    assert "the devices are CPUs that sleep in place of GPUs" in page
 
 
 @thorough

@@ -115,7 +115,7 @@ IDLE_LINE = "--compressor int8: nothing is compressed, since all replicas of a s
 def axes_of(monkeypatch):
     """Return a function that gives the axes of each chart."""
     monkeypatch.setattr("heturun.compare.charts._saved", lambda figure, file_format: figure.axes)
-    return lambda results: draw_charts(aggregate_results(results, Target.parse("acc=75%")), LIGHT)
+    return lambda results, target="acc=75%": draw_charts(aggregate_results(results, Target.parse(target)), LIGHT)
 
 
 @pytest.fixture
@@ -161,6 +161,15 @@ def test_seeds_are_a_median_in_a_band_and_the_first_figure_has_their_ranges(axes
 def test_a_diverged_round_is_named_in_place_of_a_final_value(axes_of) -> None:
     _, final = axes_of([*SEEDS, seed(B, 1, (0.5, math.nan)), seed(B, 2, (0.5, 0.9))])["speed"]
     assert [text.get_text() for text in final.texts] == ["90", "diverged in 1 of 2"]
+
+
+def test_close_final_losses_get_different_labels(axes_of) -> None:
+    results = [
+        result(Trial(variant, SLOW, 1), 10, validations=(Validation(100, 1, 1e3, {"loss": loss}),))
+        for variant, loss in ((A, 2.3012), (B, 2.3049))
+    ]
+    _, final = axes_of(results, "loss=3")["speed"]
+    assert [text.get_text() for text in final.texts] == ["2.301", "2.305"]
 
 
 def test_many_scenarios_go_into_rows(axes_of) -> None:
