@@ -1,4 +1,4 @@
-"""Stock PyTorch's layouts without the slow GPU of these cluster files."""
+"""The baseline's layouts without the slow GPU of these cluster files."""
 
 from pipeline.placement import rgpu
 

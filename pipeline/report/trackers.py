@@ -153,7 +153,9 @@ class Trackers:
         for thread, _ in self._threads:
             thread.join(max(0.0, deadline - monotonic()))
             if thread.is_alive():
-                logger.warning(f"warning: --report-to {thread.name} has not finished in {CLOSE_S:g} s, and is abandoned")
+                logger.warning(
+                    f"warning: --report-to {thread.name} has not finished in {CLOSE_S:g} s, and is abandoned"
+                )
 
 
 def _serve(name: str, tracker: Tracker, queue: SimpleQueue[Any], opening: tuple[Any, ...]) -> None:

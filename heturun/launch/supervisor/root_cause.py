@@ -6,8 +6,9 @@
     mpirun itself is killed                    primary: its processes ended only because of that
     rank 1 vanishes after its host was silent  the cause, unless a rank reports an error: MPI has ended the others
 
-The first primary failure is reported; if none arrives within SETTLE_S, the first secondary one. A rank
-that hangs does not fail, so a timeout is reported with what the hang report has found (`hangs.py`).
+The first primary failure is reported; if none arrives within SETTLE_S, the first secondary one.
+The wait is RESET_S longer while a rank whose host was once silent is still connected: the host may have rebooted.
+A rank that hangs does not fail, so a timeout is reported with what the hang report has found (`hangs.py`).
 """
 
 from __future__ import annotations
