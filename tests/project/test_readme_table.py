@@ -41,7 +41,7 @@ def test_the_readmes_factors_are_those_of_the_benchmarks():
     moving = BENCHMARKS.partition("\n## A moving straggler, beside DDP\n")[2]
     expected = {"--preduce": float(re.search(r"Partial reduce is thus ([\d.]+)", moving)[1])}
     simulated = {"--replan": "ResNet-50, one host at half speed", "--compressor int8": "BERT-base, equal GPUs"}
-    layout = re.search(r"The factors hold .* also add `(.*)`", README)[1]
+    layout = re.search(r"The factors are for .* also have\s`(.*)`", README)[1]
     for flags, situation in simulated.items():
         (row,) = (row for row in ROWS if row.situation == situation and row.flags == f"{layout} {flags}")
         expected[flags] = row.progress / row.stock
