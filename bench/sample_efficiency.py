@@ -20,7 +20,7 @@ import math
 import statistics
 import sys
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 
 import torch
@@ -28,7 +28,7 @@ import torch
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from bench.efficiency_run import Setting, final_loss
-from bench.efficiency_tasks import TASKS
+from bench.efficiency_tasks import TASKS, Task
 from pipeline.cluster.malloc_tuning import keep_freed_memory
 from pipeline.core.all_reduce_codecs import CODECS
 
@@ -116,14 +116,21 @@ def tuned_rate(loss_at: Callable[[float], float], rate: float) -> float:
 
 
 class Study:
-    """The runs of one model. Each is made once, and its loss is appended to the file `runs`."""
+    """The runs of one model at one global batch size. Each is made once.
 
-    def __init__(self, name: str, data: Path, runs: Path) -> None:
+    Args:
+        runs: the file to which each run's loss is appended. Its lines omit the batch size, so each size needs a file.
+        updates: the length of a measured run, by its number of stages.
+    """
+
+    def __init__(self, name: str, task: Task, data: Path, runs: Path, updates: Mapping[int, int]) -> None:
         self._name = name
-        self._task = TASKS[name]
-        self._data = self._task.data(data)
+        self._task = task
+        self._data = task.data(data)
         self._runs = runs
+        self._updates = updates
         self._losses = {}
+        runs.touch()
         for line in runs.read_text().splitlines():
             run = json.loads(line)
             if run["model"] == name:
@@ -131,7 +138,7 @@ class Study:
 
     def row(self, setting: Setting, seeds: int) -> dict[str, object]:
         """Return a setting's row of the table."""
-        updates = UPDATES[setting.stages]
+        updates = self._updates[setting.stages]
         rate = self.rate(setting)
         losses = [self.loss(setting, updates, rate, seed) for seed in range(seeds)]
         efficiencies = [self.efficiency(loss, updates, seed) for seed, loss in enumerate(losses)]
@@ -153,13 +160,13 @@ class Study:
     def rate(self, setting: Setting) -> float:
         """Return the synchronous rate, or its half or its double if that is clearly better in a short run."""
         if setting.sync in CODECS:  # `heturun plan` proposes these without changing the rate
-            return self.synchronous_rate(UPDATES[setting.stages])
+            return self.synchronous_rate(self._updates[setting.stages])
         if setting.sync == "preduce-int8":
             return self.rate(setting._replace(sync="preduce"))
         short_rate = self.synchronous_rate(TUNING_UPDATES)
         losses = {factor: self.loss(setting, TUNING_UPDATES, factor * short_rate) for factor in (1, 0.5, 2)}
         losses[1] *= 1 - TUNING_MARGIN
-        return min(losses, key=losses.__getitem__) * self.synchronous_rate(UPDATES[setting.stages])
+        return min(losses, key=losses.__getitem__) * self.synchronous_rate(self._updates[setting.stages])
 
     def loss(self, setting: Setting, updates: int, rate: float, seed: int = 0) -> float:
         key = (setting, updates, rate, seed)
@@ -173,9 +180,9 @@ class Study:
         return self._losses[key]
 
 
-def write_table(path: Path, rows: Iterable[dict[str, object]]) -> None:
+def write_table(path: Path, rows: Iterable[dict[str, object]], columns: Sequence[str] = COLUMNS) -> None:
     with path.open("w", newline="") as file:
-        writer = csv.DictWriter(file, COLUMNS, lineterminator="\n")
+        writer = csv.DictWriter(file, columns, lineterminator="\n")
         writer.writeheader()
         writer.writerows(rows)
 
@@ -193,11 +200,12 @@ def measure(studies: Sequence[Study], table: Path) -> None:
         write_table(table, rows.values())
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+def set_up(description: str, default_out: Path) -> tuple[dict[str, Path], Path]:
+    """Parse the command line and configure torch; return each model's data and the output directory."""
+    parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--text", type=Path, required=True, help="about 1 MB of text, such as WikiText-2's test split")
     parser.add_argument("--images", type=Path, default=Path("/usr/share/datasets/fashion-mnist"))
-    parser.add_argument("--out", type=Path, default=Path("out/sample-efficiency"))
+    parser.add_argument("--out", type=Path, default=default_out)
     options = parser.parse_args()
     data = {"transformer": options.text, "resnet": options.images}
     for path in data.values():
@@ -208,9 +216,13 @@ def main() -> None:
     torch.set_flush_denormal(True)
     keep_freed_memory()
     options.out.mkdir(parents=True, exist_ok=True)
-    runs = options.out / "runs.jsonl"
-    runs.touch()
-    measure([Study(name, path, runs) for name, path in data.items()], options.out / "sample_efficiency.csv")
+    return data, options.out
+
+
+def main() -> None:
+    data, out = set_up(__doc__, Path("out/sample-efficiency"))
+    studies = [Study(name, TASKS[name], path, out / "runs.jsonl", UPDATES) for name, path in data.items()]
+    measure(studies, out / "sample_efficiency.csv")
 
 
 if __name__ == "__main__":
