@@ -398,15 +398,14 @@ class Slowdowns:
                         firsts.append(link.spells.first_s(where.pipeline, self.seed, key, where.stage, i))
         return min(firsts, default=math.inf)
 
-    def stretches(self, where: Place) -> bool:
-        """Return whether this worker's operations are ever slowed, and so have to be timed."""
-        return any(
-            rule.selector.includes(where) for rule in (*self.slowdowns, *self.turns, *self.spells, *self.lengths)
-        )
+    def stretches_at(self, where: Place, at_s: float, *, microbatch: int) -> bool:
+        """Return whether an operation that begins at `at_s` is slowed or lengthened, and so has to be timed."""
+        return self.factor(where, at_s) * self.length(where, microbatch) > 1
 
     def slows(self, where: Place) -> bool:
         """Return whether this worker is ever slowed or paused."""
-        return self.stretches(where) or any(pause.selector.includes(where) for pause in self.pauses)
+        rules = (*self.pauses, *self.slowdowns, *self.turns, *self.spells, *self.lengths)
+        return any(rule.selector.includes(where) for rule in rules)
 
     def edges(self, row: Sequence[Place]) -> dict[tuple[int, int], float]:
         """Return (source stage, target stage) -> bytes per second for a pipeline's limited links."""

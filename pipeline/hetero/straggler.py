@@ -1,11 +1,12 @@
 """Inject the pauses and slowdowns of a profile (`slowdowns.py`) around one worker's operations.
 
     SA3 |  zzz  | F4 | ..... | SA4         earlier results have already been sent: sends do not block
-         before        after
+         pause         slowdown
 
 Only training is slowed; validation runs at full speed. On a GPU the host synchronises before a pause and around each
-slowed operation, or queued work would hide the delay. A factor multiplies an operation's measured time, including any
-time for which the process was suspended.
+slowed operation, or queued work would hide the delay. It queues all other operations as usual, so a slow period spares
+those that were launched before it began. A factor multiplies an operation's measured time, including any time for which
+the process was suspended.
 """
 
 from __future__ import annotations
@@ -53,33 +54,30 @@ class Straggler:
         self._waited = waited
         self._earlier_s = earlier_s
         self._settle = synchronize or (lambda: None)
-        self._stretches = profile.stretches(place)
-
-    def before(self, action: Action) -> None:
-        """Pause before an operation if the profile says so."""
-        if self._began is None:
-            self._began = self._clock.now()
-        pause_s = self._profile.pause_before(self._place, action, self._seed)
-        if pause_s > 0 or self._stretches:
-            self._settle()
-        if pause_s > 0:
-            self._clock.wait(pause_s)
-
-    def after(self, action: Action, took_s: float) -> None:
-        """After an operation, wait for the extra time that a slow worker would have needed."""
-        now_s = self._earlier_s + self._clock.now() - (self._began or 0.0)
-        extra_s = self._profile.stretch(self._place, took_s, now_s, microbatch=action.microbatch)
-        if extra_s > 0:
-            self._clock.wait(extra_s)
 
     def carry_out(self, action: Action, handler: Callable[[Action], object]) -> None:
         """Run an operation with its pause and slowdown."""
-        self.before(action)
+        if self._began is None:
+            self._began = self._clock.now()
+        pause_s = self._profile.pause_before(self._place, action, self._seed)
+        if pause_s > 0:
+            self._settle()
+            self._clock.wait(pause_s)
+        if not self._profile.stretches_at(self._place, self._trained_s(), microbatch=action.microbatch):
+            handler(action)
+            return
+
+        self._settle()
         start = self._clock.now()
         handler(action)
-        if self._stretches:
-            self._settle()
-            self.after(action, self._clock.now() - start - self._waited())
+        self._settle()
+        took_s = self._clock.now() - start - self._waited()
+        extra_s = self._profile.stretch(self._place, took_s, self._trained_s(), microbatch=action.microbatch)
+        if extra_s > 0:
+            self._clock.wait(extra_s)
+
+    def _trained_s(self) -> float:
+        return self._earlier_s + self._clock.now() - (self._began or 0.0)
 
 
 def slowed(handlers: Handlers, straggler: Straggler) -> Handlers:

@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Collection
 from functools import partial
+from math import inf
 from typing import NamedTuple
 
 from pipeline.core.actions import Action, Op
@@ -69,6 +70,7 @@ class GpuHost:
         self._blocking = blocking
         self._codec_s = codec_s
         self._is_slowed = job.hetero.slows(place)
+        self._began = inf  # when the first pass was launched; the times of --hetero count from there
         # The work queued for the device, each item with the time at which its launch ends.
         self._queue = deque[tuple[Action | _Transfer | None, float]]()
         self._queued_forwards = 0
@@ -126,7 +128,9 @@ class GpuHost:
         is_stretched = False
         if self._is_slowed and action.op.traits.slowed:  # --hetero waits for the device, and sleeps on the host
             pause_s = self._job.hetero.pause_before(self._place, action, self._job.seed)
-            is_stretched = self._job.hetero.stretches(self._place)
+            self._began = min(self._began, self._engine.now)
+            trained_s = self._engine.now - self._began
+            is_stretched = self._job.hetero.stretches_at(self._place, trained_s, microbatch=action.microbatch)
         if pause_s or is_stretched:
             self._synchronise()
         self._enqueue(action, self._launch_s(action), pause_s=pause_s)

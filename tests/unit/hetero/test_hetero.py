@@ -105,7 +105,7 @@ def test_each_pipeline_in_turn_is_slow() -> None:
     turns = parse_profile("turns:factor=5,lasts=10").on(places, seed=0)
     factors = {0.0: [5, 1, 1], 9.9: [5, 1, 1], 10.0: [1, 5, 1], 25.0: [1, 1, 5], 30.0: [5, 1, 1]}
     assert {at: [turns.factor(place, at) for place in places] for at in factors} == factors
-    assert all(map(turns.stretches, places))
+    assert all(map(turns.slows, places))
 
 
 def test_a_trace_holds_until_its_next_line() -> None:
@@ -314,6 +314,43 @@ def test_a_straggler_waits_for_its_device_before_a_pause() -> None:
     watch.said.clear()
     handlers_of(watch, "slow:factor=2", **options)[Op.FORWARD](Action(Op.FORWARD, 1))
     assert watch.said == ["settle", "F1", "settle", "wait 2"]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "window:factor=3,start=1000,stop=2000",
+        "slow:factor=1",
+        "random:probability=0,seconds=7",
+        "window:factor=3,start=1000,stop=2000+random:probability=0,seconds=7",
+    ],
+)
+def test_a_rule_that_does_not_fire_never_waits_for_the_device(text: str) -> None:
+    watch = FakeClock()
+    handlers = handlers_of(watch, text, synchronize=watch.say("settle"))
+    for op in (Op.FORWARD, Op.BACKWARD):
+        handlers[op](Action(op, 0))
+    assert watch.said == ["F0", "B0"]
+
+
+def test_a_slowed_pass_waits_for_the_queue_first_and_only_its_own_time_is_multiplied() -> None:
+    watch = FakeClock()
+    queued_s = []
+
+    def finish_queue() -> None:
+        watch.time_s += sum(queued_s)
+        queued_s.clear()
+
+    straggler = Straggler(
+        profile("window:factor=3,start=1,stop=20"), HERE, seed=0, clock=watch, synchronize=finish_queue
+    )
+    queued = []
+    for microbatch, host_s in enumerate([0, 0, 1, 20, 0]):
+        watch.time_s += host_s
+        straggler.carry_out(Action(Op.FORWARD, microbatch), lambda action: queued_s.append(2.0))
+        queued.append(len(queued_s))
+    assert queued == [1, 2, 0, 1, 2]
+    assert watch.said == ["wait 4"]
 
 
 def test_unaffected_worker_gets_no_straggler() -> None:

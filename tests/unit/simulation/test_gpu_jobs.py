@@ -109,6 +109,14 @@ def test_a_host_that_limits_its_gpu_is_named_and_a_larger_batch_helps(settings_o
     assert "try larger" in format_prediction(small, "") and "try larger" not in format_prediction(large, "")
 
 
+def test_only_a_slowed_pass_empties_the_queue_that_hides_the_time_to_launch(settings_on):
+    def speed(flags):
+        return predict(settings_on(gpus(1, launch_s=0.27), flags), grid(1, 1), profile=None).samples_per_s
+
+    assert speed("--hetero window:factor=3,start=100000,stop=100001") == speed("")
+    assert speed("--hetero slow:factor=1.001") < 0.95 * speed("")
+
+
 def test_more_batches_in_flight_absorb_stalls_nearly_as_well_as_with_free_sends(settings_on):
     def speed(flags):
         return predict(settings_on(gpus(4), f"--hetero 0.6 {flags}"), grid(4, 1), profile=None).samples_per_s
