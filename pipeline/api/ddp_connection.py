@@ -14,9 +14,10 @@ import secrets
 import socket
 import threading
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -26,6 +27,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from pipeline.cluster.json_collectives import gather_values
+from pipeline.cluster.nccl_groups import nccl_group_arguments
 from pipeline.core.all_reduce_codecs import INT8, PRETEND_HOSTS
 from pipeline.replicas.all_reduce import has_nccl
 from pipeline.replicas.buckets import int8_unit
@@ -75,13 +77,12 @@ class Connection:
         if not self.spans_hosts:
             return
 
-        timeout = group_timeout(group, device)
         rendezvous = HostRendezvous(
             rank=dist.get_rank(),
             stage=0,
             host=self.hosts[dist.get_rank()],
             gather=gather,
-            new_group=lambda ranks, backend: dist.new_group(list(ranks), timeout, backend),
+            new_group=partial(_new_group, device=device, timeout=group_timeout(group, device)),
         )
         groups = rendezvous.host_groups(is_wanted=True, nccl=nccl)
         assert groups is not None
@@ -150,6 +151,14 @@ class Connection:
         with torch.cuda.device(self._stream.device), torch.cuda.stream(self._stream):
             self._stream.wait_event(filled)
             yield
+
+
+def _new_group(ranks: Sequence[int], backend: str, *, device: torch.device, timeout: timedelta | None) -> Any:
+    """Create a process group for a model on `device`, which need not be the GPU whose number is LOCAL_RANK."""
+    # If the program has bound its default group to a GPU, torch splits that group's communicator, on that GPU.
+    is_bound = getattr(dist.group.WORLD, "bound_device_id", None) is not None
+    arguments = nccl_group_arguments(device) if backend == "nccl" and not is_bound else {}
+    return dist.new_group(list(ranks), timeout, backend, **arguments)
 
 
 def _host_name() -> str:

@@ -35,6 +35,7 @@ from pipeline.cluster.hardware.cpu_limits import available_cores, cgroup_cpu_quo
 from pipeline.cluster.hardware.devices import choose_device, cuda_device_count, gpu_vendor, layout_device
 from pipeline.cluster.interfaces import choose_address, networks, set_interface
 from pipeline.cluster.json_collectives import broadcast_value, gather_values_at
+from pipeline.cluster.nccl_groups import nccl_group_arguments
 from pipeline.cluster.progress import naming_stalled_phases, wait_for_keys
 from pipeline.cluster.rank_info import RankInfo, identify, import_mpi
 from pipeline.cluster.relay import gloo as relayed_gloo
@@ -474,24 +475,11 @@ class World:
         if backend == "gloo":
             backend = self._gloo_backend()
         if "nccl" in backend:
-            arguments |= self._nccl_arguments(max_sms)
+            arguments |= nccl_group_arguments(self.device, max_sms=max_sms)
         group = dist.new_group(list(ranks), backend=backend, **arguments)
         if self.uses_script_group:
             self._groups.append(group)
         return group
-
-    def _nccl_arguments(self, max_sms: int) -> dict[str, Any]:
-        """Return the arguments with which an NCCL group connects at its first use, on this rank's GPU.
-
-        Without them, torch 2.15 and later connect the group at once, on the GPU whose number is LOCAL_RANK.
-        """
-        options: Any = dist.ProcessGroupNCCL.Options()
-        if max_sms:
-            options.config.max_ctas = max_sms
-        if not hasattr(options, "lazy_init"):  # in this torch, a `device_id` would make the group connect at once
-            return {"pg_options": options} if max_sms else {}
-        options.lazy_init = True
-        return {"pg_options": options, "device_id": self.device}
 
     def standalone_group(self, store: Any, rank: int, size: int) -> Any:
         """Create a Gloo group that torch.distributed does not know of, and so does not destroy."""

@@ -7,6 +7,7 @@ import os
 import re
 import threading
 import time
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -16,6 +17,7 @@ from torch import nn
 
 from heturun.ddp import HookState, comm_hook
 from pipeline.api.ddp_automatic import AutomaticHooks
+from pipeline.api.ddp_connection import connect
 from pipeline.api.ddp_wrappers import when_wrapping
 from pipeline.core.all_reduce_codecs import PRETEND_HOSTS
 from pipeline.replicas.int8_mean import Int8Exchange
@@ -189,3 +191,30 @@ def test_the_first_bucket_warms_nccl_up_and_a_slow_gpu_is_named_without_a_wait_o
     assert waits == (0, 0)
     (warning,) = [line for line in lines[0] + lines[1] if "computes" in line]
     assert re.match(r"warning: rank 1 \(host .+, GPU 1, .+\) computes .* in place of \[32, 32\]", warning)
+
+
+def groups_on_other_gpus(is_bound):
+    """Return what the hook passes to `new_group` under a torch with `lazy_init`, and the GPUs that have a context."""
+    device = torch.device("cuda", 5 - 2 * int(os.environ["RANK"]))
+    torch.cuda.set_device(device)
+    dist.init_process_group("cpu:gloo,cuda:nccl", device_id=device if is_bound else None)
+    new_group = dist.new_group
+    passed = []
+
+    def note_group(ranks, timeout, backend, pg_options=None, device_id=None):
+        passed.append((backend, getattr(pg_options, "lazy_init", False), device_id and device_id.index))
+        return new_group(ranks, timeout, backend, device_id=device)
+
+    backend = SimpleNamespace(Options=lambda: SimpleNamespace(lazy_init=False))
+    with mock.patch.multiple(dist, new_group=note_group, ProcessGroupNCCL=backend):
+        connect(dist.group.WORLD, device)
+    return passed, cuda_stand_in.devices_with_context()
+
+
+@pytest.mark.xdist_group("cuda_stand_in")
+@pytest.mark.parametrize("is_bound", [False, True], ids=["unbound", "bound"])
+def test_the_hooks_groups_are_on_the_models_gpu_whatever_the_local_rank(is_bound):
+    results = cuda_stand_in.run_ranks(2, groups_on_other_gpus, is_bound, env={PRETEND_HOSTS: "2"})
+    for gpu, (passed, contexts) in zip((5, 3), results, strict=True):
+        assert passed == [("nccl", False, None) if is_bound else ("nccl", True, gpu)]
+        assert contexts == [gpu]
