@@ -374,7 +374,7 @@ def _of_replicas(ranks: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     pipelines = {rank["pipeline"] for rank in ranks}
     if len(pipelines) == 1:
         return {"replica_bytes": 0.0}
-    waits = [rank["reduce_s"] / rank["seconds"] for rank in ranks if rank.get("reduce_s") is not None]
+    waits = [_share(rank["reduce_s"], rank) for rank in ranks if rank.get("reduce_s") is not None]
     return {"waited": mean(waits), "group": len(pipelines)} if waits else {}
 
 
@@ -389,9 +389,14 @@ def _from_mixing(ranks: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     return {
         "warnings": [f"pipeline {pipeline} was lost during the run" for pipeline in lost],
         "replica_bytes": None if None in sent else sum(sent),
-        "waited": mean(replica_seconds(rank["mixing"]) / rank["seconds"] for rank in ranks),
+        "waited": mean(_share(replica_seconds(rank["mixing"]), rank) for rank in ranks),
         "group": sum(size * times for size, times in sizes.items()) / count if count else None,
     }
+
+
+def _share(seconds: float, rank: Mapping[str, Any]) -> float:
+    """Return a share of a rank's time. Up to release 0.10.0 that time lacked the waits at sync points."""
+    return min(1.0, seconds / float(rank["seconds"]))
 
 
 def _from_log(log: str) -> dict[str, Any]:

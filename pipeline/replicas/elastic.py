@@ -194,6 +194,7 @@ class ElasticReplicas:
         self._done_before = 0  # the global batch at the last sync point
         self._averaging_since: float | None = None
         self._average_s = 0.0  # the duration of the last final average
+        self._sync_points_s = 0.0  # time spent in all final averages, with the waits for slower replicas
         self._is_at_sync_point = False
         self._first_unlogged = 0  # this pipeline's first batch that the event log does not have yet
         self._live: Sequence[int] = ()
@@ -559,6 +560,13 @@ class ElasticReplicas:
         assert self._dispatcher.end is not None, "the segment has ended"
         self.k = self._dispatcher.end
         self.mixer.drain()
+        drained_at = self._now()
+        try:
+            self._average_drained()
+        finally:
+            self._sync_points_s += self._now() - drained_at
+
+    def _average_drained(self) -> None:
         if self._dispatcher.abandoned:
             raise self._group.client.failure or CoordinatorLost("the coordinator is gone")
         if self._healer is not None:
@@ -822,9 +830,9 @@ class ElasticReplicas:
         stats = self._group.stats.now()
         return {
             "partner": mean_of(stats.sizes),
-            "waited_s": stats.waited_s,
+            "waited_s": stats.waited_s + self._sync_points_s,
             "mixed_s": stats.mixed_s,
-            "replicas_s": stats.blocked_s,
+            "replicas_s": stats.blocked_s + self._sync_points_s,
             "staleness": mean_of(stats.staleness),
             "distance": self.distance,
             "mixed_bytes": self._group.sent.frames,

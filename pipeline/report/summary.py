@@ -50,9 +50,9 @@ FILE_WIDTH = 120
 class RankReport:
     """One rank's statistics and last spans.
 
-    `samples` were trained in `seconds`; `versions` is the peak number of weight versions. `stretches` has the (begin,
-    end) of each segment, including its final average; `spans` covers the last steps. Both use a clock that all ranks
-    share (`trace.shift` converts spans to wall-clock time).
+    `samples` were trained in `seconds`, which include the final average of each segment; `versions` is the peak number
+    of weight versions. `stretches` has the (begin, end) of each segment, and `spans` covers the last steps. Both use a
+    clock that all ranks share (`trace.shift` converts spans to wall-clock time).
     """
 
     rank: int
@@ -109,7 +109,7 @@ def totals(reports: Sequence[RankReport], job: Totals | None = None) -> dict[str
     """Return the job's totals. All stages of a pipeline see the same samples, so only one of them counts.
 
     Args:
-        job: the job's counters over all its attempts.
+        job: the job's counters over all its attempts, as in its metrics; they give the time and the throughput.
     """
     speeds: dict[int, float] = {}
     for report in reports:
@@ -128,8 +128,8 @@ def totals(reports: Sequence[RankReport], job: Totals | None = None) -> dict[str
     if job is not None:
         summed["samples"] = job.trained_samples
         summed["attempts"] = job.attempt
-        if _was_interrupted(reports, job):
-            summed["seconds"] = job.trained_s
+        summed["seconds"] = job.trained_s
+        summed["samples_per_s"] = job.trained_samples / job.trained_s if job.trained_s > 0 else 0.0
     return summed
 
 
@@ -173,7 +173,7 @@ def mixing_text(reports: Sequence[RankReport]) -> str:
         parts = [f"the replicas' rounds: {', '.join(shares)}"]
     waited = sum(replica_seconds(mixing) for mixing in mixed) / max(1e-9, sum(report.seconds for report in reports))
     lost = sorted({pipeline for mixing in mixed for pipeline in mixing["lost"]})
-    parts.append(f"workers waited for their replicas {waited:.1%} of the time")
+    parts.append(f"workers waited for their replicas {min(1.0, waited):.1%} of the time")
     spans = [mixing["staleness"] for mixing in mixed if mixing.get("staleness")]  # background rounds only
     if spans:
         parts.append(f"a round spans {sum(spans) / len(spans):.1f} updates, up to {max(spans):.1f} on one worker")

@@ -191,12 +191,14 @@ class FitLoop(Worker):
                 replicas.initial_sync(self.replica_state)
             while segments.has(replicas.segment):  # an unscheduled checkpoint adds a segment
                 with replicas.rejoin_if_fenced():
-                    self.train_segment(replicas.begin_segment())
-                    replicas.final_sync()
+                    with self.training_time():
+                        self.train_segment(replicas.begin_segment())
+                        replicas.final_sync()
                     if replicas.owes_batches:
                         continue
                     self.on_sync_point(replicas.segment)
                     replicas.next_segment()
+            self.log.pause()  # a pipeline that has rejoined after the last segment has taken over a running clock
             report_first_step(self.world)  # even if no step was left: later failures are no start-up failures
             self._finish()
         except JobOver:
@@ -219,21 +221,18 @@ class FitLoop(Worker):
     def train_segment(self, assignment: BatchAssignment) -> None:
         """Run the pipeline schedule over the batches of one segment, until the pipeline has drained."""
         self._check_may_train()
-        self.log.resume()
-        started = perf_counter()
         if not self.replicas.owes_batches:
-            self._segment_start = started
+            self._segment_start = perf_counter()
         self._stop_position = None
         self.assignment = assignment
         self._counted = assignment.first
-        self.live_stats.begin(self.samples)
         self._spec = self.plan.spec.for_segment(assignment.first, mixed=self.replicas.mixer.step)
         if assignment.samples is not self._supplied:
             self._supply_data(assignment)
         self._hand_back = self._make_hand_back(assignment)
         program = schedules.program(self.plan.schedule, self._spec, self.world.stage, assignment)
         self.executor.run(program, self._hand_back)
-        self._stop_clocks(started)
+        self._finish_queued_work()
         if self._average is not None:
             self._average.before_mean()
 
@@ -289,7 +288,6 @@ class FitLoop(Worker):
 
     def on_sync_point(self, segment: int) -> None:
         """Log, validate and checkpoint at the end of a segment, while all replicas have the same weights."""
-        self.log.pause()
         self._intervals.append((self._segment_start, perf_counter()))
         self._stop_if_handed_back(segment)
         batches = self.segments.end(segment)

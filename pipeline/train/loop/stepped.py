@@ -14,7 +14,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from time import perf_counter
 from typing import Annotated, Any, NamedTuple
 
 import torch
@@ -274,8 +273,7 @@ class SteppedWorker(Worker):
         if self.collectives.is_elastic:
             while self.assignment.batch_indices.batch_index(self._counted) is not None:
                 self.end_batch()
-            self.transport.flush()
-            self.replicas.final_sync()
+            self._average_weights()
             local = _PassEnd(ranks=1, steps=self.steps - self._steps_before_pass, finished=finished)
             total = self.collectives.agree(local, if_cut_off=local)
             finished = total.finished
@@ -304,10 +302,14 @@ class SteppedWorker(Worker):
         if self._own_segment is not None:
             first, batch_indices = self._own_segment
             batch_indices.batch_index(first)  # learns that the segment has ended
-            self.transport.flush()
-            self.replicas.final_sync()
+            self._average_weights()
             self.replicas.next_segment()
             self._own_segment = None
+
+    def _average_weights(self) -> None:
+        with self.training_time():
+            self.transport.flush()
+            self.replicas.final_sync()
 
     def average_statistics(self) -> None:
         """Give static replicas the same buffers, if there was a step since the last call."""
@@ -327,8 +329,13 @@ class SteppedWorker(Worker):
         """
         self._check_may_train()
         self._check_has_resumed()
-        started = perf_counter()
-        self.live_stats.begin(self.samples)
+        with self.training_time():
+            means = self._run_step(inputs, weights)
+        report_first_step(self.world)
+        report_step(self.world, self.steps)
+        return means
+
+    def _run_step(self, inputs: Sequence[Tensors], weights: Tensors) -> dict[str, float]:
         if self.collectives.is_elastic:  # static replicas have already shared buffers, after their vote on the step
             self.replicas.share_buffers()
         weights = self._from_stage(0, weights)
@@ -343,20 +350,16 @@ class SteppedWorker(Worker):
         self._is_averaged = False
         self.samples += sum(len(sample_weights) for sample_weights in weights)
         self.live_stats.updated(self.samples)
-        self._stop_clocks(started)
-        report_first_step(self.world)
-        report_step(self.world, self.steps)
+        self._finish_queued_work()
         return means
 
     @override
-    def _stop_clocks(self, started: float) -> None:
+    def _finish_queued_work(self) -> None:
         is_timed = bool(self.settings.trace) or self.settings.attempt is not None  # an attempt exists under --replan
         if is_timed or self.collectives.is_elastic:  # elastic replicas report the batch as done
-            super()._stop_clocks(started)
-            return
-        self.transport.flush()
-        self.live_stats.stop()
-        self.seconds += perf_counter() - started
+            super()._finish_queued_work()
+        else:
+            self.transport.flush()
 
     def _wait_for_device(self) -> None:
         if self.cuda_timer is not None:

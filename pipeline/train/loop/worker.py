@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from statistics import fmean
@@ -205,13 +206,24 @@ class Worker(ABC):
         else:
             self.cuda_timer.end_step(records_next=bool(self.settings.trace))
 
-    def _stop_clocks(self, started: float) -> None:
-        """Wait until all that was sent has left, and count the training time since `started`."""
+    @contextmanager
+    def training_time(self) -> Iterator[None]:
+        """Count the body's time as training, in the metrics, the summary and the live status alike."""
+        self.log.resume()
+        self.live_stats.begin(self.samples)
+        started = perf_counter()
+        try:
+            yield
+        finally:
+            self.seconds += perf_counter() - started
+            self.live_stats.stop()
+        self.log.pause()  # not after an error: the job trains on while a fenced pipeline rejoins
+
+    def _finish_queued_work(self) -> None:
+        """Wait until all that was sent has left, and the device is idle."""
         self.transport.flush()
         if self.cuda_timer is not None:
             self.cuda_timer.settle()
-        self.live_stats.stop()
-        self.seconds += perf_counter() - started
 
     def _validate(
         self, *, data: Split, pipelines: int, pipeline: int, interruptible: bool = False
@@ -389,7 +401,7 @@ class Worker(ABC):
         return shared
 
     def _busy_and_blocked_s(self) -> tuple[float, float]:
-        return self.executor.busy_s, self.replicas.sync_stats().get("replicas_s", 0.0)
+        return self.executor.busy_s, self._reduce_s() or self.replicas.sync_stats().get("replicas_s", 0.0)
 
     # --- construction
 

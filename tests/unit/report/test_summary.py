@@ -79,6 +79,7 @@ def test_report_round_trips_through_json() -> None:
 def test_total_throughput_sums_over_pipelines_not_stages() -> None:
     resumed = totals(reports(), Totals(trained_s=146.0, trained_samples=1600, attempt=2))
     assert (resumed["seconds"], resumed["samples"], resumed["attempts"]) == (146.0, 1600, 2)
+    assert resumed["samples_per_s"] == 1600 / 146
     whole = totals(reports())
     assert whole["samples_per_s"] == 100.0 + 50.0
     assert whole["seconds"] == 20.0 and whole["bytes_sent"] == 80_000_000 and whole["peak_bytes"] == 6e9

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any
 from unittest import mock
 
@@ -59,6 +59,7 @@ def test_trainer_and_simulator_make_the_same_calls_wherever_a_pipeline_is_fenced
             replicas=replicas,
             train_segment=replicas.train_segment,
             on_sync_point=replicas.on_sync_point,
+            training_time=nullcontext,
             _splits_with_kept_feeds=tuple,
             segments=Segments(
                 step_schedule=StepSchedule(batches_per_epoch=5, epochs=2), pipelines=1, global_batches_per_epoch=5
