@@ -90,7 +90,7 @@ class DigitsJob(FaultyJob):
 def a_loader_is_killed(job: DigitsJob, net: TwoHosts) -> None:
     for loader in psutil.Process(job.pid(1)).children():
         os.kill(loader.pid, signal.SIGKILL)
-    job.says("a new one reads its batches again")
+    job.says("a new process takes over its batches")
 
 
 def the_checkpoint_disk_hangs(job: DigitsJob, net: TwoHosts) -> None:

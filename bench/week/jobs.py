@@ -214,7 +214,7 @@ class SimulatedJob:
         if self.has_on("memory full", device.host):
             return 137, None
         if self.has("data away") or self.has_on("disk late", device.host):
-            return 2, "no folder data/train"
+            return 2, "no directory data/train"
         return None
 
     def can_start(self, device: Device) -> bool:

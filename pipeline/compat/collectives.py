@@ -35,7 +35,9 @@ class AveragingGroup:
             return None
         group = self._group()
         if group is None:
-            raise UserError(f"the process group of ranks {list(self.ranks)} was destroyed; train before that")
+            raise UserError(
+                f"the process group of ranks {list(self.ranks)} was destroyed; finish training before you destroy it"
+            )
         return group
 
     def average(self, tensors: Sequence[Tensor], what: str) -> None:
@@ -86,8 +88,8 @@ class AveragingGroup:
             backends = dist.get_backend_config(self.handle)
             if f"{kind}:" not in backends:
                 raise UserError(
-                    f"parameters on {kind}, but the process group only has {backends}; move the model, "
-                    "or give init_process_group another backend (gloo for cpu, nccl for cuda)"
+                    f"the parameters are on {kind}, but the process group only has {backends}; "
+                    "move the model, or pass another backend to init_process_group (gloo for cpu, nccl for cuda)"
                 )
 
     @contextmanager
@@ -119,7 +121,7 @@ def make_averaging_group(rank: int, world_size: int, group: Sequence[int] | dist
     if world_size != len(ranks):
         raise UserError(f"world_size is {world_size}, but the group has {len(ranks)} processes: {list(ranks)}")
     if rank not in (global_rank, ranks.index(global_rank)):
-        raise UserError(f"rank is {rank}, but torch.distributed knows this process as {global_rank}")
+        raise UserError(f"rank is {rank}, but this process's rank in torch.distributed is {global_rank}")
     return AveragingGroup(global_rank, ranks, group if isinstance(group, dist.ProcessGroup) else connect(ranks))
 
 
@@ -130,9 +132,9 @@ def _ranks(group: Sequence[int] | dist.ProcessGroup | None) -> tuple[int, ...]:
     if isinstance(group, dist.ProcessGroup):
         return tuple(dist.get_process_group_ranks(group))
     if not isinstance(group, Sequence):
-        raise UserError("group is not one that this process belongs to; give a list of ranks, a ProcessGroup, or None")
+        raise UserError("this process does not belong to `group`; pass a list of ranks, a ProcessGroup, or None")
     if len(set(group)) != len(group) or not set(group) <= set(range(size)):
-        raise UserError(f"group is {list(group)}; give different ranks from 0 to {size - 1}")
+        raise UserError(f"group is {list(group)}; pass distinct ranks from 0 to {size - 1}")
     return tuple(sorted(group))
 
 

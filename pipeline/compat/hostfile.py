@@ -52,7 +52,7 @@ def parse_hostfile(text: str) -> list[HostEntry]:
             total += entry.slots or 1
             if max(total, entry.suffix or 0) > MAX_HOSTFILE_SLOTS:
                 raise ValueError(
-                    f"line {number}: {quoted(line)} passes the limit of {MAX_HOSTFILE_SLOTS:,} slots; give fewer"
+                    f"line {number}: {quoted(line)} exceeds the limit of {MAX_HOSTFILE_SLOTS:,} slots; use fewer slots"
                 )
             entries.append(entry)
     except ValueError as error:

@@ -92,7 +92,7 @@ def get_distributed_optimizer(
     if alg not in ALGORITHMS:
         raise UserError(f"unknown algorithm {alg!r}; choose from {', '.join(ALGORITHMS)}")
     if not isinstance(local_optimizer, torch.optim.Optimizer):
-        raise UserError(f"local_optimizer is a {type(local_optimizer).__name__}; give a torch.optim.Optimizer")
+        raise UserError(f"local_optimizer is a {type(local_optimizer).__name__}; pass a torch.optim.Optimizer")
     arguments = _known_arguments(alg, arg_dict or {})
     peers = make_averaging_group(rank, world_size, group)
     return LocalSGD(local_optimizer, peers, _schedule(alg, arguments), arguments)
@@ -338,7 +338,7 @@ def _node_group(peers: AveragingGroup, node_names: Sequence[Any], arguments: Map
     if size is not None:
         _int_argument(arguments, "node_size", None, at_least=1)
         if "node_id" in arguments:
-            raise UserError("both node_size and node_id are given; give one")
+            raise UserError("both node_size and node_id are given; use only one of them")
         if len(peers.ranks) % size:
             raise UserError(f"node_size is {size}, which does not divide the group's {len(peers.ranks)} processes")
         node_names = [place // size for place in range(len(peers.ranks))]
@@ -353,8 +353,8 @@ def _check_agreement(ranks: Sequence[int], summaries: Sequence[Mapping[str, Any]
         for name in ("settings", "node_size", "shared tensors"):
             if summary[name] != summaries[0][name]:
                 raise UserError(
-                    f"{name} of rank {rank}: {summary[name]}; of rank {ranks[0]}: {summaries[0][name]}; "
-                    "use the same on every rank"
+                    f"the ranks differ in {name}: {summary[name]} on rank {rank}, but {summaries[0][name]} on rank "
+                    f"{ranks[0]}; use the same value on every rank"
                 )
 
 
@@ -368,7 +368,8 @@ def _known_arguments(alg: str, given: Mapping[str, Any]) -> dict[str, Any]:
         method = arguments.pop("init_step_method")
         if arguments.setdefault("initial_step_method", method) != method:
             raise UserError(
-                f"init_step_method is {method!r} and initial_step_method {arguments['initial_step_method']!r}; give one"
+                f"init_step_method is {method!r} and initial_step_method {arguments['initial_step_method']!r}; "
+                "use only one of them"
             )
     return arguments
 
@@ -390,7 +391,7 @@ def _schedule(alg: str, arguments: Mapping[str, Any]) -> LocalSteps:
 def _outer_rule(arguments: Mapping[str, Any]) -> OuterRule | None:
     slow, outer = ({name for name in arguments if name.startswith(prefix)} for prefix in ("slowmo_", "outer_"))
     if slow and outer:
-        raise UserError(f"{min(slow)} means SlowMo and {min(outer)} means DiLoCo; give one of the two")
+        raise UserError(f"{min(slow)} means SlowMo and {min(outer)} means DiLoCo; use only one of the two")
     if slow:
         beta = _float_argument(arguments, "slowmo_beta", 0.5, below=1.0)
         return SlowMo(beta=beta, alpha=_float_argument(arguments, "slowmo_alpha", 1.0))
@@ -403,14 +404,14 @@ def _outer_rule(arguments: Mapping[str, Any]) -> OuterRule | None:
 def _int_argument(arguments: Mapping[str, Any], name: str, default: Any, *, at_least: int) -> int:
     value = arguments.get(name, default)
     if not isinstance(value, int) or isinstance(value, bool) or value < at_least:
-        raise UserError(f"{name} is {value!r}; give a whole number of at least {at_least}")
+        raise UserError(f"{name} is {value!r}; use a whole number of at least {at_least}")
     return value
 
 
 def _float_argument(arguments: Mapping[str, Any], name: str, default: float, *, below: float = float("inf")) -> float:
     value = arguments.get(name, default)
     if not isinstance(value, int | float) or isinstance(value, bool) or not 0 <= value < below:
-        raise UserError(f"{name} is {value!r}; give a number of at least 0" + (" and below 1" if below == 1 else ""))
+        raise UserError(f"{name} is {value!r}; use a number of at least 0" + (" and below 1" if below == 1 else ""))
     return value
 
 

@@ -74,7 +74,7 @@ class Options:
         for name in ("image_size", "samples", "num_classes", "vocab_size", "sequence_length", "batch_size"):
             value = getattr(self, name)
             if value is not None and value < 1:
-                raise UserError(f"{name.replace('_', ' ')} is {value}; give 1 or more")
+                raise UserError(f"{name.replace('_', ' ')} is {value}; use 1 or more")
 
     @property
     def inventory(self) -> Inventory:
@@ -133,12 +133,12 @@ class TensorInputs:
 def existing_directory(path: Path, *, what: str, remedy: str) -> Path:
     """Return `path`, or raise `UserError` if it is not a directory."""
     if not path.is_dir():
-        raise UserError(f"{what}: no folder {path}; {remedy}")
+        raise UserError(f"{what}: no directory {path}; {remedy}")
     return path
 
 
 def required_data_dir(data_dir: Path | None, *, what: str, remedy: str) -> Path:
     """Return the directory of --data, or raise `UserError` if it is not given or missing."""
     if data_dir is None:
-        raise UserError(f"{what}: no folder given; {remedy}")
+        raise UserError(f"{what}: no directory given; {remedy}")
     return existing_directory(data_dir.expanduser(), what=what, remedy=remedy)

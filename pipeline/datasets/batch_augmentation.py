@@ -61,7 +61,7 @@ class BatchAugmentation:
         if len(inputs) != 1 or inputs[0].dim() != 3 or not inputs[0].is_floating_point():
             raise UserError(
                 "--random-erase, --mixup-alpha and --cutmix-alpha need floating-point images of (channels, height, "
-                f"width), but an input is {inputs[0].dtype} {tuple(inputs[0].shape)}; leave them out"
+                f"width), but an input is {inputs[0].dtype} {tuple(inputs[0].shape)}; remove these options"
             )
         (targets,) = readable_samples(train.targets, 1)
         label, *others = targets
@@ -69,8 +69,8 @@ class BatchAugmentation:
         is_distribution = label.is_floating_point() and label.shape == (train.num_classes,)
         if mixes and (others or not (is_class or is_distribution)):
             raise UserError(
-                "--mixup-alpha and --cutmix-alpha need one class for each image, but a label is "
-                f"{label.dtype} {tuple(label.shape)}; leave them out"
+                f"--mixup-alpha and --cutmix-alpha need one class for each image, but a label is {label.dtype} "
+                f"{tuple(label.shape)}; remove these options"
             )
         _, height, width = inputs[0].shape
         return BatchAugmentation(config=config, seed=seed, size=(height, width), num_classes=train.num_classes)
@@ -120,7 +120,7 @@ class BatchAugmentation:
             return labels
         if labels.dim() == 1:
             if self.checks_labels and labels.min() < 0:
-                raise UserError(f"the label {labels.min()} cannot be mixed; leave out --mixup-alpha and --cutmix-alpha")
+                raise UserError(f"the label {labels.min()} cannot be mixed; remove --mixup-alpha and --cutmix-alpha")
             labels = torch.nn.functional.one_hot(labels.long(), self.num_classes or -1)
         no_pixels = torch.empty(len(labels), 0, *self.size, device="cpu")
         return self._mixed(no_pixels, labels, keys)[1]

@@ -72,7 +72,7 @@ def decode(
             return convert(image)
     except Pillow.DecompressionBombError as error:
         most = 2 * (Pillow.MAX_IMAGE_PIXELS or 0) / MEGAPIXEL
-        raise DamagedSample(str(place), f"has more than {most:.0f} million pixels", "make it smaller") from error
+        raise DamagedSample(str(place), f"has more than {most:.0f} million pixels", "downscale it") from error
     except (OSError, SyntaxError, ValueError) as error:  # UnidentifiedImageError is an OSError
         if isinstance(error, OSError) and error.errno is not None:  # a file system error, not Pillow's
             raise unreadable(place, error) from error
@@ -124,7 +124,7 @@ def _pixels(image: Pillow.Image) -> NDArray[np.float64]:
     """Return the values as (height, width); raises ValueError if any is not finite."""
     pixels = np.asarray(image, dtype=np.float64)
     if not np.isfinite(pixels).all():
-        raise ValueError("it has pixels that are not finite")
+        raise ValueError("it has non-finite pixel values")
     return pixels
 
 

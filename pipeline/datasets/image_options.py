@@ -53,7 +53,7 @@ def with_image_options(splits: Splits, config: ImageConfig, *, dataset: str) -> 
     train = splits.train
     val = splits.val
     if config.skip_damaged and not (isinstance(train.inputs, Images) and isinstance(train.inputs.read, EncodedImages)):
-        raise _not_applicable("skip_damaged", dataset, "heturun decodes no image files of it")
+        raise _not_applicable("skip_damaged", dataset, "heturun does not decode image files for it")
     if config.train_crop_size is not None:
         train = _with_train_crop(train, config.train_crop_size, dataset)
     if config.fast_decode:
@@ -68,7 +68,7 @@ def with_image_options(splits: Splits, config: ImageConfig, *, dataset: str) -> 
 
 
 def _not_applicable(field: str, dataset: str, reason: str) -> UserError:
-    return UserError(f"{option(field)} with --dataset {dataset}: {reason}; leave it out")
+    return UserError(f"{option(field)} with --dataset {dataset}: {reason}; remove it")
 
 
 def _steps(split: Split, field: str, dataset: str) -> tuple[Step, ...]:
@@ -90,20 +90,20 @@ def _with_train_crop(train: Split, size: int, dataset: str) -> Split:
         return _with_steps(train, (replace(crop, size=size), *steps))
     if isinstance(crop, ResizeAndCrop):
         return _with_steps(train, (ResizeAndCrop(size, size), *steps))
-    raise _not_applicable("train_crop_size", dataset, "its images have one size, that of --image-size")
+    raise _not_applicable("train_crop_size", dataset, "all its images have the size set by --image-size")
 
 
 def _with_val_crop(val: Split, config: ImageConfig, dataset: str) -> Split:
     field = "val_crop_size" if config.val_crop_size else "val_resize_size"
     crop, *steps = _steps(val, field, dataset)
     if not isinstance(crop, ResizeAndCrop):
-        raise _not_applicable(field, dataset, "its images have one size, that of --image-size")
+        raise _not_applicable(field, dataset, "all its images have the size set by --image-size")
     size = config.val_crop_size or crop.size
     resize = config.val_resize_size or round(size * crop.resize / crop.size)
     if resize < size:
         raise UserError(
-            f"--val-resize-size {resize} is smaller than the validation crop of {size} pixels; give {size} or more, "
-            "or a smaller --val-crop-size"
+            f"--val-resize-size {resize} is smaller than the validation crop of {size} pixels; "
+            f"use {size} or more, or a smaller --val-crop-size"
         )
     return _with_steps(val, (ResizeAndCrop(resize, size), *steps))
 

@@ -80,8 +80,8 @@ class Inventory:
         if not current:
             raise UserError(f"{repository / 'snapshots'} is empty; download the data set again")
         if len(current) > 1:
-            raise UserError(f"{repository} holds {len(current)} revisions; give one of them, such as {current[0]}")
-        self.info(f"reading {current[0]} of the Hub's cache")
+            raise UserError(f"{repository} holds {len(current)} revisions; pass one of them, such as {current[0]}")
+        self.info(f"reading {current[0]} from the Hub cache")
         self.ignore([snapshot for snapshot in snapshots if snapshot != current[0]], "not the current revision")
         return current[0]
 
@@ -150,8 +150,8 @@ class Inventory:
             other = first_of_name.setdefault(series._replace(stated_count=0), first)
             if other != first:
                 self.warn(
-                    f"warning: {other} and {first.name} are of two sets of shards, and both are read; if they hold "
-                    "the same data, remove one set"
+                    f"warning: {other} and {first.name} belong to different sets of shards, and both are read; "
+                    "if they hold the same data, remove one set"
                 )
 
 

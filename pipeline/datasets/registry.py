@@ -63,7 +63,7 @@ DATASETS: Mapping[str, dict[str, DatasetEntry]] = {  # kind of sample -> name ->
         ),
         "wikitext2": DatasetEntry(
             entry_point="pipeline.datasets.nlp.language_modeling:load_wikitext2",
-            help="for an lstm: `--data DIR` with `wiki.train.tokens` and `wiki.valid.tokens`, or torchtext's folder",
+            help="for an lstm: `--data DIR` with `wiki.train.tokens` and `wiki.valid.tokens`, or torchtext's directory",
         ),
         "ptb": DatasetEntry(
             entry_point="pipeline.datasets.nlp.language_modeling:load_ptb",

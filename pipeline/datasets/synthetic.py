@@ -96,8 +96,8 @@ class CountingSequences:
     def __post_init__(self) -> None:
         if self.length < 8 or self.vocab_size < FIRST_WORD + 8:
             raise UserError(
-                f"synthetic sequences of {self.length} tokens out of {self.vocab_size}; "
-                f"give 8 or more tokens out of a vocabulary of {FIRST_WORD + 8} or more"
+                f"synthetic sequences of {self.length} tokens from a vocabulary of {self.vocab_size} are not "
+                f"supported; use 8 or more tokens and a vocabulary of {FIRST_WORD + 8} or more"
             )
 
     @property

@@ -65,7 +65,7 @@ def load_user_dataset(given: str, options: Options, loaders: LoaderOptions | Non
         if is_stream(held_out):
             held_out = validation_samples(held_out, options.seed)
         if _is_dataset(held_out) and not isinstance(held_out, Split) and len(held_out) == 0:
-            options.warn(f"--dataset {given}: the validation set is empty; training goes on without validation")
+            options.warn(f"--dataset {given}: the validation set is empty; training continues without validation")
         else:
             second = split_of(held_out, split=VALIDATION)
     if first.num_classes is not None and second is not None:  # a rare class may be in only one split
@@ -87,8 +87,8 @@ def _train_and_validation(plugin: str, returned: Any, warn: Callable[[str], None
         return returned, None
     if len(returned) > 3:
         raise UserError(
-            f"--dataset {plugin} gives {len(returned)} data sets; give one to train on and one to validate on "
-            "(ConcatDataset joins several)"
+            f"--dataset {plugin} returns {len(returned)} data sets; "
+            "return one for training and one for validation (ConcatDataset joins several)"
         )
     if len(returned) == 3:
         warn(f"--dataset {plugin}: training on the first data set, validating on the second; the third is not used")
@@ -134,7 +134,8 @@ def _split(plugin: str, data: Any, *, seed: int, split: int, loaders: LoaderOpti
 
 def _check_first_sample(plugin: str, data: Any, seed: int, split: int) -> None:
     expected = (
-        "give a data set, or two, whose samples are (input, label) or a dict of both, with tensors as inputs, or Splits"
+        "expected Splits, or one or two data sets whose samples are (input, label) tuples or dicts, with tensors as "
+        "inputs"
     )
     try:
         _ = len(data)
@@ -142,14 +143,14 @@ def _check_first_sample(plugin: str, data: Any, seed: int, split: int) -> None:
             (inputs, labels) = as_pair(data[0])
     except (TypeError, ValueError, IndexError, KeyError, NotImplementedError) as error:
         cause = f"{type(error).__name__}: {error}"
-        raise UserError(f"--dataset {plugin} gives {data!r:.60}; {expected} (sample 0: {cause:.200})") from error
+        raise UserError(f"--dataset {plugin} returns {data!r:.60}; {expected} (sample 0: {cause:.200})") from error
     if not all(isinstance(part, Tensor) for part in as_tuple(inputs)):
         raise UserError(f"--dataset {plugin} gives {data!r:.60}; {expected}")
     try:
         as_tensors(labels)
     except (TypeError, ValueError, RuntimeError) as error:
         raise UserError(
-            f"--dataset {plugin}: the label of sample 0 is {labels!r:.60}; give numbers or tensors as labels"
+            f"--dataset {plugin}: the label of sample 0 is {labels!r:.60}; use numbers or tensors as labels"
         ) from error
 
 
@@ -161,7 +162,7 @@ def _check_labels_repeat(plugin: str, reader: PairReader) -> None:
         second = reader.read(index)[1]
         if len(first) != len(second) or not all(map(same_values, first, second)):
             raise UserError(
-                f"--dataset {plugin}: sample {index} has another label each time it is read, but a large update is "
+                f"--dataset {plugin}: sample {index} has a different label each time it is read, but a large update is "
                 "read once for its labels and once for its inputs; in __getitem__, draw from the global generators of "
                 "torch, numpy.random or random, or from a generator that is seeded from them"
             )

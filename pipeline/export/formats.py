@@ -115,7 +115,7 @@ def export_path(path: object) -> Path:
 def report_no_processing_class(model: nn.Module, target: Path) -> None:
     """Log that a directory gets no tokenizer, except for a diffusers model, whose pipeline holds the tokenizer."""
     if not is_diffusers_model(base_model_of(model)):
-        logger.info(f"{target} gets no tokenizer or processor; to include one, give processing_class=")
+        logger.info(f"{target} will contain no tokenizer or processor; to include one, pass processing_class=")
 
 
 def whole_model(model: nn.Module | LayeredModel, weights: Mapping[str, Any]) -> nn.Module:
@@ -126,7 +126,9 @@ def whole_model(model: nn.Module | LayeredModel, weights: Mapping[str, Any]) -> 
     """
     source = model.recipe.template if isinstance(model, CutModel) else model
     if isinstance(source, LayeredModel):
-        raise UserError("result.model needs an nn.Module, and this model is hand-written blocks; use result.weights")
+        raise UserError(
+            "result.model needs an nn.Module, and this model consists of hand-written blocks; use result.weights"
+        )
     model_storages = {
         weight.untyped_storage().data_ptr()
         for weight in flattened(dict(source.named_parameters())).values()
@@ -182,8 +184,8 @@ def _save_directory(model: nn.Module, target: Path, directory: Path) -> None:
         write_file({key: state[name] for key, name in file.names.items()}, directory / path, file.metadata)
     if is_diffusers_model(model) and adapter_configs(model) and not lora_files:
         logger.warning(
-            f"warning: this model trains more than a LoRA, so {target} has all weights, for load_state_dict into a "
-            "model with the same adapter; for from_pretrained, export with merge=True"
+            f"warning: this model trains more than a LoRA adapter, so {target} contains all weights, for "
+            "load_state_dict into a model with the same adapter; for from_pretrained, export with merge=True"
         )
 
 
@@ -201,8 +203,8 @@ def _save_pretrained(model: nn.Module, target: Path, directory: Path) -> None:
         directory.mkdir()
         write_file(model.state_dict(), directory / WEIGHTS_FILE)
         logger.warning(
-            f"warning: save_pretrained failed ({type_and_message(error)}); {target / WEIGHTS_FILE} has the weights "
-            "alone, for load_state_dict"
+            f"warning: save_pretrained failed ({type_and_message(error)}); "
+            f"{target / WEIGHTS_FILE} contains only the weights, for load_state_dict"
         )
 
 
@@ -231,7 +233,7 @@ def _pack_extra_state(model: nn.Module, state: dict[str, Any], prefix: str, meta
         try:
             state[name] = packed(state[name])
         except TypeError as error:
-            logger.warning(f"{name} is left out of the export: {error}")
+            logger.warning(f"{name} is omitted from the export: {error}")
             del state[name]
 
 
@@ -239,7 +241,7 @@ def _finite(weights: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
     """Return `weights`; raise `UserError` if a tensor has no value or contains NaN."""
     for name, tensor in weights.items():
         if tensor.is_meta:
-            raise UserError(f"{name} has no value, so nothing was exported; give init= a file that holds it")
+            raise UserError(f"{name} has no value, so nothing was exported; set init= to a file that contains it")
         if tensor.is_floating_point() and not is_wrapper(tensor) and bool(tensor.isnan().any()):
             raise UserError(f"{name} is NaN, so nothing was exported; train with a lower learning rate")
     return weights
@@ -251,7 +253,7 @@ def _write_state(state: Mapping[str, Tensor], target: Path, processing_class: An
         return target / WEIGHTS_FILE
     if processing_class not in (None, False):
         logger.info(
-            f"{target} is one file, without the tokenizer or processor; to include it, give a directory that exists"
+            f"{target} is a single file, without the tokenizer or processor; to include it, pass an existing directory"
         )
     return write_file(state, target)
 
@@ -273,9 +275,7 @@ def write_directory(
 ) -> Path:
     """Save into a temporary directory and rename it. An earlier export is replaced, and other files are kept."""
     if target.exists() and not target.is_dir() and not is_exported_file(target):
-        raise UserError(
-            f"export to {target}: that is a file, and this model is saved as a directory; give another path"
-        )
+        raise UserError(f"export to {target}: that is a file, and this model is saved as a directory; use another path")
     exists = target.is_dir()
     parent = target if exists else target.parent
     unfinished = parent / f".{target.name}.tmp-{secrets.token_hex(8)}"
@@ -332,7 +332,7 @@ def _save(config: Any, name: str, directory: str, **options: Any) -> None:
         raise
     except Exception as error:
         was_written = _save_unchecked(config, name, directory)
-        outcome = "was written unchecked" if was_written else "was left out"
+        outcome = "was written unchecked" if was_written else "was omitted"
         logger.warning(f"warning: the model's {name} is invalid ({type_and_message(error)}); {_FILES[name]} {outcome}")
 
 

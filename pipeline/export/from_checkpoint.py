@@ -43,7 +43,8 @@ def export_checkpoint(checkpoint: Path, target: Path, init: str | None = None) -
     folder = _find_checkpoint(checkpoint)
     if folder is None:
         raise UserError(
-            f"{checkpoint}: no checkpoint there; give a directory of --checkpoint or pipe.save, or a step in it"
+            f"{checkpoint}: no checkpoint found; pass a directory written by --checkpoint or pipe.save, or one of its "
+            "step directories"
         )
     _check_target(target)
     values = dcp.read_values(folder)
@@ -74,7 +75,7 @@ def export_checkpoint(checkpoint: Path, target: Path, init: str | None = None) -
 
     write_directory(save, target, init or values.get("settings", {}).get("init"))
     if stored_layout is None and not values.get("config"):
-        return f"{message}: {WEIGHTS_FILE}, for load_state_dict, since the checkpoint has no config of the model"
+        return f"{message}: {WEIGHTS_FILE}, for load_state_dict, since the checkpoint has no model config"
     return message + _tokenizer_note([*files, *layout])
 
 
@@ -89,7 +90,9 @@ def merge_stored(path: Path, target: Path, init: str | None = None) -> str:
     """
     folder = _find_checkpoint(path)
     if folder is None and not (path / ADAPTER_CONFIG).is_file():
-        raise UserError(f"{path}: neither a checkpoint nor an {ADAPTER_CONFIG} there; give a directory with either")
+        raise UserError(
+            f"{path}: found neither a checkpoint nor an {ADAPTER_CONFIG}; pass a directory that contains one of them"
+        )
     _check_target(target)
     if find_spec("peft") is None:
         raise UserError("--merge needs peft; pip install peft")
@@ -122,7 +125,7 @@ def _find_checkpoint(path: Path) -> Path | None:
 
 def _check_target(target: Path) -> None:
     if (target / VALUES_FILE).exists() or checkpoints(target / TRAINER_STATE_DIRECTORY):
-        raise UserError(f"{target} is a checkpoint itself; give another directory to write to")
+        raise UserError(f"{target} is itself a checkpoint; choose another output directory")
 
 
 def _with_averages(source: Source, averages: Mapping[str, Tensor]) -> Source:
@@ -174,6 +177,6 @@ def _inside(directory: Path, name: str, folder: Path) -> Path:
     """Return `directory / name` with its parents created. The name comes from checkpoint `folder`, so it is checked."""
     path = directory / name
     if not path.resolve().is_relative_to(directory.resolve()):
-        raise UserError(f"{folder} names a file outside the export, {name!r:.60}; give an intact checkpoint")
+        raise UserError(f"{folder} names a file outside the export, {name!r:.60}; use an intact checkpoint")
     path.parent.mkdir(parents=True, exist_ok=True)
     return path

@@ -97,7 +97,7 @@ class ModelFiles:
                 _describe_export(model, directory)
             except Exception as error:  # a checkpoint matters more than what is exported from it
                 logger.warning(
-                    f"warning: heturun export will write this model's weights alone ({type_and_message(error)})"
+                    f"warning: heturun export will write only this model's weights ({type_and_message(error)})"
                 )
         if adapter_configs(model):
             try:
@@ -116,8 +116,8 @@ def checked_processing_class(given: Any) -> Any:
         return given
     if isinstance(given, type) or not hasattr(given, "save_pretrained"):
         raise UserError(
-            f"processing_class={given!r:.60}: expected a tokenizer or a processor; give what AutoTokenizer or "
-            "AutoProcessor has loaded"
+            f"processing_class={given!r:.60}: expected a tokenizer or a processor; "
+            "pass one loaded by AutoTokenizer or AutoProcessor"
         )
     return given
 
@@ -286,7 +286,7 @@ def load_exported(model: nn.Module, path: Path) -> None:
                 readers[id(state[name])] = stored.value
     for name, tensor in state.items():
         if tensor.requires_grad and id(tensor) not in readers:
-            raise UserError(f"{path} has no {name} of shape {tuple(tensor.shape)}; give an export of this model")
+            raise UserError(f"{path} has no {name} of shape {tuple(tensor.shape)}; use an export of this model")
     for tensor in state.values():
         read = readers.pop(id(tensor), None)  # a tied weight is read once
         if read is not None and not tensor.is_meta:

@@ -35,7 +35,9 @@ logger = get_logger(__name__, rank_zero_only=True)
 Collate = Callable[[list[Any]], Any]
 
 COPIED_BYTES = 16 << 20  # largest array that is copied in a trial's sample; a larger one may be a mapped file
-_LET_HETURUN_PAD = "give processing_class=tokenizer in place of collate=, which pads encoded texts and their labels"
+_LET_HETURUN_PAD = (
+    "pass processing_class=tokenizer instead of collate=, so that heturun pads the encoded texts and their labels"
+)
 
 
 class Collator:
@@ -83,7 +85,7 @@ class Collator:
 
     def _use(self, collate: Collate | None) -> None:
         if collate is not None and not callable(collate):
-            raise UserError(f"collate is {collate!r:.60}; give a function from a list of samples to a batch")
+            raise UserError(f"collate is {collate!r:.60}; pass a function from a list of samples to a batch")
         self._is_of_transformers = (getattr(collate, "__module__", None) or "").startswith("transformers.")
         if self._is_of_transformers and tokenizer_of(collate) is collate:
             raise UserError(f"collate is a tokenizer, which takes texts and not samples; {_LET_HETURUN_PAD}")
@@ -196,7 +198,7 @@ class Collator:
             self.unused_columns += map(str, unused)
             if get_worker_info() is None:
                 names = ", ".join(self.unused_columns)
-                logger.info(f"columns that {self._model_name} does not take are left out: {names}")
+                logger.info(f"ignoring columns that {self._model_name} does not accept: {names}")
 
 
 def copy_of_sample(value: Any) -> Any:
@@ -282,7 +284,7 @@ def stack_samples(samples: Sequence[Any], indices: Sequence[int], where: str = "
         if _outline(sample) != _outline(first):
             raise UserError(
                 f"sample {indices[0]}{where} is {_outline(first)}, but sample {index}{where} is {_outline(sample)}; "
-                "give samples of one form, or collate=, a function from a list of samples to a batch"
+                "use samples of the same structure, or pass collate=, a function from a list of samples to a batch"
             )
     if first is None:
         return None
@@ -314,13 +316,13 @@ def is_numbers(value: Any) -> bool:
 def _as_tensor(value: Any, name: str) -> Tensor:
     if isinstance(value, str):
         raise UserError(
-            f"{name} is text ({value!r:.40}), which cannot become a tensor; encode texts with a tokenizer and give "
-            "classes as numbers, or give collate=, a function from a list of samples to a batch of tensors"
+            f"{name} is text ({value!r:.40}), which cannot be converted to a tensor; encode texts with a tokenizer and "
+            "classes as numbers, or pass collate=, a function from a list of samples to a batch of tensors"
         )
     try:
         return torch.as_tensor(value)
     except (TypeError, ValueError, RuntimeError) as error:
         raise UserError(
-            f"{name} is a {type(value).__name__} that cannot become a tensor ({value!r:.40}); convert it in the data "
-            "set, or give collate=, a function from a list of samples to a batch of tensors"
+            f"{name} is a {type(value).__name__} that cannot be converted to a tensor ({value!r:.40}); "
+            "convert it in the data set, or pass collate=, a function from a list of samples to a batch of tensors"
         ) from error

@@ -57,14 +57,14 @@ def not_encoded(text_columns: Sequence[str]) -> UserError:
     column = "text" if "text" in text_columns else text_columns[0]
     return UserError(
         f"the samples have text ({', '.join(text_columns)}), but no input_ids; encode it with the tokenizer, as in "
-        f"data.map(lambda row: tokenizer(row[{column!r}], truncation=True)), and give processing_class=tokenizer"
+        f"data.map(lambda row: tokenizer(row[{column!r}], truncation=True)), and pass processing_class=tokenizer"
     )
 
 
 def text_labels_remedy(text_columns: Sequence[str]) -> str:
     """Return the cause and the remedy for a batch that has no labels after these columns were left out."""
     label_columns = [column for column in text_columns if "label" in column]
-    cause = f"text columns are left out ({', '.join(text_columns)})"
+    cause = f"text columns are ignored ({', '.join(text_columns)})"
     if label_columns:
         return f"{cause}; turn the labels into numbers, as with data.class_encode_column({label_columns[0]!r})"
     return (
@@ -98,9 +98,12 @@ def check_classes(batch: Any, classes: int) -> None:
         return
     label = int(labels[is_outside].max())
     if label < 0:
-        remedy = f"mark a sample that has no label with {IGNORE_INDEX}, or remove the column from data to predict"
+        remedy = (
+            f"mark a sample that has no label with {IGNORE_INDEX}, or remove the column from the data that you "
+            "predict on"
+        )
     else:
-        remedy = "number the classes from 0, and give from_pretrained their count as num_labels="
+        remedy = "number the classes from 0, and pass their count to from_pretrained as num_labels="
     raise UserError(
         f"the label {label} is out of range: the model has num_labels={classes}, so expected 0 to {classes - 1}; "
         f"{remedy}"

@@ -57,7 +57,10 @@ def choose_count(
 ) -> Count | None:
     """Return `count`, else the function that suits the default loss; None if the loss is a mean over samples."""
     if count is not None and not callable(count):
-        raise UserError(f"count is {count!r:.60}; give a function from a batch to what its loss is a mean of")
+        raise UserError(
+            f"count is {count!r:.60}; pass a function that takes a batch and returns the number of items that its "
+            "loss is averaged over"
+        )
     if count is not None or loss is not None:
         return count
     if (pair := input_and_label(model, example)) is not None:
@@ -79,10 +82,10 @@ def choose_count(
 def log_if_guessed(count: Count | None) -> None:
     """Print the result of `choose_count` if it could not be observed."""
     if isinstance(count, LabelCount) and count.why_guessed:
-        shifted = ", without the first of each sequence" if count.shifted else ""
+        shifted = ", excluding the first of each sequence" if count.shifted else ""
         logger.info(
-            f"{count.why_guessed}, so its loss is taken for a mean over the {count.key} that are not "
-            f"{count.ignored}{shifted}; if it is not, give count="
+            f"{count.why_guessed}, so its loss is assumed to be a mean over the {count.key} that are not "
+            f"{count.ignored}{shifted}; if it is not, pass count="
         )
 
 
@@ -95,7 +98,7 @@ def checked_count(count: Count, batch: Any) -> float:
         number = math.nan
     if not 0 <= number < math.inf:
         shown = " ".join(repr(value).split())
-        raise UserError(f"count returns {shown:.60}; return one number of 0 or more, such as the batch's tokens")
+        raise UserError(f"count returns {shown:.60}; return one number of 0 or more, such as the batch's token count")
     return number
 
 
@@ -134,7 +137,7 @@ def _observed_count(model: nn.Module, example: Mapping[str, Any], key: str, cond
     lazy = next(filter(is_lazy, model.parameters()), None)
     device = conditions.device if lazy is None else lazy.device
     batch = tree_map_only(Tensor, lambda tensor: tensor.to(device, copy=True), {**example, key: marked})
-    why_guessed = "the model calls no cross-entropy of torch"
+    why_guessed = "the model does not call torch's cross-entropy"
     try:
         with seeded_for_loading(0):
             if lazy is None:

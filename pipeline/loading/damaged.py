@@ -90,8 +90,8 @@ def _first_readable(samples: Samples, count: int) -> list[Batch]:
 
 def _too_many(limit: int, example: str) -> UserError:
     return UserError(
-        f"more images are damaged than --skip-damaged {limit} allows, such as {example}; replace them, or give a "
-        "larger number"
+        f"more images are damaged than --skip-damaged {limit} allows, such as {example}; "
+        "replace them, or raise the limit"
     )
 
 

@@ -137,7 +137,7 @@ class LoadingMonitor:
         lost_share = min(sum(self._waited_s.values()), idle_s) / elapsed_s
         if lost_share > SLOW_SHARE:
             self._warned = True
-            logger.warning(f"warning: data loading slows the training: {self._describe(lost_share)}")
+            logger.warning(f"warning: data loading is slowing down training: {self._describe(lost_share)}")
         self._start_window()
 
     def _describe(self, lost_share: float) -> str:
@@ -154,6 +154,6 @@ class LoadingMonitor:
             waits += "; raise --workers if cores are free and collate is slow"
         return (
             f"{waits}; every pipeline reads the whole stream in its training process, so decode the samples in "
-            "heturun.fit's collate=, which runs in the processes of --workers, or use heturun.Pipeline with a loader "
-            "that is split by pipe.pipeline, as by split_dataset_by_node"
+            "heturun.fit's collate=, which runs in the loader processes (--workers), or use heturun.Pipeline with a "
+            "loader that is split by pipe.pipeline, as by split_dataset_by_node"
         )

@@ -62,8 +62,8 @@ class Padding:
         if inputs and self._needs_mask and "attention_mask" not in rows[0]:
             if self._has_user_loss:
                 raise UserError(
-                    "the samples' input_ids differ in length, and without an attention_mask loss= would take padding "
-                    "for text; keep the tokenizer's attention_mask in the samples and use it, or give collate="
+                    "the samples' input_ids differ in length, and without an attention_mask loss= would treat padding "
+                    "as text; keep the tokenizer's attention_mask in the samples and use it, or pass collate="
                 )
             columns["attention_mask"] = [torch.ones_like(ids) for ids in inputs]
 
@@ -156,6 +156,6 @@ def _labels_do_not_follow(name: str, labels: Sequence[Tensor], inputs: Sequence[
     lengths = zip(_lengths(labels), _lengths(inputs), strict=True)
     num_labels, num_tokens = next(pair for pair in lengths if pair[0] != pair[1])
     return UserError(
-        f"a sample has {num_tokens} input_ids, but {num_labels} values in {name}; give one label per token, with "
+        f"a sample has {num_tokens} input_ids, but {num_labels} values in {name}; provide one label per token, with "
         f"{IGNORE_INDEX} for those to ignore, or for a classifier of whole texts one class or one float per class"
     )

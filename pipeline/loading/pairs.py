@@ -53,7 +53,7 @@ def open_pairs(data: Any, *, seed: int, split: int, options: LoaderOptions = IN_
         draws = digest_of_draws(reader.samples, options)
     if not is_indexed or not reader.startup.call(_begins_with_pair, reader):
         raise UserError(
-            "hand-written blocks need a map-style data set of (input, label) samples; for other data, give an nn.Module"
+            "hand-written blocks need a map-style data set of (input, label) samples; for other data, pass an nn.Module"
         )
     return Split(
         inputs=PairComponent(reader, 0),

@@ -57,8 +57,8 @@ SAMPLES_ON_GPU = (
     "the samples are on a GPU, which loader processes cannot use; give --workers 0, or keep them on the CPU"
 )
 _SPAWN_REMEDY = (
-    "give the DataLoader of a map-style data set multiprocessing_context='spawn', or a Trainer "
-    "dataloader_multiprocessing_context='spawn'"
+    "pass multiprocessing_context='spawn' to the DataLoader of a map-style data set, or "
+    "dataloader_multiprocessing_context='spawn' to a Trainer"
 )
 _GPU_IN_FORK = ("Cannot re-initialize CUDA in forked subprocess", "CUDA error: initialization error")
 
@@ -93,8 +93,8 @@ def _default_start_method() -> str:
 def _warn_once_of_ignored_start_method(method: str) -> None:
     if method not in ("fork", _default_start_method()):
         job_logger.warning(
-            f"warning: the program's start method is {method!r}, but heturun forks its loader processes; to change "
-            f"that for a map-style data set, give its DataLoader multiprocessing_context={method!r}"
+            f"warning: the program's start method is {method!r}, but heturun forks its loader processes; "
+            f"to change that for a map-style data set, pass multiprocessing_context={method!r} to its DataLoader"
         )
 
 
@@ -215,9 +215,15 @@ class LoaderProcesses:
         return loaded
 
     def _describe_timeout(self, process: _Process) -> str:
-        advice = "is the file system responding? (--timeout gives it more time, and 0 workers read without processes)"
+        advice = (
+            "is the file system responding? (raise --timeout to wait longer, or use 0 workers to read without loader "
+            "processes)"
+        )
         if process.is_fork_at_lock():
-            advice = f"it waits for a lock or a thread, and a fork lacks the threads of its parent; {_SPAWN_REMEDY}"
+            advice = (
+                "it is waiting for a lock or a thread, and a forked process does not inherit its parent's threads; "
+                f"{_SPAWN_REMEDY}"
+            )
         return (
             f"the data loader processes sent nothing for {self._timeout_s:g} s; {self._reader.describe_reads()}; "
             f"{advice}; {process.describe_stack()}"
@@ -225,8 +231,8 @@ class LoaderProcesses:
 
     def _replace_deadlocked(self, stuck: _Process) -> None:
         logger.warning(
-            f"warning: data loader process {stuck.role.number} waits for a lock that it has inherited, so a new one "
-            f"reads its batches; {stuck.describe_stack()}"
+            f"warning: data loader process {stuck.role.number} is blocked on an inherited lock, so a new process takes "
+            f"over its batches; {stuck.describe_stack()}"
         )
         stuck.ask_to_exit()
         stuck.end(monotonic())
@@ -241,9 +247,9 @@ class LoaderProcesses:
         if not may_replace_loader(self._replaced_at[number], now):
             raise SampleReadError(
                 f"{death}, after {MAX_REPLACEMENTS} replacements within {REPLACEMENT_WINDOW_S / 60:g} minutes; "
-                f"{self._reader.describe_reads()}; if memory is short, give fewer --workers"
+                f"{self._reader.describe_reads()}; if memory is short, use fewer --workers"
             )
-        logger.warning(f"warning: {death}; a new one reads its batches again")
+        logger.warning(f"warning: {death}; a new process takes over its batches")
         self._replaced_at[number].append(now)
         # Use a new seed, or the successor would draw the same random numbers again.
         self._start_successor(dead.role._replace(seed=draw(dead.role.seed)))
@@ -288,7 +294,7 @@ class _Process:
             except (pickle.PicklingError, AttributeError, TypeError) as error:
                 raise UserError(
                     f"multiprocessing_context={method!r} has to pickle the data set, its collate and its "
-                    f"worker_init_fn, and cannot ({first_line(error)}); define them at the top level of a module, and "
+                    f"worker_init_fn, but failed ({first_line(error)}); define them at the top level of a module, and "
                     "open files at the first read"
                 ) from error
         self._thread = DeviceThread(target=self._exchange, name=name)
@@ -317,7 +323,7 @@ class _Process:
         """Name the process's innermost frame, and list all frames in further lines."""
         frames = read_stack(self._pid, self._stack_pipe, outermost=_serve.__name__)
         if not frames:
-            return f"process {self.role.number} does not show where it is"
+            return f"process {self.role.number} did not report its stack"
         return "\n".join([f"process {self.role.number} is at {frames[0].strip()}, called from:", *frames[1:]])
 
     @property
@@ -344,8 +350,8 @@ class _Process:
         if not status:
             return f"has lost its connection ({self._pipe_error})"
         if status < 0:
-            return f"was ended by signal {-status} ({signal.strsignal(-status)})"
-        return f"has exited with status {status}"
+            return f"was terminated by signal {-status} ({signal.strsignal(-status)})"
+        return f"exited with status {status}"
 
     def _exchange(self) -> None:
         torch.get_num_threads()  # without this call, the first operation would apply the default thread count

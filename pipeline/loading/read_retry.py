@@ -52,7 +52,7 @@ def read_sample(
         if bad_sample_of(failure):
             raise SampleReadError(bad_sample_of(failure)) from failure
         text = str(failure) if isinstance(failure, UserError) else f"{name()} cannot be read ({failure})"
-        raise SampleReadError(f"{text}; trying again did not help: is the file system responding?") from failure
+        raise SampleReadError(f"{text}; retrying did not help: is the file system responding?") from failure
     if not isinstance(failure, UserError):  # the launcher quotes a traceback's last line, so the note repeats the error
         notes = failure.__dict__.setdefault("__notes__", [])  # `add_note` needs Python 3.11
         notes.append(f"while reading {name()}: {failure!r:.200}")

@@ -159,19 +159,19 @@ class TrainSampler:
         if self.every_sample and not self.drop_last:
             if self.size < self.min_samples:
                 raise UserError(
-                    f"an epoch has {plural(self.size, 'training sample')}, but the model needs {self.min_samples} "
-                    "or more in a batch; give more data"
+                    f"an epoch has {plural(self.size, 'training sample')}, but the model needs {self.min_samples} or "
+                    "more in a batch; use more data"
                 )
             return
         if self.batch_sizes and self.size < self._global_batch:
             raise UserError(
-                f"{self.size} training samples are fewer than the {self._global_batch} of one batch for each pipeline; "
-                "give more data, or a smaller --batch-size"
+                f"{self.size} training samples are fewer than the {self._global_batch} needed for one batch per "
+                "pipeline; use more data, or a smaller --batch-size"
             )
         if self.size < self._global_batch:
             raise UserError(
                 f"{self.size} training samples are fewer than one batch of {self.batch_size} for each of "
-                f"{self.pipelines} pipelines; give more data, or a smaller --batch-size or fewer pipelines"
+                f"{self.pipelines} pipelines; use more data, or a smaller --batch-size or fewer pipelines"
             )
 
     @property
@@ -198,8 +198,8 @@ class TrainSampler:
         if self.drop_last or self.min_samples == 1 or not count:
             return ""
         return (
-            f"{count} of {self.size} samples are left out of every epoch, different ones each time: "
-            f"they would make a micro-batch of fewer than {self.min_samples}, without which BatchNorm has no variance"
+            f"{count} of {self.size} samples are dropped from every epoch, different ones each time: they would make a "
+            f"micro-batch of fewer than {self.min_samples}, the minimum for BatchNorm to compute a variance"
         )
 
     @cached_property
@@ -494,8 +494,8 @@ def batch_too_small(batch_size: int, microbatches: int, min_samples: int) -> Use
     """Return the error of a batch that cannot give each of its micro-batches `min_samples` samples."""
     problem = f"a batch of {batch_size} cannot be split into {microbatches} micro-batches"
     if min_samples > 1:
-        problem += f" of {min_samples} samples or more, without which BatchNorm has no variance"
-    remedy = f"give --batch-size {microbatches * min_samples} or more"
+        problem += f" of {min_samples} samples or more, which BatchNorm needs to compute a variance"
+    remedy = f"use --batch-size {microbatches * min_samples} or more"
     if batch_size >= min_samples:
         remedy += f", or --microbatches {batch_size // min_samples} or fewer"
     return UserError(f"{problem}; {remedy}")
@@ -504,9 +504,9 @@ def batch_too_small(batch_size: int, microbatches: int, min_samples: int) -> Use
 def _check_positive(**numbers: int) -> None:
     for name, number in numbers.items():
         if number < 1:
-            raise UserError(f"--{name.replace('_', '-')} is {number}; give 1 or more")
+            raise UserError(f"--{name.replace('_', '-')} is {number}; use 1 or more")
 
 
 def _check_pipeline(pipeline: int, pipelines: int) -> None:
     if not 0 <= pipeline < pipelines:
-        raise UserError(f"pipeline {pipeline} of {pipelines} does not exist; give 0 to {pipelines - 1}")
+        raise UserError(f"pipeline {pipeline} of {pipelines} does not exist; use 0 to {pipelines - 1}")

@@ -170,7 +170,7 @@ class _Caller:
         return pickled(result)
 
     def describe_reads(self) -> str:
-        return "process 0 was reading samples for the start-up"
+        return "process 0 was reading samples during start-up"
 
 
 class LoaderTraceback(Exception):
@@ -225,8 +225,8 @@ def pickled(value: Any) -> bytes:
         ResultPickler(file, pickle.HIGHEST_PROTOCOL).dump(value)
     except (pickle.PicklingError, TypeError) as error:
         raise UserError(
-            f"a batch cannot be sent from a loader process ({error}); keep only tensors and plain values in it, or "
-            "give --workers 0"
+            f"a batch cannot be sent from a loader process ({error}); "
+            "keep only tensors and plain values in it, or use --workers 0"
         ) from None
     return file.getvalue()
 

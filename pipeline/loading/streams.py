@@ -262,7 +262,7 @@ class StreamReader:
             with as_one_process():
                 return deepcopy(self._stateful.state_dict())
         except Exception as error:  # the stream can still be skipped
-            logger.warning(f"warning: the stream's state_dict fails ({error!r:.100}), so a resume reads it again")
+            logger.warning(f"warning: the stream's state_dict fails ({error!r:.100}), so a resume re-reads the stream")
             self._stateful = None
             return None
 
@@ -305,8 +305,8 @@ class StreamReader:
     def _begin_pass(self, number: int, mark: Bookmark | None = None) -> None:
         if mark is None and self._iterator is self._stream and not isinstance(self._stream, IterableDataset):
             raise UserError(
-                "the training data are an iterator, which cannot start again for another pass; give an IterableDataset "
-                "whose __iter__ makes a new one, or train for fewer steps"
+                "the training data are an iterator, which cannot be restarted for another pass; "
+                "pass an IterableDataset whose __iter__ returns a new iterator, or train for fewer steps"
             )
         while self._counter.missed(number):
             self._begin_missed_pass()
@@ -331,7 +331,7 @@ class StreamReader:
         if sample is _END and self._size == ENDLESS and self._next:
             self._begin_pass(self._passes + 1)
             if self._passes == 1:
-                logger.info(f"the stream has ended after {self._next} samples, and starts again")
+                logger.info(f"the stream ended after {self._next} samples, and is restarting")
             sample = self._take()
         if self._loaded is not None and self._passes != self._loaded.passes:
             if _checksum(sample) == self._loaded.following[0]:  # this stream begins every pass at a loaded state
@@ -340,7 +340,7 @@ class StreamReader:
                 sample = self._take()
             self._loaded = None
         if sample is _END:
-            expected = "give one that has samples" if self._size == ENDLESS else f"its length says {self._size}"
+            expected = "pass a non-empty stream" if self._size == ENDLESS else f"its length is {self._size}"
             raise UserError(f"the training stream ends after {self._next} samples; {expected}")
         if self._next < CHECKED_SAMPLES:
             self._counter.note_sample(self._epoch, self._next, _checksum(sample))
@@ -374,8 +374,8 @@ def validation_samples(stream: Iterable[Any], seed: int) -> list[Any]:
             total += _size_bytes(sample)
             if total > VALIDATION_BYTES:
                 raise UserError(
-                    f"the validation stream is held in memory, and has not ended after {len(samples)} samples; give a "
-                    "part of it, such as stream.take(1000), or a map-style data set"
+                    f"the validation stream is held in memory, and has not ended after {len(samples)} samples; "
+                    "pass a part of it, such as stream.take(1000), or a map-style data set"
                 )
     explain_answers()
     return samples
@@ -397,8 +397,8 @@ def _has_state(stream: Any) -> bool:
 def _warn_of_batches(stream: Any) -> None:
     if _yields_batches(stream):
         logger.warning(
-            "warning: the stream yields batches, each of which counts as one sample; leave out WebDataset's batched "
-            "and WebLoader, and give batch_size="
+            "warning: the stream yields batches, each of which counts as one sample; "
+            "remove WebDataset's batched and WebLoader, and pass batch_size="
         )
 
 

@@ -158,7 +158,7 @@ def prepare_data(
     }
     for name, source in {"data": train, **others}.items():
         if not len(source):
-            raise UserError(f"{name} has no samples; give a data set that has some")
+            raise UserError(f"{name} has no samples; pass a non-empty data set")
     draws = train.digest_of_draws() if is_final else None  # a `Pipeline` takes the digest of each new data set
     samples = EXAMPLE_SAMPLES
     if collate is None:
@@ -189,7 +189,7 @@ def prepare_data(
     if train.text_columns:
         if is_final and loss is None:
             _check_labels_remain(model, first, train.text_columns, conditions)
-        logger.info(f"text columns are left out: {', '.join(train.text_columns)}")
+        logger.info(f"ignoring text columns: {', '.join(train.text_columns)}")
     countable = None if count is None else flat
     return UserData(train, others, batches, count, countable, draws=draws, needs_single_samples=samples == 1)
 
@@ -303,9 +303,9 @@ class _MicrobatchReader:
         for key in self.source.probed_keys():
             if not same_values(self._read([key])[1][0], self._read([key])[1][0]):
                 raise UserError(
-                    f"sample {key[1]} has another number of counted labels each time it is read, but a large update "
-                    "is read once to count and once to train; in the data set and in collate, draw from the global "
-                    "generators of torch, numpy.random or random"
+                    f"sample {key[1]} has a different number of counted labels each time it is read, but a large "
+                    "update is read once to count and once to train; in the data set and in collate, draw from the "
+                    "global generators of torch, numpy.random or random"
                 )
 
     def compared(self, index: int) -> Batch:

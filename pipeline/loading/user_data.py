@@ -69,13 +69,17 @@ def unwrap_loader(data: Any, sampler: Any = None, name: str = "data") -> Loaded:
         if sampler is not None:
             _check_sampler(sampler)
             if is_stream(data):
-                raise UserError("sampler= needs a map-style data set, and this one is iterable; shuffle it itself")
+                raise UserError(
+                    "sampler= needs a map-style data set, and this one is iterable; shuffle inside the data set"
+                )
         return Loaded(data, sampler=sampler)
     if sampler is not None:
-        raise UserError(f"sampler= was given, but {name} is a DataLoader, which has its own; give it to the DataLoader")
+        raise UserError(
+            f"sampler= was given, but {name} is a DataLoader, which has its own; pass the sampler to the DataLoader"
+        )
     batches = data.batch_sampler
     if batches is None:
-        raise UserError(f"{name} is a DataLoader with batch_size=None; give one that collates single samples")
+        raise UserError(f"{name} is a DataLoader with batch_size=None; pass one that collates single samples")
     _check_sampler(batches)
     if type(batches) is BatchSampler:
         sampler = batches.sampler
@@ -188,16 +192,16 @@ def _as_dataset(data: Any, name: str) -> Any:
     if isinstance(data, tuple) and data and all(isinstance(tensor, Tensor) and tensor.dim() for tensor in data):
         if len({len(tensor) for tensor in data}) > 1:
             raise UserError(
-                f"{name} has tensors of {[len(tensor) for tensor in data]} rows; give each one row per sample"
+                f"{name} has tensors of {[len(tensor) for tensor in data]} rows; each must have one row per sample"
             )
         return TensorDataset(*data)
     if hasattr(data, "iloc") and hasattr(data, "columns") and 0 not in data.columns:
         raise UserError(
-            f"{name} is a pandas DataFrame, which is indexed by column and not by sample; give "
-            f"{name}.to_dict('records'), or datasets.Dataset.from_pandas({name})"
+            f"{name} is a pandas DataFrame, which is indexed by column and not by sample; "
+            f"pass {name}.to_dict('records'), or datasets.Dataset.from_pandas({name})"
         )
     if isinstance(data, str | bytes) or not (is_stream(data) or hasattr(data, "__len__")):
-        raise UserError(f"{name} is {data!r:.60}; give a list of samples, or a map-style or iterable data set")
+        raise UserError(f"{name} is {data!r:.60}; pass a list of samples, or a map-style or iterable data set")
     return data
 
 
@@ -208,8 +212,8 @@ class _Columns:
         plain = all(isinstance(column, list) or getattr(column, "ndim", 0) for column in columns.values())
         if "train" in columns or not plain or len({len(column) for column in columns.values()}) != 1:
             raise UserError(
-                f"{name} is a dict of {', '.join(map(str, columns)) or 'nothing'}; give one data set, such as "
-                f"{name}['train'], or a dict of equally long columns"
+                f"{name} is a dict of {', '.join(map(str, columns)) or 'nothing'}; "
+                f"pass one data set, such as {name}['train'], or a dict of equally long columns"
             )
         self._columns = columns
 
@@ -251,7 +255,7 @@ def _arrow_class() -> Any:
 
 def _check_sampler(sampler: Any) -> None:
     if isinstance(sampler, str | Mapping | Iterator) or not isinstance(sampler, Iterable):
-        raise UserError(f"sampler is {sampler!r:.60}; give a torch Sampler, or a list of indices")
+        raise UserError(f"sampler is {sampler!r:.60}; pass a torch Sampler, or a list of indices")
     for name in ("num_replicas", "num_processes", "world_size"):
         if isinstance(shards := getattr(sampler, name, None), int) and shards > 1:
             raise UserError(f"{type(sampler).__name__} shards the data by rank ({name}={shards}); {UNSHARDED}")
@@ -269,8 +273,8 @@ class _FlatBatches:
             sizes = sorted(len(batch) for batch in batches)
         if not sizes or len(set(sizes[1:])) > 1:
             raise UserError(
-                f"{type(batches).__name__} makes batches of {sorted(set(sizes))[:5]} samples; expected one size, apart "
-                "from the last batch; give the order as sampler=, with batch_size="
+                f"{type(batches).__name__} makes batches of {sorted(set(sizes))[:5]} samples; "
+                "expected one size, apart from the last batch; pass the order as sampler=, with batch_size="
             )
         self.batch_size = sizes[-1]
         self._size = sum(sizes)

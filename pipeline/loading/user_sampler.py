@@ -24,7 +24,7 @@ SHARED_INDICES = 1 << 21  # most indices sent, over all epochs; the coordinator 
 _MESSAGE_CHARACTERS = 1 << 19  # half of what the coordinator accepts
 _CHANCE = 0.01  # two ranks' disjoint draws count as shards if their probability is below this
 _SEED_STREAM = 2  # seed streams 0 and 1 belong to the two splits
-UNSHARDED = "the pipelines divide the samples among themselves, so give a sampler over the whole data set"
+UNSHARDED = "the pipelines divide the samples among themselves, so pass a sampler over the whole data set"
 
 
 class SamplerOrder:
@@ -82,12 +82,12 @@ class SamplerOrder:
             indices = np.array([index.__index__() for index in drawn], dtype=np.int64)
         except (AttributeError, TypeError):
             raise UserError(
-                f"{self._name} yields {drawn[0]!r:.40}; expected indices; give a batch sampler to a DataLoader"
+                f"{self._name} yields {drawn[0]!r:.40}; expected indices; pass a batch sampler to a DataLoader"
             ) from None
         if self._length not in (None, len(indices)):
             raise UserError(
-                f"{self._name} yields {len(indices)} indices in epoch {epoch + 1}, not {self._length}; give every "
-                "epoch the same length"
+                f"{self._name} yields {len(indices)} indices in epoch {epoch + 1}, not {self._length}; "
+                "every epoch must have the same length"
             )
         if len(outside := indices[(indices < 0) | (indices >= self._samples)]):
             raise UserError(
@@ -140,8 +140,8 @@ class SamplerOrder:
             digest = zlib.crc32(self._draw(first).numpy().data)
             if reference(digest) != digest:
                 return (
-                    f"{self._name} draws another order on each rank, and {(unshared[0] + 1) * self.size:,} indices "
-                    "are too many to send; seed its generator alike on all ranks, and do not shard by rank"
+                    f"{self._name} draws a different order on each rank, and {(unshared[0] + 1) * self.size:,} indices "
+                    "are too many to send; seed its generator identically on all ranks, and do not shard by rank"
                 )
         elif epochs and 2 * self.size <= self._samples + 1 and (self.size + 1) * ranks > self._samples:
             mine = self._draw(epochs[0])
@@ -149,7 +149,7 @@ class SamplerOrder:
             are_disjoint = max(mine.max(), theirs.max()) < self._samples and not torch.isin(mine, theirs).any()
             by_chance = math.prod(max(0.0, 1 - self.size / (self._samples - n)) for n in range(self.size))
             if are_disjoint and by_chance < _CHANCE:
-                return f"{self._name} gives each rank other samples, so it shards the data by rank; {UNSHARDED}"
+                return f"{self._name} yields different samples on each rank, so it shards the data by rank; {UNSHARDED}"
         return None
 
 

@@ -140,9 +140,9 @@ class _BoundaryEncoder(ObjectEncoder):
         if node := self.array(value):
             return node
         raise UserError(
-            f"block {self._block} returns a {kind.__name__}, which cannot go to another stage; return tensors, numbers "
-            "or None, in tuples, lists, dicts or top-level dataclasses, or give a --partition that keeps this block "
-            "and the next together"
+            f"block {self._block} returns a {kind.__name__}, which cannot be sent to another stage; return tensors, "
+            "numbers or None, in tuples, lists, dicts or top-level dataclasses, or use a --partition that keeps this "
+            "block and the next together"
         )
 
     @override
@@ -167,7 +167,9 @@ class _BoundaryDecoder(ObjectDecoder):
     def find_class(self, name: str) -> Any:
         kind = _top_level_class(name)
         if kind is None:
-            raise UserError(f"the previous stage sends a {name}, which this one lacks; import it on every rank")
+            raise UserError(
+                f"the previous stage sends a {name}, a class that this stage has not imported; import it on every rank"
+            )
         return kind
 
 

@@ -101,8 +101,8 @@ def as_targets(labels: Tensor, scores: Tensor, *, ignore_index: int | None, chec
     """
     if scores.dim() < 2 or scores.shape[1] < 2:
         raise UserError(
-            f"the model gives scores of shape {tuple(scores.shape)}, one output per sample; expected (batch, classes) "
-            f"with 2 or more classes: give it one output per class (2 for yes or no); {NO_REGRESSION}"
+            f"the model returns scores of shape {tuple(scores.shape)}, one output per sample; expected (batch, "
+            f"classes) with 2 or more classes, so use one output per class (2 for yes or no); {NO_REGRESSION}"
         )
     check_values = check_values and labels.numel() > 0 and not any(map(_has_no_values, (labels, scores)))
     late_checks: LateChecks | None = getattr(_thread, "late_checks", None) if check_values and labels.is_cuda else None
@@ -139,12 +139,12 @@ def _wrong_shape(labels: Tensor, scores: Tensor, expected: tuple[int, ...]) -> s
         remedy = "convert one-hot labels with .float()"
     elif labels.shape == scores.shape[:-1]:
         remedy = (
-            "classes belong in dimension 1 of the scores: end the model with .movedim(-1, 1); or, if the data set or "
-            "stream yields whole batches, let it yield single samples"
+            "classes belong in dimension 1 of the scores: end the model with .movedim(-1, 1); "
+            "or, if the data set or stream yields whole batches, make it yield single samples"
         )
     return (
-        f"labels of shape {tuple(labels.shape)} ({dtype_name(labels.dtype)}) do not fit scores of "
-        f"shape {tuple(scores.shape)}; expected class numbers of shape {expected}, or floating probabilities of the "
+        f"labels of shape {tuple(labels.shape)} ({dtype_name(labels.dtype)}) do not fit scores of shape "
+        f"{tuple(scores.shape)}; expected class numbers of shape {expected}, or floating-point probabilities with the "
         f"scores' shape; {remedy}"
     )
 
@@ -168,8 +168,8 @@ def _check_probabilities(labels: Tensor) -> None:
     valid = _is_probability(labels)
     if not valid.all():
         raise UserError(
-            f"a label has the value {labels[~valid][0].item():g}; floating labels of the scores' shape are "
-            f"probabilities, from 0 to 1: give those, or class numbers; {NO_REGRESSION}"
+            f"a label has the value {labels[~valid][0].item():g}; floating-point labels with the scores' shape are "
+            f"probabilities, from 0 to 1; use probabilities, or class numbers; {NO_REGRESSION}"
         )
 
 
@@ -178,8 +178,8 @@ def _check_classes(labels: Tensor, classes: Tensor, count: int, ignore_index: in
         whole = _is_whole(labels)
         if not whole.all():
             raise UserError(
-                f"the label {labels[~whole][0].item():g} is not a whole number; give class numbers from 0 to "
-                f"{count - 1}, or {count} probabilities for each; {NO_REGRESSION}"
+                f"the label {labels[~whole][0].item():g} is not a whole number; "
+                f"use class numbers from 0 to {count - 1}, or {count} probabilities per sample; {NO_REGRESSION}"
             )
     outside = _is_outside(classes, count, ignore_index)
     if outside.any():

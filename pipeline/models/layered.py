@@ -77,10 +77,13 @@ class LayeredModel:
     def __post_init__(self) -> None:
         if self.stem < 0 or self.head < 0 or self.num_body <= 0:
             raise ValueError(
-                f"{self.name}: no body in {len(self.blocks)} blocks of {self.stem} stem and {self.head} head"
+                f"{self.name}: no body blocks remain, since {len(self.blocks)} blocks include {self.stem} stem and "
+                f"{self.head} head blocks"
             )
         if self.reference_cut is not None and sum(self.reference_cut) != self.num_body:
-            raise ValueError(f"{self.name}: cut {self.reference_cut} does not add up to {self.num_body} blocks")
+            raise ValueError(
+                f"{self.name}: the partition {self.reference_cut} does not add up to {self.num_body} blocks"
+            )
 
     def example_inputs(self) -> Tensors:
         """Return the inputs whose dtypes and shapes, after the first dimension, identify the data in a profile."""
@@ -273,7 +276,7 @@ def owner_of(model: LayeredModel, name: str) -> str:
         if name not in model.ties:
             return name
         name = model.ties[name]
-    raise UserError(f"the `ties` of {model.name} go round in a circle at {name}; map every other name to one owner")
+    raise UserError(f"the `ties` of {model.name} form a cycle at {name}; map every other name to one owner")
 
 
 def tie(model: LayeredModel, modules: Sequence[nn.Module], *, start: int = 0) -> tuple[str, ...]:

@@ -228,7 +228,7 @@ class ObjectDecoder:
         if tag == "object":
             return self.instance(kind, *children)
         if not issubclass(kind, Enum):
-            raise ValueError(f"{detail} is no enum")
+            raise ValueError(f"{detail} is not an enum")
         return kind(self.decode(*children))
 
     def instance(self, kind: Any, contents: Node, attributes: Node) -> Any:

@@ -20,14 +20,14 @@ REFERENCE = "reference"
 def check_enough_blocks(num_blocks: int, num_stages: int, *, stages_per_worker: int = 1, why: str = "") -> None:
     """Raise `UserError` unless every stage can have a block; `why` is `LayeredModel.why_not_more_blocks`."""
     if num_stages < 1:
-        raise UserError(f"a pipeline has at least one stage; got {num_stages}")
+        raise UserError(f"a pipeline needs at least one stage; got {num_stages}")
     if num_blocks < num_stages:
         remedy = f"a layout of at most {num_blocks} stages"
         if stages_per_worker > 1:
             remedy = f"fewer than {stages_per_worker} --stages-per-worker, a layout of fewer rows"
         if num_blocks == 1:
             raise UserError(
-                f"the model is one block, which cannot fill {num_stages} stages{why}; train it on one stage"
+                f"the model is a single block, which cannot fill {num_stages} stages{why}; train it on one stage"
             )
         raise UserError(f"{num_blocks} blocks cannot fill {num_stages} stages{why}; use {remedy} or a deeper model")
 
@@ -73,7 +73,7 @@ def choose_partition(
     if spec == REFERENCE and reference is None:
         raise UserError(
             f"SDPipe has no reference partition of {model.name} for {sum(rows_per_stage)} {_unit(stages_per_worker)}s; "
-            f"give --partition {BALANCED} or counts"
+            f"use --partition {BALANCED} or explicit block counts"
         )
     if spec not in (None, REFERENCE, BALANCED):
         return _explicit(model, spec, rows_per_stage, unit=_unit(stages_per_worker))
@@ -139,7 +139,7 @@ def _explicit(model: LayeredModel, spec: str, rows_per_stage: Sequence[int], *, 
     merged = counts if len(counts) == stages else _merged(counts, rows_per_stage)
     result = merged if sum(counts) == blocks else _with_stem_and_head(model, merged)
     if 0 in result:
-        raise UserError(f"{option} leaves stage {result.index(0)} without a block; give every stage at least one")
+        raise UserError(f"{option} leaves stage {result.index(0)} without a block; every stage needs at least one")
     return result
 
 

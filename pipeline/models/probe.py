@@ -292,8 +292,8 @@ class Probe(TorchFunctionMode):
         for original in self._originals.values():
             if original.value is None and original.version not in (-1, _version_of(original)):
                 raise UserError(
-                    f"a trial forward at the start has changed {original.name}, which is outside the model and too "
-                    "large to be copied; change it between the steps, or make it part of the model"
+                    f"a trial forward pass at start-up changed {original.name}, which is outside the model and too "
+                    "large to be copied; change it between steps, or make it part of the model"
                 )
 
     def _close(self) -> None:

@@ -72,7 +72,7 @@ class JsonFields:
 
     def __getitem__(self, key: str) -> Any:
         if key not in self:
-            raise self.error(f"no {key!r} in it")
+            raise self.error(f"the key {key!r} is missing")
         return self._raw[key]
 
     def text(self, key: str) -> str:
@@ -255,7 +255,9 @@ class SharedCores:
 
     def __post_init__(self) -> None:
         if not 0 <= self.spread <= MAX_SPREAD or not self.reduce_bytes_per_s > 0:
-            raise ValueError(f"cores have a spread from 0 to {MAX_SPREAD}, and reduce more than 0 bytes/s; got {self}")
+            raise ValueError(
+                f"expected a core spread from 0 to {MAX_SPREAD} and a reduction speed above 0 bytes/s; got {self}"
+            )
 
 
 @dataclass(frozen=True)
@@ -290,11 +292,13 @@ class LinkCost:
     def __post_init__(self) -> None:
         if not self.sizes or len(self.sizes) != len(self.seconds):
             counts = f"{len(self.seconds)} and {len(self.sizes)}"
-            raise ValueError(f"a link has as many seconds as sizes, and one at least; got {counts}")
+            raise ValueError(f"a link needs one time per message size, and at least one of each; got {counts}")
         if self.sizes[0] < 1 or any(a >= b for a, b in pairwise(self.sizes)):
-            raise ValueError(f"the sizes of a link's messages grow, from 1 byte or more; got {quoted(self.sizes)}")
+            raise ValueError(
+                f"a link's message sizes must increase, starting at 1 byte or more; got {quoted(self.sizes)}"
+            )
         if not all(isfinite(seconds) and seconds > 0 for seconds in self.seconds):
-            raise ValueError(f"a message takes more than 0 seconds; got {quoted(self.seconds)}")
+            raise ValueError(f"a message must take more than 0 seconds; got {quoted(self.seconds)}")
 
     def time_s(self, num_bytes: float) -> float:
         """Return the seconds for a message of any size, by linear interpolation.
@@ -372,7 +376,7 @@ def save_profile(path: Path, profile: Profile) -> None:
         partial.replace(path)
     except OSError as error:
         raise UserError(
-            f"cannot write profile {path}: {error.strerror}; give a file in a directory that exists"
+            f"cannot write profile {path}: {error.strerror}; use a path in an existing directory"
         ) from error
 
 
@@ -475,7 +479,7 @@ def _read_device(device: JsonFields, prefix: str) -> DeviceCosts:
     conditions = _read_conditions(JsonFields(device["conditions"], f"{prefix}conditions", _keys(Conditions)))
     costs = tuple(_read_cost(cost, f"{prefix}block {index}") for index, cost in enumerate(device.array("costs")))
     if not costs:
-        raise device.error("no 'costs' in it")
+        raise device.error("the key 'costs' is missing")
     cores = data = None
     if "cores" in device:
         shared = JsonFields(device["cores"], f"{prefix}cores", _keys(SharedCores))

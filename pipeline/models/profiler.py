@@ -537,7 +537,7 @@ def load_profile(
         raise _mismatch(path, mismatches[0])
     measured_blocks = tuple((cost.name, cost.parameter_bytes) for cost in candidates[0].costs)
     if measured_blocks != blocks_and_sizes(model):
-        raise _mismatch(path, f"other blocks than {model.name} has here")
+        raise _mismatch(path, f"blocks that differ from those of this {model.name}")
     return profile_of(candidates, profile.links)
 
 

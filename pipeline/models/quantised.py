@@ -307,7 +307,7 @@ def warn_if_mostly_unquantised(model: nn.Module) -> None:
 def _warn_of_unquantised(largest: str, percent: int) -> None:
     logger.warning(
         f"warning: {percent} % of the layers' frozen bytes are not quantised, such as {largest}: bitsandbytes replaces "
-        "only linear layers, and not fused experts; plan for that much memory, as --dry-run estimates it"
+        "only linear layers, and not fused experts; allow for the extra memory, which --dry-run estimates"
     )
 
 
@@ -336,8 +336,8 @@ def prepare_for_training(model: nn.Module) -> None:
             state.absmax = state.absmax.T.reshape(-1).float() if state.absmax.dim() > 1 else state.absmax
     if repacked:
         logger.warning(
-            "warning: a forward in evaluation mode has made bitsandbytes round the scales of the 4-bit weights to "
-            "bfloat16; to train on the exact ones, load the model again"
+            "warning: a forward pass in evaluation mode made bitsandbytes round the scales of the 4-bit weights to "
+            "bfloat16; to train on the exact scales, reload the model"
         )
 
 

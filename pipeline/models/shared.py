@@ -76,10 +76,16 @@ def _check_declared(model: LayeredModel, parameters: dict[str, nn.Parameter]) ->
     for names in model.ties.items():
         for name in names:
             if name not in parameters:
-                raise UserError(f"{model.name} has no parameter {name!r}, which its `ties` name; give its full name")
+                raise UserError(
+                    f"{model.name} has no parameter {name!r}, which appears in its `ties`; "
+                    "use the parameter's full name"
+                )
         one, other = (tuple(parameters[name].shape) for name in names)
         if one != other:
-            raise UserError(f"{model.name} ties {names[0]} of shape {one} to {names[1]} of {other}; tie equal shapes")
+            raise UserError(
+                f"{model.name} ties {names[0]} of shape {one} to {names[1]} of shape {other}; "
+                "tied parameters must have the same shape"
+            )
 
 
 def with_all_ties(model: LayeredModel, shared: Sequence[SharedParameter] | None = None) -> LayeredModel:
@@ -108,6 +114,6 @@ def check_shared_norms(model: LayeredModel, workers: Sequence[int]) -> None:
                 if workers[other] != workers[index]:
                     raise UserError(
                         f"blocks {model.blocks[other].name} and {model.blocks[index].name} share a "
-                        f"{type(part).__name__}, whose running statistics cannot be on two stages; give a --partition "
-                        "that keeps both blocks on one stage, or give each a norm of its own"
+                        f"{type(part).__name__}, whose running statistics cannot be on two stages; use a --partition "
+                        "that keeps both blocks on one stage, or give each its own normalisation layer"
                     )

@@ -23,7 +23,7 @@ from pipeline.split.refusal import Absent, refusal
 from pipeline.split.remote import Remote, fetch, received_remote, stage_of
 from pipeline.torch_internals import DisableTorchFunction
 
-_UNSENT = "the program has changed {name} since the model's first call, and the other stages cannot follow that change"
+_UNSENT = "the program has changed {name} since the model's first call, and the other stages cannot apply that change"
 
 Stamps = list[tuple[str, Tensor, object]]  # a tensor's name, the tensor, and a value that changes on a write
 
@@ -45,11 +45,11 @@ def trained_flags(tensors: Iterable[Tensor]) -> list[bool]:
 
 
 def gradient_hook_refusal(name: str) -> UserError:
-    return refusal(f"{name} has a gradient hook, but is on another stage; change its .grad after the backward")
+    return refusal(f"{name} has a gradient hook, but is on another stage; change its .grad after the backward pass")
 
 
 def _shared_by_backwards(name: str) -> UserError:
-    return refusal(f"the backwards of several stages change {name}; give each layer a value of its own")
+    return refusal(f"the backward passes of several stages change {name}; give each layer its own value")
 
 
 class Agreement:
@@ -148,8 +148,8 @@ class Agreement:
         for name, tensor, stamp in stamps:
             if self._stamp(tensor) != stamp:
                 raise refusal(
-                    f"the program has written to {name} through a view or an array, while a backward was "
-                    "waiting for the model's next call; write to that tensor itself"
+                    f"the program has written to {name} through a view or an array, while a backward pass was deferred "
+                    "until the model's next call; write to the tensor directly"
                 )
 
     def check_unhooked(self) -> None:
@@ -166,7 +166,8 @@ class Agreement:
                 continue
             if holder.get(key) is not self.attributes.agreed.before(holder_name).get(key):
                 raise refusal(
-                    f"the program has replaced, added or removed {name} since the model's first call; do so before it"
+                    f"the program has replaced, added or removed {name} since the model's first call; "
+                    "make this change before the first call"
                 )
 
     def changed(self, *, weights: bool = True) -> Changed:
@@ -264,7 +265,7 @@ class Agreement:
                     continue
                 value = self.attributes.value(*changed_here[name])
                 if type(value) in SCALARS and value != values[index]:
-                    raise refusal(f"the layers of several stages change {name}; give each layer a value of its own")
+                    raise refusal(f"the layers of several stages change {name}; give each layer its own value")
             on_tensor = partial(self._received, stage, parcel)
             changed = {**changed, **self.attributes.unpack(effects["attributes"], on_tensor, skip=changed_here)}
             written += [(index, parcel.take(node)) for index, node in effects["inputs"]]

@@ -144,4 +144,4 @@ def describe_memory(divisions: Sequence[Division], device: torch.device) -> str:
         size = whole_bytes(model.parameters())
         if size >= least_named:
             whole.append(f"{type(model).__name__} ({human_bytes(size)})")
-    return f"{line}; whole on the last: {', '.join(whole)}" if whole else line
+    return f"{line}; not split, on the last device: {', '.join(whole)}" if whole else line

@@ -62,13 +62,13 @@ def compare(ours: Results, theirs: Results, tolerances: Tolerances, here: TryHer
     error = _error(ours, theirs)
     if error > tolerance:
         if has_other_gpu and (ours.has_drawn_on_gpu or theirs.has_drawn_on_gpu):
-            return Verdict(obstacle="unlike GPUs draw other random numbers, as for dropout")
+            return Verdict(obstacle="different GPU models draw different random numbers, for example in dropout")
         recorder = Recorder()
         again = here(Guide() if is_exact else recorder).results
         noise = _error(ours, again)
         if error <= NOISE * noise:
             if error > HALF_TOLERANCE:
-                return Verdict(obstacle="the model gives other results each time it runs with the same seed")
+                return Verdict(obstacle="the model gives different results each time it runs with the same seed")
         elif is_exact:
             return Verdict(difference=_first_difference(ours, theirs, max(tolerance, NOISE * noise)))
         else:
@@ -80,7 +80,7 @@ def compare(ours: Results, theirs: Results, tolerances: Tolerances, here: TryHer
     if ours.leaves != theirs.leaves:
         return Verdict(difference="the set of tensors that get gradients")
     for name, failure in ours.failed_backwards.items():
-        return Verdict(obstacle=f"the backward of {name} fails in a trial ({failure})")
+        return Verdict(obstacle=f"the backward pass of {name} fails in a trial ({failure})")
     return Verdict()
 
 
@@ -144,7 +144,7 @@ def _errors_of_backwards(ours: Results, theirs: Results) -> Iterator[tuple[str, 
     for name in ours.backwards | theirs.backwards:
         is_on_both = name in ours.backwards and name in theirs.backwards
         error = _largest_error(ours.backwards[name], theirs.backwards[name]) if is_on_both else inf
-        yield f"the backward of {name}", error
+        yield f"the backward pass of {name}", error
 
 
 def _largest_error(expected: Sums, actual: Sums) -> float:

@@ -38,11 +38,11 @@ def why_not_deferred(model: nn.Module, written: Collection[str]) -> str | None:
     """Return why a backward of this model must run at once, given the state that its forward changes."""
     changing = [name for name in written if not name.endswith(_STATISTICS)]
     if changing:
-        return f"its forward changes {changing[0]}"
+        return f"its forward pass changes {changing[0]}"
     if written and may_recompute(model):
-        return "gradient checkpointing updates its BatchNorm statistics in the backward"
+        return "gradient checkpointing updates its BatchNorm statistics in the backward pass"
     if may_watch_gradients(model) or any(map(has_users_hooks, model.modules())):
-        return "it has hooks of the program"
+        return "the program has registered hooks on it"
     return None
 
 
@@ -57,8 +57,8 @@ def refuse_node_hooks(function: Any) -> Any:
 
     def refuse(node: Any, hook: Any) -> NoReturn:
         raise refusal(
-            "a hook on the grad_fn of a model's result would not see the gradients that it does in one process; use "
-            "register_hook of a final output or of an input"
+            "a hook on the grad_fn of a model's result would see different gradients than in a single process; "
+            "call register_hook on a final output or on an input"
         )
 
     patches.ACTIVATION_HOOKS.set(function._backward_cls, register_hook=refuse, register_prehook=refuse)

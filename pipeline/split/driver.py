@@ -192,7 +192,7 @@ class Driver:
         raise_failure()
         check_transforms()
         if self._is_overlapping:  # this call would get the activations of the call that has begun
-            raise refusal("the backward of the model calls the model again; call it before the backward")
+            raise refusal("the backward pass of the model calls the model again; call it before the backward pass")
         if any(isinstance(tensor, Remote) for tensor in tensors_in(call)):
             call = tree_map_only(Remote, _brought_here, call)
         if self._first_weight.device.type != self._device.type:
@@ -388,7 +388,7 @@ class Driver:
             if has_two_parts and self._has_inner_hook:
                 raise refusal(
                     "register_hook and retain_grad would see a gradient in two parts, since the loss also reads the "
-                    "model's weights or attributes; leave them out"
+                    "model's weights or attributes; remove these calls"
                 )
             self._is_bypassed |= has_two_parts or self._has_inner_hook
             keeps_for_both = keeps_graph or (self._is_bypassed and any(map(is_pause, nodes or nodes_below(outputs))))
@@ -478,14 +478,14 @@ class Driver:
                 raise
             # The earlier stages have begun the next call. Continuing would give each call its predecessor's results.
             what = f"{type(error).__name__}: {first_line(error)}"
-            raise refusal(f"a backward has failed while it ran beside the model's next call ({what})") from error
+            raise refusal(f"a backward pass failed while overlapping with the model's next call ({what})") from error
         finally:
             self._is_overlapping = False
         if generator_state(self._device) != generator:  # the program's own draws must follow the backward's
             if is_late and not self._is_bypassed:
                 logger.warning(
-                    "warning: --split: random numbers were drawn during a delayed backward, and so in another order "
-                    "than in one process; no further backward is delayed"
+                    "warning: --split: random numbers were drawn during a delayed backward pass, so their order "
+                    "differs from a single-process run; later backward passes will not be delayed"
                 )
             self._is_bypassed = True
 
@@ -579,7 +579,7 @@ def flat_inputs(division: Division, call: Call) -> Tensors:
         return division.batches.flatten(call, any_form=True)
     except UserError as error:
         what = error.problem.replace("batch[0]", "args").replace("batch[1]", "kwargs")
-        raise refusal(f"in a call of the model, {what}; give tensors, numbers and strings") from None
+        raise refusal(f"in a call of the model, {what}; pass only tensors, numbers and strings") from None
 
 
 def check_transforms() -> None:
@@ -593,7 +593,7 @@ def check_transforms() -> None:
 def check_arguments(call: Call) -> None:
     """Refuse arguments that have a state which all stages would change."""
     if (reason := why_not_shared(call)) is not None:
-        raise refusal(f"{reason}; leave it out")
+        raise refusal(f"{reason}; remove it")
 
 
 def why_not_shared(call: Call) -> str | None:
@@ -638,7 +638,7 @@ def _write_back(call: Call, forward: _LastForward, written: Sequence[tuple[int, 
     originals = tensors_in(call)
     for index, value in written:
         if originals[index].requires_grad:
-            raise refusal("the model changes an input in place that needs a gradient; give it a clone to change")
+            raise refusal("the model modifies in place an input that requires a gradient; pass it a clone")
         with torch.inference_mode(originals[index].is_inference()), torch.no_grad():
             originals[index].copy_(value)
     for original, copy, before in forward.containers:

@@ -68,8 +68,8 @@ class Undo:
         for name, tensor, version in self._versions:
             if tensor._version != version:
                 raise refusal(
-                    f"the stages cannot follow a call that has already changed {name.strip()}; let it call the same "
-                    "layers as the model's first call"
+                    f"the stages cannot reproduce a call that has already changed {name.strip()}; "
+                    "make it call the same layers as the model's first call"
                 )
         for tensor, value in self._values:
             tensor.data.copy_(value)

@@ -141,7 +141,7 @@ class StageForward(Run):
         self._advance(END, tensors)
         self._read(tensors, "its result")
         for cache in filter(is_cache, _parts(result)):
-            reason = "the program reads a key-value cache, which is spread over the stages; give use_cache=False"
+            reason = "the program reads a key-value cache, which is spread over the stages; pass use_cache=False"
             vars(cache)["layers"] = Unavailable(reason)
         self.output = result
         return ()

@@ -69,9 +69,9 @@ def keep_to_own_gpu(me: RankInfo) -> None:
         put(gpu_for_script(me, wanted, given))
         if 0 < len(visible_devices({VISIBLE_GPUS: wanted}) or ()) < me.local_size:
             outcome = (
-                f"they use {given}, as given to heturun"
+                f"they use {given}, as set for heturun"
                 if given
-                else "they share a GPU; list more there, or set it for heturun"
+                else "they share a GPU; list more GPUs in the script, or set the variable when you start heturun"
             )
             logger.warning(
                 f"warning: --split: the script sets {VISIBLE_GPUS}={wanted} for {me.local_size} stages, so {outcome}"

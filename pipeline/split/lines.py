@@ -63,12 +63,12 @@ class Line:
 
     def _lost(self) -> PeerLost:
         self.close()
-        return PeerLost(f"--split: {self._peer} has gone away, or has not answered within --timeout")
+        return PeerLost(f"--split: {self._peer} has disconnected, or has not answered within --timeout")
 
 
 def _line_key(job_key: bytes) -> bytes:
     if not job_key:
-        raise PermissionError("a model is sent only under the key of a launcher")
+        raise PermissionError("a model can only be sent with a launcher's key")
     return hmac.digest(job_key, b"split model", "sha256")  # no other server of the job can pose as the program
 
 

@@ -98,7 +98,7 @@ class Parcel:
     def add(self, tensor: Tensor) -> Node:
         """Return the description of a tensor that travels by value."""
         if tensor.layout is not torch.strided or tensor.is_nested or tensor.is_quantized:
-            raise refusal(f"a {tensor.layout} tensor cannot travel between stages; make it a plain dense one")
+            raise refusal(f"a {tensor.layout} tensor cannot be sent between stages; make it a plain dense tensor")
         subclass = self._subclass_node(tensor) if has_own_class(tensor) else None
         with DisableTorchFunction():
             copy = tensor.detach().to(CPU, copy=True)
@@ -109,12 +109,12 @@ class Parcel:
     def _subclass_node(self, tensor: Tensor) -> Node:
         kind = type(tensor)
         if kind.__torch_dispatch__ is not Tensor.__torch_dispatch__:
-            raise refusal(f"a {kind.__name__} cannot travel between stages; give the model plain tensors")
+            raise refusal(f"a {kind.__name__} cannot be sent between stages; pass plain tensors to the model")
 
         def on_object(value: Any) -> Node:
             if isinstance(value, Enum):
                 return ["member", class_name(type(value)), value.name]
-            return ["unavailable", f"the {type(value).__name__} in a {kind.__name__} cannot travel between stages"]
+            return ["unavailable", f"the {type(value).__name__} in a {kind.__name__} cannot be sent between stages"]
 
         return [class_name(kind), encode(vars(tensor), self.add, on_object)]
 
@@ -146,7 +146,10 @@ class Parcel:
 def _known_class(base: type, name: str) -> Any:
     kind = find_subclass(base, name)
     if kind is None:
-        raise refusal(f"only one stage has the class {name}; give the model one in its first call, or plain tensors")
+        raise refusal(
+            f"only one stage has the class {name}; "
+            "pass an instance to the model in its first call, or use plain tensors"
+        )
     return kind
 
 
@@ -236,5 +239,5 @@ class Link:
     def _lost(self, stage: int, error: Exception) -> PeerLost:
         what = "has not answered in time; raise --timeout if it is only slow"
         if not isinstance(error, PeerOverdue):
-            what = "has gone away"
+            what = "has disconnected"
         return lasting(PeerLost(f"--split: stage {stage} on {self.hosts[stage]} {what}"))

@@ -311,8 +311,8 @@ class Operations:
             has_changed = not value.is_inference() and value._version != version
             if has_changed or (trains and is_shared(value)):
                 raise refusal(
-                    f"the program assigns a tensor to {name}, and goes on using that tensor, but the two cannot share "
-                    "their memory; use copy_, or assign a clone"
+                    f"the program assigns a tensor to {name}, and keeps using that tensor, but the two cannot share "
+                    "memory; use copy_, or assign a clone"
                 )
             if not is_shared(value):
                 del self._assigned[key]

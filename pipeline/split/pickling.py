@@ -158,7 +158,7 @@ class ModelPickler(cloudpickle.Pickler):  # type: ignore[misc]
 
     def _reduce_tensor(self, tensor: Tensor) -> Any:
         if isinstance(tensor, Remote):
-            raise pickle.PicklingError("it uses a tensor of a model that is cut already")
+            raise pickle.PicklingError("it uses a tensor of a model that is already split")
         with DisableTorchFunction():
             is_dense = tensor.layout is torch.strided and not (tensor.is_quantized or tensor.is_nested)
             if not is_dense or tensor.is_meta or is_wrapper(tensor):
@@ -220,7 +220,7 @@ def _submodules_named(code: Any, values: Collection[Any]) -> list[ModuleType]:
 
 
 def _only_in_program(name: str) -> str:
-    return f"the forward uses {name}, which only the program has; let the forward's own code name it"
+    return f"the forward pass uses {name}, which only the program has; refer to it by name in the forward code"
 
 
 # --- on a stage

@@ -61,7 +61,7 @@ _OF_THE_JOB = re.compile(  # the variables by which libraries recognise a distri
     r"(LOCAL_|GROUP_|NODE_|ROLE_)?(RANK|WORLD_SIZE)|MASTER_(ADDR|PORT)|TORCHELASTIC_.*|OMPI_COMM_WORLD_.*|PMIX?_.*"
     r"|MPI_LOCAL.*|SLURM_(PROCID|LOCALID|NODEID|NTASKS.*|NPROCS|STEP_NUM_TASKS)|HETURUN_(CONTROL|PLACEMENT)"
 )
-_FOR_REPLICAS = "for replicas, use --trainer or heturun.fit"
+_FOR_REPLICAS = "to train replicas, use --trainer or heturun.fit"
 
 
 def run_split(name: str, arguments: Sequence[str], run: Callable[[], None], follower: Follower) -> None:
@@ -152,7 +152,7 @@ class _Worker:
                     return
             if not (self._follower.has_trained or self._follower.is_child):
                 raise UserError(
-                    f"--split: {self._name} has ended without calling a model that a torch.optim optimiser trains; "
+                    f"--split: {self._name} exited without calling a model that a torch.optim optimiser trains; "
                     "run it without heturun"
                 )
 
@@ -363,7 +363,7 @@ def _seed_alike(lineage: str) -> None:
 
 @cache
 def _note_no_compiling() -> None:
-    logger.info("--split: torch.compile has no effect, since each stage runs only a part of the forward")
+    logger.info("--split: torch.compile has no effect, since each stage runs only a part of the forward pass")
 
 
 def _skip_graphs(tensorboard: Any) -> None:
@@ -388,7 +388,7 @@ def _leave(link: Link) -> NoReturn:
 
 def _refuse_other_parallelism() -> None:
     """Make process groups, DDP and `torch.multiprocessing.spawn` raise an error that names the alternative."""
-    for_ddp = "give --ddp in place of --split"
+    for_ddp = "use --ddp instead of --split"
 
     def refuse(what: str, alternative: str, *args: Any, **kwargs: Any) -> NoReturn:
         raise import_module("pipeline.split.refusal").refusal(

@@ -57,8 +57,8 @@ from pipeline.unchanged.mapped_loading import moves
 logger = get_logger(__name__)
 
 _OWN_OPTIMIZERS = {
-    "fastai": "in fastai, give the Learner opt_func=partial(OptimWrapper, opt=torch.optim.AdamW)",
-    "keras": "Keras's fit has only its own optimisers, and so cannot run under --split",
+    "fastai": "in fastai, pass opt_func=partial(OptimWrapper, opt=torch.optim.AdamW) to the Learner",
+    "keras": "Keras's fit supports only Keras optimisers, and so cannot run under --split",
 }
 
 Leave = Callable[[Link], NoReturn]  # ends a serving stage's run
@@ -206,7 +206,8 @@ class Program:
         """Context in which no call cuts a model."""
         if not self.has_run_whole:
             logger.info(
-                f"--split: a call of {type(model).__name__} runs in the program before the cut, because {reason}"
+                f"--split: a call of {type(model).__name__} runs in the program before the model is split, because "
+                f"{reason}"
             )
         self.has_run_whole = True
         before = self._runs_whole
@@ -264,7 +265,8 @@ class Program:
                 if is_first and isinstance(error, UserError):
                     raise as_refusal(error) from None
                 logger.info(
-                    f"--split: {type(model).__name__} stays whole on the last device, because {reason_of(error)}"
+                    f"--split: {type(model).__name__} is not split and stays on the last device, because "
+                    f"{reason_of(error)}"
                 )
                 moves.keep_whole(model, device)
                 return
@@ -364,13 +366,13 @@ class Program:
         if not self._has_optimizer:
             hints = "".join(f" ({hint})" for library, hint in _OWN_OPTIMIZERS.items() if library in sys.modules)
             raise refusal(
-                "the program runs a backward, but has made no optimiser that is a torch.optim.Optimizer, by which "
-                f"heturun finds the model; make one before the model's first call{hints}"
+                "the program runs a backward pass, but has created no torch.optim.Optimizer, which heturun needs to "
+                f"find the model; create one before the model's first call{hints}"
             )
         if self.model is None:
             raise refusal(
-                "the program runs a backward, but has called no module through which the gradients of a torch.optim "
-                "optimiser pass; put the model into one nn.Module, and call that"
+                "the program runs a backward pass, but has not called any module whose parameters a torch.optim "
+                "optimiser trains; wrap the model in a single nn.Module, and call that"
             )
         return engine(*args, **kwargs)
 
@@ -399,7 +401,7 @@ class Program:
         def generate_without_cache(model: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
             is_encoder_decoder = getattr(getattr(model, "config", None), "is_encoder_decoder", False)
             if is_encoder_decoder and model in self._possible and self._partition is None:
-                with self._running_whole(model, "it calls its encoder and its decoder apart"):
+                with self._running_whole(model, "it calls its encoder and its decoder separately"):
                     return generate(model, *args, **kwargs)
             cut_models = {id(driver.division.model) for driver in self.drivers}
             if any(id(part) in cut_models or part in self._possible for part in model.modules()):

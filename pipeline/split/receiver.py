@@ -104,7 +104,7 @@ class Receiver(ModelSource):
 
     def check_python(self, programs: str) -> None:
         if sys.implementation.cache_tag != programs:
-            raise UserError(f"Python is {sys.implementation.cache_tag}, and not {programs}")
+            raise UserError(f"Python is {sys.implementation.cache_tag}, not {programs}")
 
     def prepare(self, device_type: str, program_has_gpu: bool, switches: list[Any], modules: list[str]) -> None:
         if device_type == "cuda":
@@ -200,7 +200,7 @@ def _free_all_but(tensors: dict[str, Tensor], attributes: Attributes) -> None:
         vars(optimizer).get("state", {}).clear()
     for tensor in unneeded:
         if id(tensor) not in needed and tensor.is_leaf and type(tensor) in (Tensor, nn.Parameter):
-            release(tensor, "a tensor that the model was not seen to use is only on the last stage")
+            release(tensor, "a tensor that the model did not use during tracing exists only on the last stage")
     for loader in live_objects(MultiProcessingLoaderIter):
         private(loader, "_shutdown_workers")()
     reachable = {id(holder) for holder in attributes.holders.values()}

@@ -141,20 +141,20 @@ class Rechecks:
         if not self._has_doubted:
             self._has_doubted = True
             logger.warning(
-                f"warning: --split: {what} differs from that of the program's own model at call "
-                f"{call}; training goes on, since the devices' rounding may explain that, but so "
-                "would a setting that has not reached the stage"
+                f"warning: --split: {what} differs from that of the program's own model at call {call}; training "
+                "continues, since the devices' rounding may explain that, but so would a setting that has not reached "
+                "the stage"
             )
 
     def _refusal(self, stage: int, difference: str) -> UserError:
         what = f"{difference} on stage {stage} differs from that of the program's own model"
         if not self._last_equal:
             return refusal(
-                f"{what} after the repeated start, probably because a file was edited meanwhile or differs between "
-                "the hosts; start again with the same files everywhere"
+                f"{what} after the stages re-ran the program's start-up code, probably because a file was edited in "
+                "the meantime or differs between the hosts; restart with the same files everywhere"
             )
         return refusal(
             f"{what} at call {self._counts.total()}, and was last equal at call {self._last_equal}, probably because "
-            "of settings that changed after the first call where heturun does not watch; keep them in attributes of "
-            "the model"
+            "of settings that changed after the first call in a place that heturun does not track; keep them in "
+            "attributes of the model"
         )

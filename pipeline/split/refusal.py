@@ -144,5 +144,5 @@ def make_absent(placeholder: Tensor, what: str) -> None:
     """Refuse all later reads of a placeholder for `what`."""
     placeholder.__class__ = Absent
     vars(placeholder)["reason"] = (
-        f"the program reads {what}, which stays on another stage; let the model's forward return it"
+        f"the program reads {what}, which stays on another stage; return it from the model's forward method"
     )

@@ -38,7 +38,7 @@ from pipeline.split.refusal import Refusal, Unavailable, describe_failure, refus
 from pipeline.split.stage_trial import try_later_call, unpack_inputs
 from pipeline.torch_internals import DisableTorchFunction
 
-_STAYS = "the program reads {name}, which stays on another stage; let the model's forward return it"
+_STAYS = "the program reads {name}, which stays on another stage; return it from the model's forward method"
 
 
 class Kept:
@@ -62,7 +62,7 @@ class Kept:
     def as_remote(self, tensor: Any) -> Node:
         """Keep a tensor, and return its description."""
         if tensor.layout is not torch.strided:
-            raise refusal("the program gets a sparse gradient or result from another stage; give sparse=False")
+            raise refusal("the program gets a sparse gradient or result from another stage; set sparse=False")
         number = next(self._numbers)
         self.objects[number] = tensor
         on_host = tensor.is_cpu and self._link.device != CPU
@@ -229,8 +229,8 @@ class ServedModel:
             result = call()
         for name in before.changes():
             raise refusal(
-                f"{unit.path} or a hook of it changes {name}, which the program would not see, since that layer is "
-                f"on stage {self._link.stage}; let the model's forward return the value"
+                f"{unit.path} or one of its hooks changes {name}, which the program would not see, since that layer is "
+                f"on stage {self._link.stage}; return the value from the model's forward method"
             )
         return result
 
@@ -270,14 +270,14 @@ class ServedModel:
             if "through the graph a second time" not in str(error):
                 raise
             raise refusal(
-                f"a layer on stage {self._link.stage} keeps a state with gradients from one call of the model to the "
-                "next, but each call has a backward of its own there; pass the state as an argument and a result of "
-                "the model, or detach it"
+                f"a layer on stage {self._link.stage} carries state that requires gradients from one call of the model "
+                "to the next, but each call has its own backward pass on that stage; pass the state as an argument and "
+                "a result of the model, or detach it"
             ) from error
         if (generator_state(self._device), _other_generators()) != generators:
             raise refusal(
-                f"a backward draws random numbers on stage {self._link.stage}, which would not be those of one "
-                "process; draw them in the forward, and keep them for the backward"
+                f"a backward pass draws random numbers on stage {self._link.stage}, which would differ from a "
+                "single-process run; draw them in the forward pass, and save them for the backward pass"
             )
         written = {
             position for position, stamp in self._stamps(by_value=is_awaited).items() if stamp != stamps[position]
@@ -289,8 +289,8 @@ class ServedModel:
         changed = self._changes_of_backward().keys() - self._changed_by_forwards
         for name in (*changed, *map(self._copies.__getitem__, written)):
             raise refusal(
-                f"a backward changes {name} on stage {self._link.stage}, but the first did not, so the program no "
-                "longer waits for such changes; change it in every backward"
+                f"a backward pass changes {name} on stage {self._link.stage}, but the first one did not, so the "
+                "program no longer waits for such changes; change it in every backward pass"
             )
 
     def _stamps(self, *, by_value: bool) -> dict[int, int]:
@@ -350,7 +350,7 @@ def _drawing_only_with_torch() -> Iterator[None]:
     before = _other_generators()
     yield
     if _other_generators() != before:
-        raise refusal("the model's forward draws from Python's or NumPy's generator; draw with torch")
+        raise refusal("the model's forward pass draws from Python's or NumPy's generator; use torch's generator")
 
 
 def _other_generators() -> tuple[Any, ...]:

@@ -218,7 +218,7 @@ class Server:
     ) -> list[Node]:
         keeps_graph, accumulates, is_awaited, modes = options
         if number not in self._objects:
-            raise RuntimeError("Trying to backward through the graph a second time; give retain_graph=True")
+            raise RuntimeError("Trying to backward through the graph a second time; pass retain_graph=True")
         inputs, outputs = self._objects[number] if keeps_graph else self._objects.pop(number)
         pairs = [(output, parcel.take(node)) for output, node in zip(outputs, nodes, strict=True) if node is not None]
         if pairs and (accumulates or inputs):

@@ -135,8 +135,8 @@ class Startup:
             cut = self._send(cut_model, traced, call)
         except NotSent as reason:
             logger.warning(
-                f"warning: --split: the other stages repeat the program's start, and write their files to a private "
-                f"directory; {cut_model.name} cannot be sent to them, because {reason}"
+                "warning: --split: the other stages re-run the program's start-up code, and write their files to a "
+                f"private directory; {cut_model.name} cannot be sent to them, because {reason}"
             )
             self._repeat_start(cut_model, call, modes)
             cut = self._choose(cut_model, traced)
@@ -160,7 +160,7 @@ class Startup:
                     cut_model = self._trace(model, call, modes, outside)
                 traced = traced_of(cut_model, outside)
                 if traced.plan.changed:
-                    raise UserError(f"its forward changes {min(traced.plan.changed)}, which the program may read")
+                    raise UserError(f"its forward pass changes {min(traced.plan.changed)}, which the program may read")
                 cut = self._send(cut_model, traced, call)
         except (UserError, NotSent) as error:
             self._sender.post("forget")
@@ -171,20 +171,20 @@ class Startup:
 
     def _check_further(self, model: nn.Module) -> None:
         if self._is_repeated:
-            raise StaysWhole("the other stages have repeated the program's start")
+            raise StaysWhole("the other stages have re-run the program's start-up code")
         if any(map(has_users_hooks, model.modules())):
-            raise StaysWhole("it has hooks of the program")
+            raise StaysWhole("the program has registered hooks on it")
         taken = {id(tensor) for driver in self.drivers for tensor in driver.agreement.tensors}
         for key, (name, _) in Attributes(model).tensors.items():
             if key in taken:
-                raise StaysWhole(f"it shares {name} with a model that is cut already")
+                raise StaysWhole(f"it shares {name} with a model that is already split")
 
     def _trace(self, model: nn.Module, call: Call, modes: Modes, outside: Sequence[OutsideWeight]) -> CutModel:
         check_transforms()
         check_arguments(call)
         if is_caching_parametrisations() and any(map(is_parametrized, model.modules())):
             raise refusal(
-                "the model is called under parametrize.cached(), whose cache the stages cannot share; leave it out"
+                "the model is called under parametrize.cached(), whose cache the stages cannot share; remove it"
             )
         with registered(model, outside), self._outputs.gated():
             return cut_for_call(model, call, modes, self.device)
@@ -192,15 +192,17 @@ class Startup:
     def _send(self, cut_model: CutModel, traced: Traced, call: Call) -> _Cut:
         sender = self._sender
         if not sender.lines:
-            raise NotSent("no heturun launcher has given the stages a key")
+            raise NotSent("the stages have no key from a heturun launcher")
         if has_saved_tensors_hooks() and checkpoint_region() is None:
-            raise NotSent("it is called under saved_tensors_hooks, as for offloading, which they would lack")
+            raise NotSent(
+                "it is called under saved_tensors_hooks, as for offloading, which the other stages would lack"
+            )
         try:
             sender.send_structure(traced, call)
         except (NotSent, PeerLost):
             raise
         except Exception as error:  # the search meets arbitrary objects
-            raise NotSent(f"looking through it fails with {error!r:.200}") from error
+            raise NotSent(f"inspecting it fails with {error!r:.200}") from error
         cut = self._choose(cut_model, traced)
         sender.send_values(Division(traced, cut.counts, len(sender.lines)))
         evaluates = traced.plan.evaluation_error == "" and cut.evaluation_problem is None
@@ -230,8 +232,8 @@ class Startup:
         for stage in servers.stages:
             if self._ask(stage, "fingerprint") != fingerprint(cut_model):
                 raise refusal(
-                    f"the program has built another {cut_model.name} on stage {stage} than on the last, or other "
-                    "hooks; let it build the same every time, from the same files on every host"
+                    f"the program built a different {cut_model.name}, or different hooks, on stage {stage} than on the "
+                    "last stage; make it build the same model every time, from the same files on every host"
                 )
 
     def _ask(self, stage: int, *command: Any) -> Node:
@@ -254,7 +256,9 @@ class Startup:
         _check_hooks(division, tensors)
         for name in tensors.keys() & set(written):
             if has_own_class(tensors[name]) and division.users(tensors[name]) != {division.last}:
-                raise refusal(f"the forward changes {name}, a {type(tensors[name]).__name__}; make it a plain tensor")
+                raise refusal(
+                    f"the forward pass changes {name}, a {type(tensors[name]).__name__}; make it a plain tensor"
+                )
         was_traced_for_evaluation = traced.plan.evaluation_error == ""
         if problem is None or not was_traced_for_evaluation:
             return _Cut(counts, gain, written, None)
@@ -320,8 +324,8 @@ class Startup:
         self.drivers.append(driver)
         firsts = [cut_model.blocks[first].name for first, _ in stage_ranges(counts)[1:]]
         line = (
-            f"--split: {cut_model.name} is cut before {', '.join(firsts)}; its {len(counts)} stages hold "
-            f"{', '.join(shares)} of the weights"
+            f"--split: {cut_model.name} is split before {', '.join(firsts)}; "
+            f"its {len(counts)} stages hold {', '.join(shares)} of the weights"
         )
         if division.number:
             logger.info(f"{line}; with several models, the stages take turns")
@@ -438,5 +442,7 @@ def _aliases(tensors: Sequence[Tensor], division: Division) -> list[tuple[Tensor
             if offset >= 0 and offset + span_of(alias) <= span_of(tensor):
                 aliases.append((alias, tensor, offset))
                 break
-            raise refusal(f"the model's weights are parts of one {dtype_name(alias.dtype)} tensor; give each a clone")
+            raise refusal(
+                f"the model's weights are views of a single {dtype_name(alias.dtype)} tensor; clone each of them"
+            )
     return aliases

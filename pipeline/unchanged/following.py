@@ -104,7 +104,7 @@ class Follower:
         if self._has_begun:
             return
         if self.has_trained:
-            raise UserError("the program trains after a process that it has started; run each as a job of its own")
+            raise UserError("the program trains after one of its subprocesses has trained; run each as a separate job")
         self._has_begun = True
         self._mark()
         self._replace_handlers(self._pass_on, signal.SIG_DFL)
@@ -234,14 +234,14 @@ class Follower:
             child = child_command(words, environment, Path(os.fsdecode(cwd or ".")))
         if self.has_trained:
             if child is not None:
-                _tell(f"{shlex.join(words):.80} starts after the training, so it runs as it is, once for each rank")
+                _tell(f"{shlex.join(words):.80} starts after training, so it runs unchanged, once per rank")
             return None
         launcher = launcher_in(words)
         if child is None and launcher is not None:
             raise own_launcher(launcher)
         if child is not None and child.launcher is not None:
             without = f", without {' and '.join(child.dropped)}" if child.dropped else ""
-            _tell(f"heturun takes the place of {child.launcher}{without}")
+            _tell(f"heturun replaces {child.launcher}{without}")
         return child
 
     def _behind_entry(self, child: ChildCommand, marker: Path | None) -> list[str]:

@@ -54,7 +54,7 @@ def adapt_queries(dist: Any) -> None:
             if group is None and any(_hidings) and _is_asked_by_program():
                 raise ValueError(
                     "Default process group has not been initialized: under heturun --trainer, the loader and the loss "
-                    "run as in one process; ask torch.distributed.is_initialized() first"
+                    "run as in one process; check torch.distributed.is_initialized() first"
                 )
             return stock(group)
 

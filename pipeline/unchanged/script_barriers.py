@@ -177,8 +177,8 @@ def adapt_torch_distributed(dist: Any) -> None:
         control = control_channel()
         if control is None and STARTED_FOR in os.environ:
             raise UserError(
-                "the program starts a process group of its own, but --dry-run and heturun join try it on one rank "
-                "alone; leave out init_process_group, which its Trainer does not need"
+                "the program starts its own process group, but --dry-run and heturun join test it on a single rank; "
+                "remove init_process_group, which its Trainer does not need"
             )
         key = _next_key()
         meeting = open_store(me, control, timeout_s=WAIT_S, rank_zero="rank 0", run=key)
@@ -233,9 +233,9 @@ def _wait_for(keys: Sequence[str], who: str) -> None:
     with suppress(RuntimeError):  # rank 0's store may be gone, as in `_mark`
         while not all(values.peek(keys)):
             if time.monotonic() > deadline:
-                waited = f"waited {wait_s:g} s for {who} at a barrier of the script"
+                waited = f"waited {wait_s:g} s for {who} at a barrier in the script"
                 if is_static and is_trainer_program():  # continuing could read what another rank is still writing
                     raise UserError(f"{waited}; call it on all ranks, or allow more time with heturun --timeout S")
-                logger.warning(f"warning: {waited}; going on")
+                logger.warning(f"warning: {waited}; continuing")
                 return
             time.sleep(_POLL_S)

@@ -19,6 +19,6 @@ def is_trainer_program() -> bool:
 def divided_by_rank(by: str) -> str:
     """Return the error message for training data that the function or class `by` has divided among the ranks."""
     return (
-        f"the training data are divided by rank ({by}), so some would never be trained on; give every rank all of "
-        "them, whatever RANK and WORLD_SIZE are: heturun.Trainer divides each batch among the pipelines"
+        f"the training data are divided by rank ({by}), so some would never be trained on; load the full data set on "
+        "every rank, regardless of RANK and WORLD_SIZE: heturun.Trainer divides each batch among the pipelines"
     )

@@ -63,7 +63,7 @@ def bert(
     if seq_length > shape.max_position_embeddings:
         raise UserError(
             f"{name} has positions for {shape.max_position_embeddings} tokens, not {seq_length}; "
-            f"give shorter sequences or raise max_position_embeddings"
+            "use shorter sequences or raise max_position_embeddings"
         )
     if shape.hidden_act not in ACT2FN:
         raise UserError(f"unknown hidden_act {shape.hidden_act!r}; choose from {sorted(ACT2FN)}")

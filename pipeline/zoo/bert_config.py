@@ -47,8 +47,8 @@ class BertShape:
                 raise UserError(f"BERT config: {name} is {getattr(self, name)}; it must be 0 <= p < 1")
         if self.hidden_size % self.num_attention_heads:
             raise UserError(
-                f"BERT config: hidden_size {self.hidden_size} does not divide into "
-                f"{self.num_attention_heads} heads; change hidden_size or num_attention_heads"
+                f"BERT config: hidden_size {self.hidden_size} is not divisible by {self.num_attention_heads} heads; "
+                "change hidden_size or num_attention_heads"
             )
         if self.pad_token_id is not None and not 0 <= self.pad_token_id < self.vocab_size:
             raise UserError(
@@ -141,7 +141,7 @@ def _read(path: str) -> str:
         if not isinstance(error.__cause__, OSError):
             raise
         reason = error.__cause__.strerror
-        raise UserError(f"cannot read BERT config {shorten(path, 300)!r} ({reason}); give {_CHOICES}") from error
+        raise UserError(f"cannot read BERT config {shorten(path, 300)!r} ({reason}); pass {_CHOICES}") from error
 
 
 def shape_of(model: str, config: str | None) -> BertShape:
@@ -175,7 +175,7 @@ def _shape_of(config: Mapping[str, Any], where: str) -> BertShape:
     kinds = {field.name: str(field.type) for field in fields(BertShape)}
     unknown = sorted(set(config) - set(kinds) - IGNORED - set(FIXED))
     if unknown:
-        raise UserError(f"{where}: unknown key {quoted(unknown[0])}; known are {', '.join(sorted(kinds))}")
+        raise UserError(f"{where}: unknown key {quoted(unknown[0])}; the known keys are {', '.join(sorted(kinds))}")
     for key, value in FIXED.items():
         if key in config and config[key] != value:
             raise UserError(f"{where}: {key} is {quoted(config[key])}; only {value!r} can be built")

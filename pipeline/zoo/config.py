@@ -41,7 +41,9 @@ class ModelConfig(Config):
     )
     dropout: float = flag(0.0, "dropout probability of wrn, densenet, choco-vgg and lstm models", ge=0)
     memory_efficient: bool = flag(
-        False, "memory-efficient DenseNet: recompute concatenation and BatchNorm in the backward", tasks=("resnet",)
+        False,
+        "memory-efficient DenseNet: recompute concatenation and BatchNorm in the backward pass",
+        tasks=("resnet",),
     )
     pooling: str | None = flag(
         None,
@@ -51,20 +53,20 @@ class ModelConfig(Config):
             Need.one_of(
                 "model",
                 ["mxnet-googlenet"],
-                "--pooling with --model {other}: only mxnet-googlenet has it",
-                "leave it out",
+                "--pooling with --model {other}: only mxnet-googlenet supports it",
+                "remove it",
             ),
         ),
     )
     untied: bool = flag(False, "do not tie the decoder to the word embeddings, as in SDPipe", tasks=("bert",))
     vocab: str | None = flag(
         None,
-        "vocabulary of the shards, for the exported tokenizer: a vocab.txt, a tokenizer's directory or a model on the "
-        "Hub (default: that in --data)",
+        "vocabulary of the shards, for the exported tokenizer: "
+        "a vocab.txt, a tokenizer's directory or a model on the Hub (default: the one in --data)",
         metavar="FILE",
         tasks=("bert",),
     )
-    dynamic_masking: bool = flag(False, "mask other tokens in every epoch after the first", tasks=("bert",))
+    dynamic_masking: bool = flag(False, "mask different tokens in every epoch after the first", tasks=("bert",))
     init: str | None = flag(
         None,
         "initial weights: safetensors, a torch state dict, MXNet .params, a save_pretrained directory, or a model ID "
@@ -73,7 +75,7 @@ class ModelConfig(Config):
     )
     init_partial: bool = flag(
         False,
-        "with --init, reinitialise heads that have another size or task",
+        "with --init, reinitialise heads that have a different size or task",
         needs=(Need.given("init", "--init-partial needs --init FILE, the weights to start from"),),
     )
 
@@ -82,7 +84,7 @@ class ModelConfig(Config):
         self._check_size()  # before the name is looked up, which converts its numbers
         super().__post_init__()
         if self.dropout >= 1:
-            raise UserError(f"--dropout {self.dropout:g}: expected a number from 0 to below 1")
+            raise UserError(f"--dropout {self.dropout:g}: expected a number that is at least 0 and less than 1")
         self._check_options()
 
     @property
@@ -94,8 +96,8 @@ class ModelConfig(Config):
         numbers = () if is_plugin(self.model) else re.findall(r"\d+", self.model)
         if any(float(number) > MAX_NUMBER_IN_MODEL_NAME for number in numbers):
             raise UserError(
-                f"--model {shorten(self.model)}: a depth or width past the limit of {MAX_NUMBER_IN_MODEL_NAME:,}; "
-                "give a smaller one"
+                f"--model {shorten(self.model)}: the depth or width exceeds the limit of {MAX_NUMBER_IN_MODEL_NAME:,}; "
+                "use a smaller one"
             )
 
     def _check_options(self) -> None:

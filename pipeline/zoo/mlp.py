@@ -59,7 +59,7 @@ def mlp(
     ['layer0', 'layer1', 'head']
     """
     if depth < 2:
-        raise ValueError(f"an mlp has at least 2 layers; got depth {depth}")
+        raise ValueError(f"an mlp needs at least 2 layers; got depth {depth}")
     if activation not in ACTIVATIONS:
         raise ValueError(f"unknown activation {activation!r}; choose from {sorted(ACTIVATIONS)}")
     layer = partial(MlpLayer, activation=activation, batchnorm=batchnorm, dropout=dropout)

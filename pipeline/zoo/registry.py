@@ -187,7 +187,7 @@ MODELS: dict[str, Model] = {
         is_stateful=True,
     ),
     "bert": Model(entry_point=_BERT, help="BERT with the shape in `config`: a name, a JSON file, or JSON"),
-    "mlp": Model(entry_point="pipeline.zoo.mlp:mlp", help="equal linear layers, for benches and tests"),
+    "mlp": Model(entry_point="pipeline.zoo.mlp:mlp", help="identical linear layers, for benchmarks and tests"),
 }
 TORCHVISION = "torchvision:"  # the prefix of torchvision's own classification models
 SMALL = 64  # pixels; images up to this side get a stem without downsampling

@@ -72,7 +72,7 @@ def load_torchvision(given: str, options: Mapping[str, Any], seed: int) -> nn.Mo
             model.eval()(torch.zeros(1, 3, side, side))
     except (AssertionError, RuntimeError, ValueError) as error:
         raise UserError(
-            f"--model {given} does not take images of {side} pixels ({error}); give another --image-size, such as 224"
+            f"--model {given} does not accept images of {side} pixels ({error}); use another --image-size, such as 224"
         ) from None
     return model.train()
 
@@ -131,8 +131,8 @@ def _blocks(given: str, made: Any) -> Sequence[Block]:
         return [Block(str(i), f"{i}.", partial(_built, given, i, part)) for i, part in enumerate(parts)]
     shown = f"a {type(made).__name__}" if isinstance(made, nn.Module) else f"{made!r:.60}"
     message = (
-        f"--model {given} gives {shown}; give a list of functions that build a block each, an nn.Module, "
-        "or a LayeredModel"
+        f"--model {given} returns {shown}; return a list of functions that each build one block, an nn.Module, or a "
+        "LayeredModel"
     )
     raise UncutModel(message, made) if isinstance(made, nn.Module) else UserError(message)
 
@@ -141,11 +141,11 @@ def _built(given: str, index: int, build: Callable[[], Any]) -> nn.Module:
     """Call a user's block builder; raise `UserError` unless it returns a module with known sizes."""
     module = build()
     if not isinstance(module, nn.Module):
-        raise UserError(f"--model {given}: block {index} is {module!r:.60}; give an nn.Module")
+        raise UserError(f"--model {given}: block {index} is {module!r:.60}; expected an nn.Module")
     if any(map(is_lazy, (*module.parameters(), *module.buffers()))):
         raise UserError(
-            f"--model {given}: block {index} learns its size from its first input, which comes too late; "
-            "give the size, as in nn.Linear(64, 10)"
+            f"--model {given}: block {index} infers its size from its first input, which comes too late; "
+            "specify the size, as in nn.Linear(64, 10)"
         )
     return module
 
@@ -154,13 +154,13 @@ def _check_is_only_a_container(given: str, made: nn.Module) -> None:
     """Raise `UncutModel` if the outermost module does more than call its children, since stages would skip the rest."""
     plain = getattr(made.forward, "__func__", None) in (nn.Sequential.forward, nn.Module.forward)
     if not plain or type(made).__call__ is not nn.Module.__call__:
-        what = "a forward of its own"
+        what = "a custom forward method"
     elif any(getattr(made, hooks) for hooks in _HOOKS):
-        what = "hooks around its forward"
+        what = "forward hooks"
     else:
         return
     raise UncutModel(
-        f"--model {given} gives a {type(made).__name__} with {what}, which cannot be split between its children; "
+        f"--model {given} returns a {type(made).__name__} with {what}, which cannot be split between its children; "
         "use heturun.cut",
         made,
     )
@@ -191,8 +191,8 @@ def _check_memory_is_not_shared(given: str, parts: Sequence[nn.Module]) -> None:
                 other, same = first.setdefault(parameter.data_ptr(), (name, parameter))
                 if same is not parameter:
                     raise UserError(
-                        f"--model {given}: {other} and {name} are two Parameters over the same memory; tie them with "
-                        "`b.weight = a.weight`, or give each a copy with .clone()"
+                        f"--model {given}: {other} and {name} are two Parameters that share memory; "
+                        "tie them with `b.weight = a.weight`, or copy each with .clone()"
                     )
 
 

@@ -342,7 +342,9 @@ def test_sub_processes_form_a_team_that_splits_the_batch() -> None:
     assert (several.team, several.batch_size) == (2, 32) and several.learning_rate == single.learning_rate
     alone = settings("--optimizer sgd --n_mpi_process 1 --n_sub_process 2")
     assert (alone.synchroniser, alone.team) == ("allreduce", 1), "they average gradients, which is all there is to do"
-    with pytest.raises(UserError, match="--n_sub_process 3: they share --batch_size 64; give it a multiple of 3"):
+    with pytest.raises(
+        UserError, match="--n_sub_process 3: the sub-processes share --batch_size 64; make it a multiple of 3"
+    ):
         job(f"{line} --n_sub_process 3")
 
 
@@ -388,42 +390,49 @@ def test_both_flag_families_give_the_same_multistep_schedule() -> None:
     [
         (
             "--arch lenet",
-            "--arch lenet: not supported for --data cifar10; give resnet20, any of 6n + 2; or wideresnet28",
+            "--arch lenet: not supported for --data cifar10; use resnet20, any of 6n + 2; or wideresnet28",
         ),
-        ("--arch resnet21", "--arch resnet21: unsupported depth; give resnet20, any of 6n + 2"),
+        ("--arch resnet21", "--arch resnet21: unsupported depth; use resnet20, any of 6n + 2"),
         (
             "--arch densenet100",
-            "--densenet_bc_mode False: only DenseNet-BC with compression 0.5 is supported; give True",
+            "--densenet_bc_mode False: only DenseNet-BC with compression 0.5 is supported; use True",
         ),
         (
             "--arch resnet20 --data imagenet",
-            "--arch resnet20: not supported for --data imagenet; give resnet18, 34, 50",
+            "--arch resnet20: not supported for --data imagenet; use resnet18, 34, 50",
         ),
         (
             "--data svhn",
-            "--data svhn: not supported; give one of cifar10, cifar100, fashion-mnist, imagenet, wiki",
+            "--data svhn: not supported; use one of cifar10, cifar100, fashion-mnist, imagenet, wiki",
         ),
-        ("--arch rnn_lm", "--arch rnn_lm: not supported for --data cifar10; give resnet20, any of 6n + 2"),
-        (f"{LANGUAGE_MODEL} --n_sub_process 2", "--n_sub_process 2: not supported for language models; give 1"),
-        ("--partition_data other", "--partition_data other: expected random, sorted or dirichlet:ALPHA; give random"),
+        ("--arch rnn_lm", "--arch rnn_lm: not supported for --data cifar10; use resnet20, any of 6n + 2"),
+        (f"{LANGUAGE_MODEL} --n_sub_process 2", "--n_sub_process 2: not supported for language models; set it to 1"),
+        ("--partition_data other", "--partition_data other: expected random, sorted or dirichlet:ALPHA; use random"),
         ("--optimizer lion", "--optimizer lion: expected sgd, ef_sign_sgd, allreduce, "),
-        ("--optimizer d2 --local_step 2", "--local_step 2: --optimizer d2 exchanges after every step; give 1"),
-        (f"{STRICT},1", "--lr_schedule_scheme strict: expected two rates and 0, 1 or 2 for each of the 1 parts"),
+        ("--optimizer d2 --local_step 2", "--local_step 2: --optimizer d2 exchanges after every step; use 1"),
+        (
+            f"{STRICT},1",
+            "--lr_schedule_scheme strict: expected two learning rates and an indicator (0, 1 or 2) for each of "
+            "the 1 intervals",
+        ),
         ("--lr_scheduler CyclicLR", "--lr_scheduler CyclicLR: expected MultiStepLR, ExponentialLR"),
         (
             "--lr_scheduler ReduceLROnPlateau --lr_milestones 3",
             "--lr_milestones: a plateau schedule decays by the validation loss",
         ),
         ("--lr_scheduler ReduceLROnPlateau --lr_decay 10", "--lr_decay 10: the learning rate would not decay"),
-        ("--lr_scheduler ReduceLROnPlateau --eval_freq 0", "--eval_freq 0: a plateau is counted in validations"),
+        (
+            "--lr_scheduler ReduceLROnPlateau --eval_freq 0",
+            "--eval_freq 0: plateau lengths are measured in validation runs",
+        ),
         ("--optimizer adam --local_adam_memory_treatment x", "expected keep, average, reset"),
         (f"{DGC_WARMUP} 0.5,1", "--compress_warmup_values 0.5,1: expected the fractions to drop"),
         (
             "--optimizer dgc --graph_topology ring",
-            "--optimizer dgc: needs all-to-all communication; give --graph_topology complete",
+            "--optimizer dgc: needs all-to-all communication; use --graph_topology complete",
         ),
         ("--optimizer parallel_choco", "--comm_op None: --optimizer parallel_choco expects one of sign"),
-        (f"{CHOCO} top-k", "--comm_op top-k: neither was given; give one"),
+        (f"{CHOCO} top-k", "--comm_op top-k: neither was given; set exactly one"),
         (f"{CHOCO} top-k --compress_ratio 1", "--compress_ratio 1: the fraction kept must be in"),
         ("--graph_topology rng", "--graph_topology rng: choose from "),
         ("--graph_topology margulis_expander", "--graph_topology margulis-expander"),
@@ -447,7 +456,7 @@ def test_more_workers_than_cores_use_threads_and_no_loader_processes() -> None:
     roomy = job("--n_mpi_process 16", cores=64)
     assert crowded.launching == ("--launcher", "threads") and roomy.launching == ("--launcher", "auto")
     assert parse_resnet(crowded.options).workers == 0 and parse_resnet(roomy.options).workers == 4
-    assert any(line.startswith("--num_workers 4: 0 ") for line in crowded.remarks)
+    assert any(line.startswith("--num_workers 4: using 0 ") for line in crowded.remarks)
 
 
 def test_batch_size_is_capped_at_the_shard_size() -> None:
@@ -591,7 +600,7 @@ def test_usage_error_is_one_line_with_exit_status_2(tmp_path: Path) -> None:
     for flags, expected in (
         (("--optimizr", "sgd"), "run.py: error: unknown option --optimizr; did you mean --optimizer?"),
         (("--data_dir", "nowhere"), "run.py: error: --data_dir nowhere: no such directory"),
-        (("--arch", "rnn_lm", "--data", "epsilon"), "run.py: error: --data epsilon: not supported; give one of"),
+        (("--arch", "rnn_lm", "--data", "epsilon"), "run.py: error: --data epsilon: not supported; use one of"),
     ):
         done = subprocess.run(
             [sys.executable, str(ROOT / "examples/chocosgd/run.py"), *flags],

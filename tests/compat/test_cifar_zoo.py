@@ -115,10 +115,10 @@ def test_bare_arch_selects_the_readme_model_and_recipe_its_hyperparameters() -> 
     ("line", "expected"),
     [
         ("-a resnet --depth 57", "--depth 57: expected a valid resnet depth, 6n + 2"),
-        ("-a resnet --depth 50", "--depth 50: resnet50 names the ImageNet architecture in heturun; give 44 or 56"),
+        ("-a resnet --depth 50", "--depth 50: resnet50 names the ImageNet architecture in heturun; use 44 or 56"),
         (
             "-a resnext --widen-factor 8",
-            "--widen-factor 8: only resnext widths of 256, 512 and 1024 are supported; give 4",
+            "--widen-factor 8: only resnext widths of 256, 512 and 1024 are supported; use 4",
         ),
         ("--drop 0.3", "--drop with --model alexnet, which has no such option"),
         ("--train-batch 0", "--train-batch 0: expected 1 or more"),

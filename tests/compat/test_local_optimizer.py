@@ -415,10 +415,12 @@ def processes_that_do_not_agree_are_told_at_once() -> None:
     """Settings or shapes that differ between ranks raise at construction."""
     rank = dist.get_rank()
     model = model_of(0)
-    with pytest.raises(ValueError, match=r"settings of rank 3: .*local_steps=9.*; of rank 0: .*local_steps=4"):
+    with pytest.raises(
+        ValueError, match=r"differ in settings: .*local_steps=9.* on rank 3, but .*local_steps=4.* on rank 0"
+    ):
         wrap(SGD(model.parameters(), lr=0.1), local_steps=9 if rank == 3 else 4)
     wrap(SGD(model.parameters(), lr=0.1), **({"local_steps": 4} if rank else {}))  # an explicit default is equal
-    with pytest.raises(ValueError, match="shared tensors of rank 2"):
+    with pytest.raises(ValueError, match=r"differ in shared tensors: [^,]* on rank 2, but"):
         wrap(SGD(nn.Linear(5 + (rank == 2), 3).parameters(), lr=0.1))
     with pytest.raises(ValueError, match="node_size is 3, which does not divide the group's 4 processes"):
         wrap(SGD(model.parameters(), lr=0.1), "hierarchical_local_sgd", node_size=3)
@@ -435,10 +437,10 @@ def a_wrong_place_in_the_world_is_an_error() -> None:
         make(7, WORLD, None, {})
     with pytest.raises(ValueError, match="does not contain this process"):
         make(rank, 1, [(rank + 1) % WORLD], {})
-    with pytest.raises(ValueError, match=r"group is \[0, 9\]; give different ranks from 0 to 3"):
+    with pytest.raises(ValueError, match=r"group is \[0, 9\]; pass distinct ranks from 0 to 3"):
         make(rank, 2, [0, 9], {})
     meta = SGD([nn.Parameter(torch.empty(2, device="meta"))], lr=0.1)
-    with pytest.raises(ValueError, match="parameters on meta, but the process group only has"):
+    with pytest.raises(ValueError, match="parameters are on meta, but the process group only has"):
         wrap(meta)
 
 
@@ -568,15 +570,19 @@ def test_signature_and_defaults_match_the_original_api() -> None:
         ("sgd", {}, "unknown algorithm 'sgd'; choose from local_sgd, post_local_sgd, hierarchical_local_sgd"),
         ("local_sgd", {"local_step": 4}, "local_sgd has no argument 'local_step'; choose from .*local_steps"),
         ("local_sgd", {"node_size": 4}, "has no argument 'node_size'"),
-        ("local_sgd", {"local_steps": 0}, "local_steps is 0; give a whole number of at least 1"),
-        ("local_sgd", {"local_steps": True}, "local_steps is True; give a whole number"),
-        ("local_sgd", {"initial_steps": 0.5}, "initial_steps is 0.5; give a whole number of at least 0"),
+        ("local_sgd", {"local_steps": 0}, "local_steps is 0; use a whole number of at least 1"),
+        ("local_sgd", {"local_steps": True}, "local_steps is True; use a whole number"),
+        ("local_sgd", {"initial_steps": 0.5}, "initial_steps is 0.5; use a whole number of at least 0"),
         ("local_sgd", {"init_step_method": "one"}, "is 'one'; choose from single_process, multiple_processes"),
-        ("local_sgd", {"init_step_method": "single_process", "initial_step_method": "multiple_processes"}, "give one"),
+        (
+            "local_sgd",
+            {"init_step_method": "single_process", "initial_step_method": "multiple_processes"},
+            "use only one",
+        ),
         ("local_sgd", {"momentum": "drop"}, "momentum is 'drop'; choose from keep, average, reset"),
-        ("local_sgd", {"slowmo_beta": 1.0}, "slowmo_beta is 1.0; give a number of at least 0 and below 1"),
-        ("local_sgd", {"outer_learning_rate": -1}, "outer_learning_rate is -1; give a number of at least 0"),
-        ("local_sgd", {"slowmo_beta": 0.5, "outer_momentum": 0.5}, "give one of the two"),
+        ("local_sgd", {"slowmo_beta": 1.0}, "slowmo_beta is 1.0; use a number of at least 0 and below 1"),
+        ("local_sgd", {"outer_learning_rate": -1}, "outer_learning_rate is -1; use a number of at least 0"),
+        ("local_sgd", {"slowmo_beta": 0.5, "outer_momentum": 0.5}, "use only one of the two"),
         ("hierarchical_local_sgd", {"global_sync_freq": 0}, "global_sync_freq is 0"),
         ("hierarchical_local_sgd", {"node_size": 1, "node_id": 0}, "both node_size and node_id"),
     ],

@@ -113,7 +113,7 @@ def test_every_flag_has_an_example() -> None:
 @pytest.mark.parametrize(
     ("line", "complaint"),
     [
-        ("--network inception-bn", "--network inception-bn: not supported; give one of resnet, resnet-v1"),
+        ("--network inception-bn", "--network inception-bn: not supported; use one of resnet, resnet-v1"),
         ("--network resnett", "--network resnett: unknown network; .* did you mean resnet"),
         ("--network vgg", "--num-layers 50: unsupported depth for vgg"),
         ("--optimizer lbnag", "--optimizer lbnag: expected one of sgd, "),
@@ -166,13 +166,13 @@ def test_gpus_split_the_batch_and_fall_back_to_the_cpu() -> None:
 def test_wrong_num_examples_gives_a_warning() -> None:
     assert not [*num_examples_warnings(parse([]), 200), *num_examples_warnings(parse(["--num-examples", "200"]), 200)]
     assert list(num_examples_warnings(parse(["--num-examples", "100"]), 200)) == [
-        "--num-examples 100: there are 200; an epoch uses all of them"
+        "--num-examples 100: the data set has 200 samples, and an epoch uses all of them"
     ]
 
 
 def test_dcasgd_compensates_delay_only_with_dist_async() -> None:
     assert settings("--optimizer dcasgd --kv-store dist_async").async_rule == "dc-asgd"
-    assert "so it is sgd" in job("--optimizer dcasgd").remarks[0]
+    assert "so it is equivalent to sgd" in job("--optimizer dcasgd").remarks[0]
     assert [needs_servers(parse(["--kv-store", name])) for name in ("device", "dist_device_sync")] == [False, True]
 
 

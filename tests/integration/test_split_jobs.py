@@ -91,8 +91,8 @@ def test_an_unchanged_loop_saves_the_stock_checkpoint(tmp_path, stock_checkpoint
     torch.testing.assert_close(torch.load(tmp_path / "split.pt"), stock_checkpoint, rtol=0, atol=0)
     assert output.count("] starting") == 1
     assert len((tmp_path / "starts").read_text().split()) == 1
-    assert "repeat the program's start" not in output
-    assert "--split: Sequential is cut before" in output
+    assert "re-run the program's start-up code" not in output
+    assert "--split: Sequential is split before" in output
     assert "--split" not in (tmp_path / "log").read_text()
     assert f"sees {json.dumps([[], False, ['--device', 'x'] if habit == 'itself' else []])}" in output
 
@@ -139,7 +139,7 @@ def test_a_module_on_two_hosts_saves_the_stock_checkpoint_on_the_first(tmp_path,
         assert done.returncode == 0, output
         assert "its 3 stages hold" in output
         torch.testing.assert_close(torch.load(net.private("w0") / "split.pt"), stock_checkpoint, rtol=0, atol=0)
-        assert "repeat the program's start" not in output
+        assert "re-run the program's start-up code" not in output
         assert not (net.private("w1") / "split.pt").exists()
         assert net.wait_until_empty() == {}
 

@@ -55,7 +55,7 @@ torch.save(encoder.state_dict(), "result.pt")
 
 def test_a_second_larger_model_is_split_too(tmp_path):
     output = output_of_equal_run(tmp_path, {"train.py": TWO_MODELS})
-    assert output.count("Sequential is cut before") == 2
+    assert output.count("Sequential is split before") == 2
     assert "over all models" in output
 
 
@@ -90,7 +90,7 @@ torch.save(model.state_dict(), "result.pt")
 @thorough
 def test_the_stages_train_the_code_that_was_imported_although_its_file_is_edited(tmp_path):
     output = output_of_equal_run(tmp_path, {"train.py": EDITS_ITS_NETWORK, "network.py": NETWORK})
-    assert "repeat the program's start" not in output
+    assert "re-run the program's start-up code" not in output
 
 
 @thorough
@@ -100,7 +100,9 @@ def test_a_repeated_start_with_an_edited_file_is_refused(tmp_path):
     script = EDITS_ITS_NETWORK.replace("optimizer = ", f"{hook}optimizer = ")
     done = run_split(tmp_path, {"train.py": script, "network.py": NETWORK})
     assert done.returncode == 2
-    assert "the result of 0 on stage 0 differs from that of the program's own model after the repeated" in done.stderr
+    assert (
+        "the result of 0 on stage 0 differs from that of the program's own model after the stages re-ran" in done.stderr
+    )
     assert not (tmp_path / "split/result.pt").exists()
 
 
@@ -204,7 +206,7 @@ def test_a_program_has_threads_children_and_output_as_in_one_process(tmp_path, i
     events = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
     script = ORDINARY_PROCESS.replace("USES_TENSORBOARD", str(is_repeated))
     output = output_of_equal_run(tmp_path, {"train.py": script, "shard.py": SHARD})
-    assert ("repeat the program's start" in output) == is_repeated
+    assert ("re-run the program's start-up code" in output) == is_repeated
     assert [output.count(line) for line in ("model ran", "layer ran", "layer logged")] == [6, 24, 24]
     if is_repeated:
         assert len(events.EventAccumulator(str(tmp_path / "split/board")).Reload().Scalars("rows")) == 6
@@ -265,7 +267,7 @@ torch.save(adapters.state_dict(), "result.pt")
 @thorough
 def test_outside_adapters_train_under_a_typed_cut_with_delayed_backwards(tmp_path):
     output = output_of_equal_run(tmp_path, {"train.py": OUTSIDE_ADAPTERS}, HETURUN_ARGS="--partition 2,4")
-    assert "Net is cut before layers.1;" in output
+    assert "Net is split before layers.1;" in output
     assert sum(map(int, re.search(r"hold (\d+)%, (\d+)%", output).groups())) > 100  # the tied weight counts twice
     assert "the stages overlap while gradients are accumulated" in output
     assert re.findall(r"event: (\w+)", output) == ["backward", "returned", *["returned", "backward"] * 2]
@@ -291,5 +293,5 @@ torch.save(transformers.AutoModelForCausalLM.from_pretrained("out/checkpoint-2")
 @thorough
 def test_the_stock_trainer_trains_a_pretrained_model(tmp_path):
     output = output_of_equal_run(tmp_path, {"train.py": STOCK_TRAINER})
-    assert "LlamaForCausalLM is cut before" in output
+    assert "LlamaForCausalLM is split before" in output
     assert "warning: --split" not in output

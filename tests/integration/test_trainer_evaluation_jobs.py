@@ -126,7 +126,12 @@ def test_the_pipelines_divide_the_evaluations_of_trl_and_of_generation(finished)
 def test_a_job_says_why_the_outputs_go_to_every_stage(finished, job, scenario):
     _, done = finished(job)
     printed = done.stdout + done.stderr
-    for reason in ("its code changes self.records", "takes another path", "random numbers", "hook keeps activations"):
+    for reason in (
+        "its code changes self.records",
+        "takes a different path",
+        "random numbers",
+        "hook keeps activations",
+    ):
         assert len(re.findall(f"every stage gets the outputs of whole batches, since .*{reason}", printed)) == 1
 
 

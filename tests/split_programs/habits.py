@@ -1162,7 +1162,7 @@ def a_later_hook(folder):
     train(model, between=lambda: model.layers[0].register_forward_hook(lambda module, args, output: 2 * output))
 
 
-@habit(refusal="layers.0 or a hook of it changes")
+@habit(refusal="layers.0 or one of its hooks changes")
 def a_hook_that_records_on_another_stage(folder):
     model = Net()
     norms = []
@@ -1238,7 +1238,7 @@ def a_layer_draws_with_python(folder):
     train(model)
 
 
-@habit(refusal="put the model into one nn.Module")
+@habit(refusal="wrap the model in a single nn.Module")
 def the_layers_are_called_one_by_one(folder):
     layers = [nn.Linear(WIDTH, WIDTH) for _ in range(4)]
     optimizer = torch.optim.SGD([weight for layer in layers for weight in layer.parameters()], 0.1)
@@ -1246,7 +1246,7 @@ def the_layers_are_called_one_by_one(folder):
     optimizer.step()
 
 
-@habit(refusal="has made no optimiser that is a torch.optim.Optimizer")
+@habit(refusal="has created no torch.optim.Optimizer")
 def no_optimiser(folder):
     plain_loss(Net()).backward()
 
@@ -1256,7 +1256,7 @@ class Overwriting(Layer):
         return super().forward(x).exp().mul_(2)  # the backward needs what this overwrites
 
 
-@habit(refusal="a backward has failed while it ran beside the model's next call (RuntimeError")
+@habit(refusal="a backward pass failed while overlapping with the model's next call (RuntimeError")
 def a_failed_backward_that_the_program_skips(folder):
     model = Net()
     model.layers[2] = Overwriting()
@@ -1408,7 +1408,7 @@ class Dying(Layer):
         return super().forward(x)
 
 
-@habit("2,2,1", refusal="stage 0 on here has gone away", alone=True)
+@habit("2,2,1", refusal="stage 0 on here has disconnected", alone=True)
 def a_lost_stage(folder):
     model = Net()
     model.layers[0] = Dying()

@@ -101,7 +101,7 @@ def a_thread_local_changes_after_a_repeated_start(folder):
     train_and_change(model, lambda: setattr(model.layers[0].local, "gain", 0.5), after_calls=1)
 
 
-@habit(refusal="after the repeated start, probably because a file was edited", alone=True)
+@habit(refusal="after the stages re-ran the program's start-up code, probably because a file was edited", alone=True)
 def a_repeated_start_builds_another_model(folder):
     train(with_local_gain(0.5 if "SERVING" in os.environ else 1.0))
 
@@ -121,7 +121,7 @@ class Reversing(Layer):
         return Reversal.apply(super().forward(x))
 
 
-@habit(refusal="the backward of Reversal on stage 0 differs", alone=True)
+@habit(refusal="the backward pass of Reversal on stage 0 differs", alone=True)
 def a_setting_of_a_backward_changes(folder):
     model = Net()
     model.layers[0] = Reversing()
@@ -144,7 +144,7 @@ class PickyLayer(Layer):
         return Picky.apply(super().forward(x))
 
 
-@habit(says="because the backward of Picky fails in a trial (AssertionError: too large)")
+@habit(says="because the backward pass of Picky fails in a trial (AssertionError: too large)")
 def a_backward_fails_in_every_trial(folder):
     model = Net()
     model.layers[0] = PickyLayer()
@@ -247,7 +247,7 @@ def train_over_time(*, detaches):
     return train(model, loss_of)
 
 
-@habit(refusal="keeps a state with gradients from one call of the model to the next")
+@habit(refusal="carries state that requires gradients from one call of the model to the next")
 def a_layer_carries_a_state_with_gradients(folder):
     train_over_time(detaches=False)
 

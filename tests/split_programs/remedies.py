@@ -160,7 +160,7 @@ def a_layer_draws_with_torch(folder):
     return train(model)
 
 
-@refused_unless_advised("give sparse=False")
+@refused_unless_advised("set sparse=False")
 def an_embedding_is_sparse(is_advised):
     model = Net()
     model.embedding.sparse = not is_advised
@@ -172,13 +172,13 @@ class Sampling(Net):
         return super().forward(tokens, features + torch.rand(WIDTH, generator=generator))
 
 
-@refused_unless_advised("Generator, which the stages cannot share; leave it out")
+@refused_unless_advised("Generator, which the stages cannot share; remove it")
 def the_model_is_given_a_generator(is_advised):
     generator = None if is_advised else torch.Generator()
     return train(Sampling(), lambda model: model(*batch(), generator).square().mean())
 
 
-@refused_unless_advised("run one forward of the model before")
+@refused_unless_advised("run the model once before")
 def a_layer_is_lazy(is_advised):
     model = Net()
     model.head = nn.LazyLinear(CLASSES)
@@ -201,7 +201,7 @@ class InPlace(Net):
         return super().forward(tokens, features.mul_(2))
 
 
-@refused_unless_advised("give it a clone to change")
+@refused_unless_advised("pass it a clone")
 def the_model_changes_an_input_that_needs_a_gradient(is_advised):
     class Cloning(InPlace):
         def forward(self, tokens, features):
@@ -223,7 +223,7 @@ def a_weight_changes_its_layout(is_advised):
     return train(model)
 
 
-@refused_unless_advised("whose cache the stages cannot share; leave it out")
+@refused_unless_advised("whose cache the stages cannot share; remove it")
 def parametrisations_are_cached(is_advised):
     model = Net()
     nn.utils.parametrizations.spectral_norm(model.layers[0].up)
@@ -263,7 +263,7 @@ def a_table_has_objects_as_keys(is_advised):
     return train(model, between=lambda: table.update({key: 0.5}))
 
 
-@refused_unless_advised("are parts of one float32 tensor; give each a clone")
+@refused_unless_advised("are views of a single float32 tensor; clone each of them")
 def the_weights_are_parts_of_one_tensor(is_advised):
     model = Net()
     flat = nn.utils.parameters_to_vector(model.parameters()).detach()
@@ -274,7 +274,7 @@ def the_weights_are_parts_of_one_tensor(is_advised):
     return train(model), flat.shape
 
 
-@refused_unless_advised("give use_cache=False", partition="2,3")
+@refused_unless_advised("pass use_cache=False", partition="2,3")
 def the_program_reads_a_cache(is_advised):
     def loss_of(model):
         output = model(input_ids=torch.randint(32, (2, 6)), **({"use_cache": False} if is_advised else {}))
@@ -349,7 +349,7 @@ class Scaled(Net):
         return super().forward(tokens, features * next(iter(scale)))
 
 
-@refused_unless_advised("give tensors, numbers and strings")
+@refused_unless_advised("pass only tensors, numbers and strings")
 def an_argument_cannot_be_sent(is_advised):
     model = Scaled()
     train(model, lambda model: model(*batch(), [1.0]).square().mean())
@@ -382,7 +382,7 @@ class Recording(Layer):
         return super().forward(x)
 
 
-@refused_unless_advised("make it a plain dense one")
+@refused_unless_advised("make it a plain dense tensor")
 def a_sparse_tensor_is_added_to_a_weight(is_advised):
     model = Net()
     train(model)
@@ -400,7 +400,7 @@ class Dispatching(torch.Tensor):
             return operator(*args, **(kwargs or {}))
 
 
-@refused_unless_advised("a Dispatching cannot travel between stages; give the model plain tensors")
+@refused_unless_advised("a Dispatching cannot be sent between stages; pass plain tensors to the model")
 def an_input_dispatches_its_own_operators(is_advised):
     def loss_of(model):
         tokens, features = batch()
@@ -413,7 +413,7 @@ def an_input_dispatches_its_own_operators(is_advised):
     return train(model, loss_of)
 
 
-@refused_unless_advised("give the model one in its first call", alone=True)
+@refused_unless_advised("pass an instance to the model in its first call", alone=True)
 def an_input_is_of_a_local_class(is_advised):
     class Marked(torch.Tensor):
         pass
@@ -436,7 +436,7 @@ def the_forward_changes_a_buffer_of_a_subclass(is_advised):
     return train(model)
 
 
-@habit(refusal="let it build the same every time")
+@habit(refusal="make it build the same model every time")
 def a_repeated_start_builds_another_layer(folder):
     model = rechecked.with_local_gain(0.5)
     if "SERVING" in os.environ:
@@ -444,7 +444,7 @@ def a_repeated_start_builds_another_layer(folder):
     train(model)
 
 
-@refused_unless_advised("give each a copy with .clone()")
+@refused_unless_advised("copy each with .clone()")
 def two_weights_begin_at_one_address(is_advised):
     model = Net()
     values = torch.randn(2 * WIDTH)

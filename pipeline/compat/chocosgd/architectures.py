@@ -92,7 +92,7 @@ DATA: dict[str, Data] = {
     "cifar10": Data("cifar10", "the same"),
     "cifar100": Data("cifar100", "the same"),
     "fashion-mnist": Data("fashion-mnist", "new"),
-    "imagenet": Data("imagenet", "the same, as image folders or with `--use_lmdb_data`", LARGE, "imagenet-lmdb"),
+    "imagenet": Data("imagenet", "the same, as image directories or with `--use_lmdb_data`", LARGE, "imagenet-lmdb"),
     "wikitext2": Data(
         "wikitext2", "the same, in torchtext's directory layout or as plain files; nothing is downloaded", domain=TEXT
     ),
@@ -117,8 +117,7 @@ def find_architecture(args: ParsedArgs) -> Architecture:
     supported = [name for name, network in NETWORKS.items() if network.model and network.domain == domain]
     known = any(re.fullmatch(network.pattern, arch) for network in NETWORKS.values())
     raise UserError(
-        f"--arch {arch}: {UNSUPPORTED if known else 'unknown'} for --data {args['data']}; "
-        f"give {'; or '.join(supported)}"
+        f"--arch {arch}: {UNSUPPORTED if known else 'unknown'} for --data {args['data']}; use {'; or '.join(supported)}"
     )
 
 
@@ -127,7 +126,7 @@ def find_dataset(args: ParsedArgs) -> Data:
     data = args["data"]
     supported = ", ".join(name for name, data_set in DATA.items() if data_set.dataset)
     if data not in DATA or not DATA[data].dataset:
-        raise UserError(f"--data {data}: {UNSUPPORTED if data in DATA else 'unknown'}; give one of {supported}")
+        raise UserError(f"--data {data}: {UNSUPPORTED if data in DATA else 'unknown'}; use one of {supported}")
     return DATA[data]
 
 
@@ -149,18 +148,18 @@ def model_argv(args: ParsedArgs) -> Iterator[str]:
         for name, expected in (("densenet_bc_mode", True), ("densenet_compression", 0.5)):
             if args[name] != expected:
                 raise UserError(
-                    f"--{name} {args[name]}: only DenseNet-BC with compression 0.5 is supported; give {expected}"
+                    f"--{name} {args[name]}: only DenseNet-BC with compression 0.5 is supported; use {expected}"
                 )
     match = re.fullmatch(network.pattern, args["arch"])
     assert match is not None
     model = network.model.format(*match.groups(), **args.values)
     if find_model(model) is None:
         (family,) = (name for name, other in NETWORKS.items() if other is network)
-        raise UserError(f"--arch {args['arch']}: unsupported depth; give {family}")
+        raise UserError(f"--arch {args['arch']}: unsupported depth; use {family}")
     yield from ("--model", model, "--dataset", dataset_name(args))
     if "norm" in network.flags:
         if args["norm"] not in ("batch", "group"):
-            raise UserError(f"--norm {args['norm']}: expected batch or group; give one of them")
+            raise UserError(f"--norm {args['norm']}: expected batch or group; use one of them")
         yield from ("--norm", args["norm"])
     if "drop_rate" in network.flags and args["drop_rate"]:
         yield from ("--dropout", f"{args['drop_rate']:g}")

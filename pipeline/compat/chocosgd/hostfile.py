@@ -45,7 +45,9 @@ def hosts_of(hosts: Sequence[tuple[str, int]], workers: int) -> list[str]:
     """
     slots = list(islice((host for host, number in hosts for _ in range(number)), workers))
     if len(slots) < workers:
-        raise UserError(f"--n_mpi_process {workers}: --hostfile has {len(slots)} slots; add some, or ask for fewer")
+        raise UserError(
+            f"--n_mpi_process {workers}: --hostfile has {len(slots)} slots; add slots, or use fewer processes"
+        )
     return slots
 
 
@@ -61,7 +63,9 @@ def read_world(given: str | None, workers: int) -> list[int] | None:
     if not all(entry.isdecimal() and len(entry) < 10 for entry in entries):
         raise UserError(f"--world {given}: expected a GPU index for every worker, as in 0,1,0,1")
     if len(entries) < workers:
-        raise UserError(f"--world {given}: {len(entries)} GPUs for {workers} workers; give every worker one, as in 0,0")
+        raise UserError(
+            f"--world {given}: {len(entries)} GPUs for {workers} workers; list one GPU per worker, as in 0,0"
+        )
     return [int(entry) for entry in entries[:workers]]
 
 

@@ -48,14 +48,14 @@ def learning_rate(args: ParsedArgs) -> float:
     batch = args["batch_size"]
     base = args["base_batch_size"] or batch
     if base < 0:
-        raise UserError(f"--base_batch_size {base}: expected 1 or more; give the batch size that --lr is tuned for")
+        raise UserError(f"--base_batch_size {base}: expected 1 or more; pass the batch size that --lr is tuned for")
     rate: float = args["lr"] * batch / base
     if not args["lr_scaleup"]:
         return rate
     if args["lr_scaleup_type"] == "sqrt":
         return float(args["lr"] * math.sqrt(args["n_mpi_process"] * batch / base))
     if args["lr_scaleup_type"] != "linear":
-        raise UserError(f"--lr_scaleup_type {args['lr_scaleup_type']}: expected linear or sqrt; give one of them")
+        raise UserError(f"--lr_scaleup_type {args['lr_scaleup_type']}: expected linear or sqrt; use one of them")
     return rate * scale(args)
 
 
@@ -70,7 +70,7 @@ def scale(args: ParsedArgs) -> float:
     try:
         return float(factor)
     except ValueError:
-        raise UserError(f"--lr_scaleup_factor {factor}: expected graph, world or a number; give one of them") from None
+        raise UserError(f"--lr_scaleup_factor {factor}: expected graph, world or a number; use one of them") from None
 
 
 def neighbourhoods(args: ParsedArgs) -> list[int]:
@@ -109,15 +109,17 @@ def _decay(args: ParsedArgs) -> Iterator[str]:
     divides = scheme or changes
     multiplies = scheduler or milestones
     if divides and multiplies:
-        raise UserError("--lr_schedule_scheme and --lr_scheduler both set the learning-rate decay; give one of them")
+        raise UserError(
+            "--lr_schedule_scheme and --lr_scheduler both set the learning-rate decay; use only one of them"
+        )
     for name, choice, known in (("schedule_scheme", scheme, SCHEMES), ("scheduler", scheduler, SCHEDULERS)):
         if choice not in (None, *known):
-            raise UserError(f"--lr_{name} {choice}: expected {', '.join(known)}; give one of them")
+            raise UserError(f"--lr_{name} {choice}: expected {', '.join(known)}; use one of them")
     if decay is not None and decay <= 0:
-        raise UserError(f"--lr_decay {decay:g}: expected a number above 0; give 10, or 0.1 with --lr_scheduler")
+        raise UserError(f"--lr_decay {decay:g}: expected a number above 0; use 10, or 0.1 with --lr_scheduler")
     if decay is not None and decay < 1 and divides:
         raise UserError(
-            f"--lr_decay {decay:g}: --lr_schedule_scheme divides by it, so the learning rate would rise; give 10"
+            f"--lr_decay {decay:g}: --lr_schedule_scheme divides by it, so the learning rate would rise; use 10"
         )
     factor = 1 / (decay or 10) if divides else (decay or 0.1)
     if scheduler == "ExponentialLR":
@@ -142,15 +144,17 @@ def _plateau(args: ParsedArgs, factor: float) -> tuple[str, ...]:
     for name in ("lr_change_epochs", "lr_milestones"):
         if args[name]:
             raise UserError(
-                f"--{name}: a plateau schedule decays by the validation loss, not at fixed epochs; leave it out"
+                f"--{name}: a plateau schedule decays by the validation loss, not at fixed epochs; remove it"
             )
     if factor >= 1:
         raise UserError(
-            f"--lr_decay {args['lr_decay']:g}: the learning rate would not decay; give 10, or 0.1 with --lr_scheduler"
+            f"--lr_decay {args['lr_decay']:g}: the learning rate would not decay; use 10, or 0.1 with --lr_scheduler"
         )
     for name, minimum in (("lr_patience", 0), ("eval_freq", 1)):
         if args[name] < minimum:
-            raise UserError(f"--{name} {args[name]}: a plateau is counted in validations; give {minimum} or more")
+            raise UserError(
+                f"--{name} {args[name]}: plateau lengths are measured in validation runs; use {minimum} or more"
+            )
     return ("--lr-schedule", "plateau", "--lr-factor", format_value(factor), "--lr-patience", str(args["lr_patience"]))
 
 
@@ -201,9 +205,9 @@ def _pieces(args: ParsedArgs) -> list[Piece]:
         return pieces
     except (KeyError, ValueError):
         raise UserError(
-            f"--lr_schedule_scheme strict: expected two rates and 0, 1 or 2 for each of the {len(ends)} parts that "
-            f"--lr_change_epochs makes; give --lr_fields {'/'.join(['0.1,0.1'] * len(ends))} "
-            f"--lr_scale_indicators {','.join('0' * len(ends))}"
+            "--lr_schedule_scheme strict: expected two learning rates and an indicator (0, 1 or 2) for each of the "
+            f"{len(ends)} intervals that --lr_change_epochs defines; use --lr_fields "
+            f"{'/'.join(['0.1,0.1'] * len(ends))} --lr_scale_indicators {','.join('0' * len(ends))}"
         ) from None
 
 
@@ -212,6 +216,6 @@ def _convex(args: ParsedArgs, begin: float, end: float) -> Piece:
     gamma, mu, alpha = (args[name] for name in CONVEX)
     if not all(number is not None and number > 0 for number in (gamma, mu, alpha)):
         raise UserError(
-            "a convex decay is gamma / (mu (alpha + epoch)): give --lr_gamma, --lr_mu and --lr_alpha above 0"
+            "a convex decay is gamma / (mu (alpha + epoch)); set --lr_gamma, --lr_mu and --lr_alpha above 0"
         )
     return Piece(end, gamma / (mu * (alpha + begin)), gamma / (mu * (alpha + end)), "convex")

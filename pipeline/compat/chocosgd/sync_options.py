@@ -58,7 +58,7 @@ def synchroniser_of(args: ParsedArgs) -> str:
     steps = args["local_step"]
     complete = canonical_topology_name(args["graph_topology"]) == "complete"
     if steps < 1:
-        raise UserError(f"--local_step {steps}: expected 1 or more; give 1")
+        raise UserError(f"--local_step {steps}: expected 1 or more; set it to 1")
     if optimizer in ("sgd", ADAM):
         if not complete:
             return "d_psgd"
@@ -69,12 +69,12 @@ def synchroniser_of(args: ParsedArgs) -> str:
     known = (*CHOCOSGD_NAMES, *only_ours, ADAM)
     if name not in SYNCHRONISERS or SYNCHRONISERS[name].servers:
         raise UserError(
-            f"--optimizer {optimizer}: expected {', '.join(known)}; give one of them{did_you_mean(optimizer, known)}"
+            f"--optimizer {optimizer}: expected {', '.join(known)}; use one of them{did_you_mean(optimizer, known)}"
         )
     if not SYNCHRONISERS[name].gossips and not complete:
-        raise UserError(f"--optimizer {optimizer}: needs all-to-all communication; give --graph_topology complete")
+        raise UserError(f"--optimizer {optimizer}: needs all-to-all communication; use --graph_topology complete")
     if steps > 1 and name not in LOCAL:
-        raise UserError(f"--local_step {steps}: --optimizer {optimizer} exchanges after every step; give 1")
+        raise UserError(f"--local_step {steps}: --optimizer {optimizer} exchanges after every step; use 1")
     return name
 
 
@@ -117,7 +117,7 @@ def adam_argv(args: ParsedArgs) -> Iterator[str]:
     betas = (args["adam_beta_1"], args["adam_beta_2"])
     treatment = args["local_adam_memory_treatment"]
     if treatment not in (None, *TREATMENTS):
-        raise UserError(f"--local_adam_memory_treatment {treatment}: expected {', '.join(TREATMENTS)}; give one")
+        raise UserError(f"--local_adam_memory_treatment {treatment}: expected {', '.join(TREATMENTS)}; use one of them")
     yield from ("--optimizer", "adam", "--adam-betas", ",".join(map(format_value, betas)))
     yield from ("--adam-eps", format_value(args["adam_eps"]))
     if treatment and _mixes(args):
@@ -156,7 +156,7 @@ def _warmup_keep_ratios(args: ParsedArgs) -> list[float]:
         parts = [1 - float(dropped) for dropped in text.split(",")]
         if all(0 < part <= 1 for part in parts):
             return parts
-    raise UserError(f"--compress_warmup_values {text}: expected the fractions to drop; give e.g. 0.75,0.9375")
+    raise UserError(f"--compress_warmup_values {text}: expected the fractions to drop; use, for example, 0.75,0.9375")
 
 
 def compressor_of(args: ParsedArgs) -> str | None:
@@ -169,12 +169,14 @@ def compressor_of(args: ParsedArgs) -> str | None:
         return FIXED_COMPRESSOR[args["optimizer"]]
     if comm_op not in COMPRESSORS:
         known = ", ".join(COMPRESSORS)
-        raise UserError(f"--comm_op {comm_op}: --optimizer {args['optimizer']} expects one of {known}; give e.g. sign")
+        raise UserError(
+            f"--comm_op {comm_op}: --optimizer {args['optimizer']} expects one of {known}; use, for example, sign"
+        )
     kind = COMPRESSORS[comm_op]
     if kind == "qsgd":
         level = args["quantize_level"]
         if level is None or not 1 <= level <= 16:
-            raise UserError(f"--quantize_level {level}: expected bits from 1 to 16 for {comm_op}; give e.g. 8")
+            raise UserError(f"--quantize_level {level}: expected 1 to 16 bits for {comm_op}; use, for example, 8")
         return f"{'qsgd-biased' if args['is_biased'] else 'qsgd'}:{level + 1}"  # one more bit for the sign
     if kind == "sign":
         return kind
@@ -193,11 +195,13 @@ def kept(args: ParsedArgs) -> float:
     keep = args["keep_ratio"]
     if (dropped is None) == (keep is None):
         problem = "neither was given" if keep is None else f"--keep_ratio {keep:g} and --compress_ratio {dropped:g}"
-        raise UserError(f"--comm_op {args['comm_op']}: {problem}; give one, as --keep_ratio 0.01 (or 0.99, dropped)")
+        raise UserError(
+            f"--comm_op {args['comm_op']}: {problem}; set exactly one, as in --keep_ratio 0.01 (which drops 0.99)"
+        )
     part = float(1 - dropped if keep is None else keep)
     if not 0 < part <= 1:
         name, value = ("compress_ratio", dropped) if keep is None else ("keep_ratio", keep)
-        raise UserError(f"--{name} {value:g}: the fraction kept must be in (0, 1]; give e.g. 0.5")
+        raise UserError(f"--{name} {value:g}: the fraction kept must be in (0, 1]; use, for example, 0.5")
     return part
 
 

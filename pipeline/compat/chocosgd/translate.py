@@ -82,8 +82,8 @@ def translate(args: ParsedArgs, *, samples: int, started: str, cores: int, gpus:
         warnings.append(f"--batch_size {args['batch_size']}: reduced to {batch}, a worker's share of {samples} samples")
     if loader_workers < args["num_workers"]:
         warnings.append(
-            f"--num_workers {args['num_workers']}: {loader_workers} for each of {processes(args)} processes, "
-            f"which share {cores} cores"
+            f"--num_workers {args['num_workers']}: "
+            f"using {loader_workers} for each of {processes(args)} processes, which share {cores} cores"
         )
     device_batch = max(1, batch // args["n_sub_process"])
     batch = device_batch * args["n_sub_process"]
@@ -121,10 +121,11 @@ def processes(args: ParsedArgs) -> int:
     sub_processes = args["n_sub_process"]
     batch = args["batch_size"]
     if sub_processes < 1:
-        raise UserError(f"--n_sub_process {sub_processes}: expected 1 or more; give 1")
+        raise UserError(f"--n_sub_process {sub_processes}: expected 1 or more; set it to 1")
     if batch % sub_processes:
         raise UserError(
-            f"--n_sub_process {sub_processes}: they share --batch_size {batch}; give it a multiple of {sub_processes}"
+            f"--n_sub_process {sub_processes}: the sub-processes share --batch_size {batch}; "
+            f"make it a multiple of {sub_processes}"
         )
     return int(args["n_mpi_process"] * sub_processes)
 
@@ -161,7 +162,7 @@ def _model(args: ParsedArgs) -> Iterator[str]:
 def _language_model(args: ParsedArgs) -> Iterator[str]:
     """Yield the options of the language model, whose text is always partitioned among the workers."""
     if args["n_sub_process"] != 1:
-        raise UserError(f"--n_sub_process {args['n_sub_process']}: not supported for language models; give 1")
+        raise UserError(f"--n_sub_process {args['n_sub_process']}: not supported for language models; set it to 1")
     if args["optimizer"] != ADAM:
         yield from ("--optimizer", "sgd")
     yield from ("--sequence-length", str(args["rnn_bptt_len"]))
@@ -173,7 +174,7 @@ def _partition(given: str) -> str:
     try:
         parse_data_partition(given)
     except UserError:
-        raise UserError(f"--partition_data {given}: expected random, sorted or dirichlet:ALPHA; give random") from None
+        raise UserError(f"--partition_data {given}: expected random, sorted or dirichlet:ALPHA; use random") from None
     return given
 
 
@@ -185,7 +186,7 @@ def _length(args: ParsedArgs) -> Iterator[str]:
         steps = str(max(1, args["num_iterations"] // args["n_mpi_process"]))
         yield from ("--epochs", steps, "--max-steps", steps)
     else:
-        raise UserError(f"--stop_criteria {args['stop_criteria']}: expected epoch or iteration; give one of them")
+        raise UserError(f"--stop_criteria {args['stop_criteria']}: expected epoch or iteration; use one of them")
 
 
 def _clip(args: ParsedArgs) -> Iterator[str]:
@@ -197,7 +198,7 @@ def _clip(args: ParsedArgs) -> Iterator[str]:
     else:
         max_norm = 0
     if max_norm is None:
-        raise UserError("--clip_grad True: needs the maximum norm too; give --clip_grad_val 1")
+        raise UserError("--clip_grad True: needs the maximum norm too; pass --clip_grad_val 1")
     if max_norm:
         global_norm = args["n_mpi_process"] == 1 or synchroniser_of(args) != "dgc"
         yield from ("--clip-grad-norm" if global_norm else "--clip-local-norm", format_value(max_norm))
@@ -227,7 +228,7 @@ def _launcher_argv(args: ParsedArgs, *, far: bool, crowded: bool) -> Iterator[st
     """Yield heturun's own options. If workers outnumber the cores (`crowded`), they run as threads of one process."""
     backends = {"mpi": "auto", "nccl": "auto", "gloo": "ssh" if far else "local"}
     if args["backend"] not in backends:
-        raise UserError(f"--backend {args['backend']}: expected {', '.join(backends)}; give one of them")
+        raise UserError(f"--backend {args['backend']}: expected {', '.join(backends)}; use one of them")
     yield from ("--launcher", args["launcher"] or ("threads" if crowded else backends[args["backend"]]))
     for name in (args["mpi_env"] or "").replace("-x ", " ").split():
         yield from ("--env", name)

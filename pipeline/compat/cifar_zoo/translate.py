@@ -38,7 +38,7 @@ FLAGS: FlagTable = {
     "widen_factor": compat_flag("--widen-factor", 4, help="width of a resnext or wrn; a wrn defaults to 10"),
     "growth_rate": compat_flag("--growthRate", 12, help="channels that a layer of a densenet adds"),
     "compression_rate": compat_flag(
-        "--compressionRate", 2, unsupported="only a compression rate of 2 is supported; give 2"
+        "--compressionRate", 2, unsupported="only a compression rate of 2 is supported; use 2"
     ),
     "drop": compat_flag("--drop --dropout", 0.0, field="dropout", help="dropout rate of a wrn or densenet"),
     "memory_efficient": compat_flag(
@@ -51,7 +51,7 @@ FLAGS: FlagTable = {
     ),
     "workers": compat_flag("-j --workers", 4, help="data loader processes, limited by the available cores"),
     "epochs": compat_flag("--epochs", 300, field="epochs"),
-    "start_epoch": compat_flag("--start-epoch", 0, unsupported="--resume restores the epoch; leave it out"),
+    "start_epoch": compat_flag("--start-epoch", 0, unsupported="--resume restores the epoch; remove it"),
     "train_batch": compat_flag("--train-batch", 256, field="batch_size", help="batch size per process"),
     "test_batch": compat_flag("--test-batch", 100, ignored="ignored: testing uses --train-batch, with the same result"),
     "lr": compat_flag("--lr --learning-rate", 0.1, field="learning_rate"),
@@ -94,8 +94,8 @@ DEFAULT_DIRECTORY = "checkpoint"
 BEST = "best"
 RESNEXT_WIDTH = 64  # channels of each group, at the default --widen-factor
 DEPTHS: Mapping[str, str] = {
-    "resnet": "6n + 2, or 9n + 2 with --block-name bottleneck; give e.g. 20, 56, 110, 1202",
-    "preresnet": "6n + 2, or 9n + 2 with --block-name bottleneck; give e.g. 20, 56, 110",
+    "resnet": "6n + 2, or 9n + 2 with --block-name bottleneck; use, for example, 20, 56, 110, 1202",
+    "preresnet": "6n + 2, or 9n + 2 with --block-name bottleneck; use, for example, 20, 56, 110",
     "resnext": "9n + 2; give e.g. 29",
     "wrn": "6n + 4; give e.g. 16, 28, 40",
     "densenet": "6n + 4; give e.g. 100, 190",
@@ -114,7 +114,7 @@ def parse(argv: Sequence[str], *, script: str = "cifar.py") -> ParsedArgs:
     parser = make_parser(script)
     explicit = vars(parser.parse_args(list(argv)))
     if "arch" not in explicit:
-        parser.error(f"no network given; give -a with one of {', '.join(ARCHITECTURES)}")
+        parser.error(f"no network given; pass -a with one of {', '.join(ARCHITECTURES)}")
     recipe = RECIPES[explicit["arch"]]
     known = {name: value for name, value in recipe.items() if name in SHAPE or explicit.get("recipe")}
     return ParsedArgs({**default_values(FLAGS), **known, **explicit}, frozenset(explicit))
@@ -201,7 +201,7 @@ def model_of(args: ParsedArgs) -> str:
     }
     name = names.get(arch, arch)
     if arch == "resnext" and widening != FLAGS["widen_factor"].default:
-        raise UserError(f"--widen-factor {widening}: only resnext widths of 256, 512 and 1024 are supported; give 4")
+        raise UserError(f"--widen-factor {widening}: only resnext widths of 256, 512 and 1024 are supported; use 4")
     registered = find_model(name)
     # heturun's resnet50 is the ImageNet architecture; so is resnet34, whose depth is not 6n + 2 anyway.
     is_imagenet = arch == "resnet" and registered is not None and not registered.depths
@@ -209,7 +209,7 @@ def model_of(args: ParsedArgs) -> str:
         raise UserError(f"--depth {depth}: expected a valid {arch} depth, {DEPTHS[arch]}")
     if is_imagenet:
         raise UserError(
-            f"--depth {depth}: {name} names the ImageNet architecture in heturun; give {depth - 6} or {depth + 6}"
+            f"--depth {depth}: {name} names the ImageNet architecture in heturun; use {depth - 6} or {depth + 6}"
         )
     return name
 

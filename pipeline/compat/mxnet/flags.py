@@ -18,12 +18,12 @@ IMAGENET = "train_imagenet.py"
 CIFAR10 = "train_cifar10.py"
 MNIST = "train_mnist.py"
 
-_PROFILER = "MXNet's profiler is not supported; leave it out, and see report/ for a timeline"
+_PROFILER = "MXNet's profiler is not supported; remove it, and see report/ for a timeline"
 
 _COMMON: FlagTable = {
     "network": compat_flag("--network", help="resnet, resnet-v1, resnext, vgg, alexnet, mobilenet, googlenet ..."),
     "num_layers": compat_flag("--num-layers", 50, help="depth of a resnet, resnet-v1, resnext or vgg"),
-    "gpus": compat_flag("--gpus", help="as 0 or 0,2; empty: the CPU"),
+    "gpus": compat_flag("--gpus", help="GPU indices, such as 0 or 0,2; leave empty for the CPU"),
     "kv_store": compat_flag("--kv-store --kvstore", "device", help="local, device, nccl, dist_sync, dist_async ..."),
     "num_epochs": compat_flag("--num-epochs", 100, help="total number of epochs, also when resuming"),
     "lr": compat_flag("--lr", 0.1, field="learning_rate", help="initial learning rate"),
@@ -61,13 +61,13 @@ _COMMON: FlagTable = {
     "image_shape": compat_flag("--image-shape", "3,224,224", help="channels, height, width"),
 }
 _MNIST_FLAGS: FlagTable = {
-    "add_stn": compat_flag("--add_stn", False, unsupported="spatial transformers are not supported; leave it out"),
+    "add_stn": compat_flag("--add_stn", False, unsupported="spatial transformers are not supported; remove it"),
     "data_dir": compat_flag("--data-dir", "data", help="not in MXNet: directory with MNIST's four files"),
 }
 _RECORDIO_FLAGS: FlagTable = {  # flags of train_imagenet.py and train_cifar10.py
     "data_train": compat_flag("--data-train", help="FILE.rec"),
     "data_train_idx": compat_flag("--data-train-idx", ""),
-    "data_val": compat_flag("--data-val", help="FILE.rec; without it nothing is validated"),
+    "data_val": compat_flag("--data-val", help="FILE.rec; without it, validation is skipped"),
     "data_val_idx": compat_flag("--data-val-idx", ""),
     "data_nthreads": compat_flag(
         "--data-nthreads", 4, minimum=0, help="data loader processes, limited by the available cores"
@@ -82,9 +82,9 @@ _RECORDIO_FLAGS: FlagTable = {  # flags of train_imagenet.py and train_cifar10.p
     ),
     "random_crop": compat_flag("--random-crop", 1),
     "random_mirror": compat_flag("--random-mirror", 1),
-    "max_random_h": compat_flag("--max-random-h", 0, help="hue, of 180"),
-    "max_random_s": compat_flag("--max-random-s", 0, help="saturation, of 255"),
-    "max_random_l": compat_flag("--max-random-l", 0, help="lightness, of 255"),
+    "max_random_h": compat_flag("--max-random-h", 0, help="hue jitter, out of 180"),
+    "max_random_s": compat_flag("--max-random-s", 0, help="saturation jitter, out of 255"),
+    "max_random_l": compat_flag("--max-random-l", 0, help="lightness jitter, out of 255"),
     "min_random_aspect_ratio": compat_flag("--min-random-aspect-ratio", kind=float),
     "max_random_aspect_ratio": compat_flag("--max-random-aspect-ratio", 0.0),
     "max_random_rotate_angle": compat_flag("--max-random-rotate-angle", 0, help="degrees"),

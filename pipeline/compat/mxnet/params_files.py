@@ -60,7 +60,7 @@ def check_description(args: MxArgs) -> None:
     for name, value in description(args).items():
         if name != "dtype" and stored.get(name) != value:
             flag = f"--{name.replace('_', '-')}"
-            raise UserError(f"{flag} {value}: {path} has {stored.get(name)}; give that, or another --model-prefix")
+            raise UserError(f"{flag} {value}: {path} has {stored.get(name)}; use that value, or another --model-prefix")
 
 
 class ParamsFiles:
@@ -103,7 +103,7 @@ class ParamsFiles:
                     temporary.write_bytes(data)
         except UserError as error:
             self._failure = str(error)
-            logger.warning(f"WARNING: {self._failure}; it is tried again after the next epoch")
+            logger.warning(f"WARNING: {self._failure}; retrying after the next epoch")
             return
         self._failure = ""
         self._print(f'Saved checkpoint to "{path}"')

@@ -121,7 +121,9 @@ def parse_image_shape(args: MxArgs) -> ImageShape:
     text = args["image_shape"]
     numbers = [int(item) if item.strip().isdecimal() else 0 for item in text.split(",")]
     if len(numbers) != 3 or min(numbers) < 1 or numbers[1] != numbers[2]:
-        raise UserError(f"--image-shape {text}: expected channels, height and the same width; give e.g. 3,224,224")
+        raise UserError(
+            f"--image-shape {text}: expected channels, height and the same width; use, for example, 3,224,224"
+        )
     return ImageShape(*numbers)
 
 
@@ -134,11 +136,11 @@ def model_of(network: str, depth: int, *, side: int) -> str:
     if network not in NETWORKS:
         why = "not supported" if network in UNSUPPORTED_NETWORKS else "unknown network"
         raise UserError(
-            f"--network {network}: {why}; give one of {', '.join(NETWORKS)}{did_you_mean(network, NETWORKS)}"
+            f"--network {network}: {why}; use one of {', '.join(NETWORKS)}{did_you_mean(network, NETWORKS)}"
         )
     name = NETWORKS[network].replace("D", str(depth))
     if find_model(name) is None:
-        raise UserError(f"--num-layers {depth}: unsupported depth for {network}; give e.g. 50")
+        raise UserError(f"--num-layers {depth}: unsupported depth for {network}; use, for example, 50")
     return name
 
 
@@ -151,8 +153,8 @@ def completed_epochs(args: MxArgs) -> int:
         raise UserError(f"--load-epoch {done}: needs --model-prefix PREFIX")
     if not 0 < done < args["num_epochs"]:
         raise UserError(
-            f"--load-epoch {done} with --num-epochs {args['num_epochs']}, which is the last epoch: expected fewer, "
-            f"from 1 on; give e.g. --num-epochs {done + 1}"
+            f"--load-epoch {done} with --num-epochs {args['num_epochs']}: the epoch to load must be at least 1 and "
+            f"less than the total number of epochs; use, for example, --num-epochs {done + 1}"
         )
     return done
 
@@ -167,7 +169,7 @@ def num_requested_gpus(args: MxArgs) -> int:
     text = args["gpus"] or ""
     items = [item for item in text.split(",") if item]
     if not all(item.strip().isdecimal() for item in items):
-        raise UserError(f"--gpus {text}: expected GPU indices; give e.g. 0,2, or nothing for the CPU")
+        raise UserError(f"--gpus {text}: expected GPU indices; use, for example, 0,2, or leave it empty for the CPU")
     return len(items)
 
 
@@ -180,7 +182,9 @@ def batch_size_of(args: MxArgs, *, sharing: int) -> int:
     """Return the batch size per process, where `sharing` GPUs split the machine's batch."""
     batch: int = args["batch_size"]
     if sharing > 1 and batch % sharing:
-        raise UserError(f"--batch-size {batch}: cannot be shared evenly by {sharing} GPUs; give a multiple of that")
+        raise UserError(
+            f"--batch-size {batch}: cannot be divided evenly among {sharing} GPUs; use a multiple of the number of GPUs"
+        )
     return batch // max(1, sharing)
 
 
@@ -192,11 +196,13 @@ def _lr_settings(args: MxArgs, first_epoch: int) -> dict[str, Any]:
     if factor >= 1:
         return {"lr_schedule": "constant"}
     if steps is None:
-        raise UserError("--lr-step-epochs is missing; give e.g. 30,60, or --lr-factor 1")
+        raise UserError("--lr-step-epochs is missing; set it to epochs such as 30,60, or pass --lr-factor 1")
     if re.fullmatch(r"pow\d+(\.\d+)?", steps):
         return {"lr_schedule": "poly", "lr_power": float(steps[3:])}
     if not re.fullmatch(r"\d+(,\d+)*", steps):
-        raise UserError(f"--lr-step-epochs {steps}: expected epochs, or pow and a number; give e.g. 30,60, or pow2")
+        raise UserError(
+            f"--lr-step-epochs {steps}: expected epochs, or pow and a number; use, for example, 30,60, or pow2"
+        )
     epochs = sorted({int(item) for item in steps.split(",")})
     left = tuple(epoch - first_epoch for epoch in epochs if epoch > first_epoch)
     current_lr = rate * factor ** (len(epochs) - len(left))
@@ -210,7 +216,7 @@ def _optimizer_settings(args: MxArgs, first_epoch: int) -> dict[str, Any]:
     name = args["optimizer"]
     if name not in OPTIMIZERS:
         hint = did_you_mean(name, OPTIMIZERS)
-        raise UserError(f"--optimizer {name}: expected one of {', '.join(OPTIMIZERS)}; give e.g. sgd{hint}")
+        raise UserError(f"--optimizer {name}: expected one of {', '.join(OPTIMIZERS)}; use, for example, sgd{hint}")
     if name != "lbsgd":
         return {**OPTIMIZERS[name], "warmup_epochs": 0.0}
     strategy = args["warmup_strategy"]
@@ -226,9 +232,9 @@ def _kvstore_settings(args: MxArgs) -> dict[str, Any]:
     """Return the kvstore settings."""
     store = args["kv_store"]
     if args["gc_type"] != "none" and not any(item in store.lower() for item in ("device", "dist")):
-        raise UserError(f"--gc-type {args['gc_type']}: not supported for --kv-store {store}; give device or dist_sync")
+        raise UserError(f"--gc-type {args['gc_type']}: not supported for --kv-store {store}; use device or dist_sync")
     if args["gc_type"] == "none" and args["gc_threshold"] != FLAGS["gc_threshold"].default:
-        raise UserError(f"--gc-threshold {args['gc_threshold']:g}: nothing is compressed; give --gc-type 2bit, too")
+        raise UserError(f"--gc-threshold {args['gc_threshold']:g}: nothing is compressed; also pass --gc-type 2bit")
     compensates_delay = args["optimizer"] == "dcasgd" and _synchroniser(args) == "dist_async"
     return {"kvstore": store, "async_rule": "dc-asgd" if compensates_delay else "plain"}
 
@@ -237,7 +243,7 @@ def _precision_settings(args: MxArgs, *, gpus: int) -> dict[str, Any]:
     """Return the precision settings. Elastic jobs use bfloat16, since the servers cannot skip an overflow."""
     kinds = {"float32": "off", "float16": "fp16" if _on_gpus(args, gpus) and not _elastic(args) else "bf16"}
     if args["dtype"] not in kinds:
-        raise UserError(f"--dtype {args['dtype']}: expected float32 or float16; give one of them")
+        raise UserError(f"--dtype {args['dtype']}: expected float32 or float16; use one of them")
     return {"amp": kinds[args["dtype"]]}
 
 
@@ -265,7 +271,7 @@ def initializer_of(args: MxArgs) -> str:
     if name not in INITIALIZERS:
         known = ("default", *INITIALIZERS)
         raise UserError(
-            f"--initializer {name}: expected one of {', '.join(known)}; give default{did_you_mean(name, known)}"
+            f"--initializer {name}: expected one of {', '.join(known)}; use default{did_you_mean(name, known)}"
         )
     return name
 
@@ -275,10 +281,10 @@ def metrics_of(args: MxArgs) -> tuple[tuple[str, str], ...]:
     k = args["top_k"]
     losses = [item for item in args["loss"].split(",") if item]
     if k < 0 or k == 1:
-        raise UserError(f"--top-k {k}: expected 2 or more, since top-1 is always reported; give e.g. 5")
+        raise UserError(f"--top-k {k}: expected 2 or more, since top-1 is always reported; use, for example, 5")
     for item in losses:
         if item not in LOSSES:
-            raise UserError(f"--loss {item}: expected ce or nll_loss; give one of them, or both with a comma")
+            raise UserError(f"--loss {item}: expected ce or nll_loss; use one of them, or both with a comma")
     best = ((f"top_k_accuracy_{k}", f"acc{k}"),) if k else ()
     return ("accuracy", "acc"), *best, *((LOSSES[item], "loss") for item in losses)
 
@@ -287,7 +293,7 @@ def num_examples_warnings(args: MxArgs, samples: int) -> Iterator[str]:
     """Yield a warning if an explicit --num-examples differs from the size of the data set."""
     declared = args["num_examples"]
     if "num_examples" in args.given and declared != samples:
-        yield f"--num-examples {declared}: there are {samples}; an epoch uses all of them"
+        yield f"--num-examples {declared}: the data set has {samples} samples, and an epoch uses all of them"
 
 
 def _warnings(args: MxArgs, *, gpus: int) -> Iterator[str]:
@@ -300,7 +306,7 @@ def _warnings(args: MxArgs, *, gpus: int) -> Iterator[str]:
         why = f"with --kv-store {args['kv_store']}" if on_gpus else "on a CPU"
         yield f"--dtype float16: bfloat16 {why}"
     if args["optimizer"] == "dcasgd" and _synchroniser(args) != "dist_async":
-        yield f"--optimizer dcasgd: no gradient is stale with --kv-store {args['kv_store']}, so it is sgd"
+        yield f"--optimizer dcasgd: no gradient is stale with --kv-store {args['kv_store']}, so it is equivalent to sgd"
     unused = [f"--{name.replace('_', '-')}" for name in LARGE_BATCH_FLAGS if name in args.given]
     if unused and args["optimizer"] != "lbsgd":
         yield f"{', '.join(unused)}: no effect with --optimizer {args['optimizer']} (lbsgd only)"

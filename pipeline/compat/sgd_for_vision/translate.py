@@ -32,7 +32,7 @@ _BASE_FLAGS: FlagTable = {
     "pretrained": compat_flag("--pretrained", False, help="start from torchvision's pretrained weights"),
     "workers": compat_flag("-j --workers", 4, help="data loader processes, limited by the available cores"),
     "epochs": compat_flag("--epochs", 90, field="epochs"),
-    "start_epoch": compat_flag("--start-epoch", 0, unsupported="--resume restores the epoch; leave it out"),
+    "start_epoch": compat_flag("--start-epoch", 0, unsupported="--resume restores the epoch; remove it"),
     "batch_size": compat_flag("-b --batch-size", 256, field="batch_size", help="global batch size"),
     "lr": compat_flag("--lr --learning-rate", 0.1, field="learning_rate", help="divided by 10 every 30 epochs"),
     "momentum": compat_flag("--momentum", 0.9, field="momentum"),
@@ -44,20 +44,22 @@ _BASE_FLAGS: FlagTable = {
     "evaluate": compat_flag("-e --evaluate", False, help="only test what --resume or --pretrained names"),
     "seed": compat_flag("--seed", kind=int, help="seed shared by all processes (default: 0)"),
     "local_sgd": compat_flag("--local-sgd", False, help="average models periodically instead of gradients every step"),
-    "local_steps": compat_flag("--local-steps", 8, field="local_steps", help="steps between two averages"),
+    "local_steps": compat_flag("--local-steps", 8, field="local_steps", help="steps between model averaging rounds"),
     "initial_steps": compat_flag("--initial-steps", 0, field="initial_steps", help="steps before local SGD starts"),
     "initial_step_method": compat_flag(
         "--initial-step-method",
         METHODS[0],
         choices=METHODS,
         field="initial_step_method",
-        help="initial steps: copy one process's model at their end, or average after each",
+        help="what to do in the initial steps: copy one process's model at the end, or average after each step",
     ),
     "multiprocessing_distributed": compat_flag(
-        "--multiprocessing-distributed", False, help="a process for every GPU of every node"
+        "--multiprocessing-distributed", False, help="start one process per GPU on every node"
     ),
-    "nprocs": compat_flag("--nprocs", kind=int, help="processes on each node: as many as GPUs, or 2 on CPUs"),
-    "world_size": compat_flag("--world-size", -1, help="nodes; without --multiprocessing-distributed processes"),
+    "nprocs": compat_flag("--nprocs", kind=int, help="processes per node (default: one per GPU, or 2 on CPUs)"),
+    "world_size": compat_flag(
+        "--world-size", -1, help="number of nodes, or of processes without --multiprocessing-distributed"
+    ),
     "rank": compat_flag("--rank", -1, help="index of this node or process, from 0"),
     "gpu": compat_flag("--gpu", kind=int, help="the only GPU to use"),
     "dist_url": compat_flag("--dist-url", help="tcp://HOST:PORT of the rendezvous on the first node, or env://"),
@@ -116,7 +118,9 @@ def translate(
     if args["evaluate"] and resumed is None and not args["pretrained"]:
         raise UserError("--evaluate needs --resume DIR, or --pretrained to name the weights to test")
     if args["batch_size"] < processes:
-        raise UserError(f"--batch-size {args['batch_size']}: {processes} processes share it; give as many or more")
+        raise UserError(
+            f"--batch-size {args['batch_size']}: {processes} processes share it; use at least one sample per process"
+        )
     local = args["local_sgd"] and not args["evaluate"]
     directory = run_directory(resumed) if resumed else PurePath(DEFAULT_DIRECTORY)
     values = settings_fields(FLAGS, args)

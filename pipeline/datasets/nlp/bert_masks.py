@@ -74,7 +74,7 @@ def with_dynamic_masks(split: Split, special: SpecialTokens, *, seed: int) -> Sp
     if first_token != special.cls:
         raise UserError(
             f"--dynamic-masking: the samples begin with token {first_token}, but the vocabulary's [CLS] is "
-            f"{special.cls}; give --vocab the one that the shards were made with"
+            f"{special.cls}; set --vocab to the vocabulary that the shards were made with"
         )
     masks = _DynamicMasks(split, special, seed)
     return replace(split, inputs=_Columns(masks, slice(0, 3)), targets=_Columns(masks, slice(3, 5)))

@@ -58,7 +58,7 @@ _CHUNK_CACHE = {"rdcc_nbytes": 32 << 20, "rdcc_nslots": 10_007}  # cache per key
 
 def load(options: Options) -> Splits:
     """Load the `*.hdf5` shards of a directory; those with `_test_` in their names are the validation set."""
-    remedy = "give --data DIR with *.hdf5 shards in it, made by heturun prepare-wiki"
+    remedy = "pass --data DIR, a directory of *.hdf5 shards written by heturun prepare-wiki"
     directory = options.inventory.resolve(required_data_dir(options.data_dir, what="wiki", remedy=remedy))
     files = sorted(directory.glob("*.hdf5"), key=_natural)
     train = [file for file in files if "_test_" not in file.name]
@@ -66,9 +66,11 @@ def load(options: Options) -> Splits:
     if not train:
         raise UserError(f"wiki: no *.hdf5 shards to train on in {directory}; {remedy}")
     if options.validation and not val:
-        options.warn(f"wiki: no shard in {directory} has _test_ in its name; training goes on without validation")
+        options.warn(f"wiki: no shard in {directory} has _test_ in its name; training continues without validation")
     if (directory / UNFINISHED).exists():
-        options.warn(f"warning: heturun prepare-wiki has not finished {directory}; the same command resumes it")
+        options.warn(
+            f"warning: heturun prepare-wiki has not finished {directory}; run the same command again to resume it"
+        )
     else:
         options.inventory.check_complete(train)
     splits = Splits(
@@ -77,7 +79,7 @@ def load(options: Options) -> Splits:
     if splits.val is not None and splits.val.size > LARGE_VALIDATION and len(val) > 1:
         options.warn(
             f"warning: every validation reads {splits.val.size:,} samples, from the {len(val)} shards with _test_ in "
-            "their names; one shard is enough, so move the others away"
+            "their names; one shard is enough, so move the others elsewhere"
         )
     return splits
 
@@ -86,8 +88,9 @@ def _split(files: list[Path], options: Options, *, seed: int | None = None) -> S
     shards = Shards(files, vocab_size=options.vocab_size, seed=seed)
     if options.sequence_length not in (None, shards.sequence_length):
         raise UserError(
-            f"{files[0]}: sequences of {shards.sequence_length} tokens, the model has {options.sequence_length}; "
-            f"give --sequence-length {shards.sequence_length}, or prepare shards of {options.sequence_length}"
+            f"{files[0]}: sequences of {shards.sequence_length} tokens, but the model expects "
+            f"{options.sequence_length}; pass --sequence-length {shards.sequence_length}, or prepare shards of length "
+            f"{options.sequence_length}"
         )
     return Split(
         inputs=WikiInputs(shards),
@@ -142,7 +145,7 @@ class Shards:
             if shape.length != self.sequence_length:
                 raise UserError(
                     f"{file}: sequences of {shape.length} tokens, but {self.sequence_length} in {files[0]}; "
-                    f"keep shards of different lengths in different folders"
+                    "keep shards of different lengths in different directories"
                 )
             blocks = math.ceil(shape.rows * shape.length / BLOCK_TOKENS)
             for block in range(blocks):
@@ -255,7 +258,7 @@ class Shards:
             wrong = ids.min() if ids.min() < 0 else ids.max()
             raise UserError(
                 f"{place}: token id {wrong} is outside the model's vocabulary of {self.vocab_size}; "
-                f"give the model the vocabulary that the shards were made with"
+                "configure the model with the vocabulary that the shards were made with"
             )
 
     def are_unknown(self, ids: NDArray[np.int64]) -> NDArray[np.bool_]:
@@ -332,7 +335,7 @@ def open_shard(path: Path) -> h5py.File:
 def _why_unreadable(error: Exception) -> str:
     """Explain an h5py error: the file is locked by a writer, not readable, or damaged."""
     if "unable to lock file" in str(error):
-        return "another program is writing it (it is locked); wait until that has ended"
+        return "another program is writing it (it is locked); wait until it has finished"
     number = error.errno if isinstance(error, OSError) else None
     if number is not None:  # a file system error, not HDF5's
         return f"cannot be read ({os.strerror(number)})"

@@ -45,7 +45,7 @@ def load_ptb(options: Options) -> Splits:
 def _load(name: str, files: str, directories: Sequence[str], options: Options) -> Splits:
     train = files.format("train")
     valid = files.format("valid")
-    remedy = f"give --data DIR with {train} and {valid} in it"
+    remedy = f"pass --data DIR, a directory that contains {train} and {valid}"
     data_dir = required_data_dir(options.data_dir, what=name, remedy=remedy)
     corpus_dir = next(
         (data_dir / directory for directory in directories if (data_dir / directory / train).is_file()), None
@@ -58,7 +58,7 @@ def _load(name: str, files: str, directories: Sequence[str], options: Options) -
     if options.validation and (corpus_dir / valid).is_file():
         val = _split(numbered(words(corpus_dir / valid), vocabulary), vocabulary, options, apart=options.pipelines)
     elif options.validation:
-        options.warn(f"{name}: no {valid} in {corpus_dir}; training goes on without validation")
+        options.warn(f"{name}: no {valid} in {corpus_dir}; training continues without validation")
     return Splits(_split(numbered(text, vocabulary), vocabulary, options, apart=1), val)
 
 
@@ -111,8 +111,8 @@ def batchify(text: Tensor, places: int, *, padding: int) -> Tensor:
     width = math.ceil(len(text) / places)
     if width < 2:
         raise UserError(
-            f"a text of {len(text)} words is too short for {places} parallel streams; give fewer pipelines or a "
-            f"smaller --batch-size"
+            f"a text of {len(text)} words is too short for {places} parallel streams; "
+            "use fewer pipelines or a smaller --batch-size"
         )
     return torch.nn.functional.pad(text, (0, width * places - len(text)), value=padding).view(places, width)
 

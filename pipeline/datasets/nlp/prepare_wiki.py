@@ -82,13 +82,13 @@ class Job:
         }
         for name, (value, smallest) in minimums.items():
             if value is not None and value < smallest:
-                raise UserError(f"--{name} is {value}; give {smallest} or more")
+                raise UserError(f"--{name} is {value}; use {smallest} or more")
         for name, share in (
             ("masked-lm-prob", self.recipe.masked_lm_prob),
             ("short-seq-prob", self.recipe.short_seq_prob),
         ):
             if not 0 <= share <= 1:
-                raise UserError(f"--{name} is {share}; give a probability from 0 to 1")
+                raise UserError(f"--{name} is {share}; use a probability from 0 to 1")
 
     def for_text(self, *, articles: int, size: int) -> Job:
         """Return the job with both numbers of shards, for a text of `size` bytes.
@@ -136,9 +136,9 @@ def prepare(
     if (vocab is None) == (train_vocab is None):
         raise UserError("exactly one vocabulary is needed; give either --vocab FILE or --train-vocab SIZE")
     if processes < 1:
-        raise UserError(f"--processes is {processes}; give 1 or more")
+        raise UserError(f"--processes is {processes}; use 1 or more")
     if not 0 < character_coverage <= 1:
-        raise UserError(f"--character-coverage is {character_coverage}; give a fraction above 0, up to 1")
+        raise UserError(f"--character-coverage is {character_coverage}; use a fraction above 0, up to 1")
     report = _Report(console or Console(stderr=True))
     vocabulary = None if vocab is None else load_vocabulary(vocab, lowercase=job.lowercase)
     files = input_files(inputs, Inventory(info=report.say, warn=report.say))

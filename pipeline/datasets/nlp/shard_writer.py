@@ -107,7 +107,9 @@ class ShardWriter:
         first_article = 0
         for group in _groups(self._tokenised(number)):
             if len(group) < 2:
-                raise UserError(f"{name}: {len(group)} articles with words in them, 2 are needed; give fewer --shards")
+                raise UserError(
+                    f"{name}: {len(group)} non-empty articles, but at least 2 are needed; use fewer --shards"
+                )
             arrays = to_arrays(self._samples(group, number, first_article), self.recipe)
             yield arrays, self._statistics(group, arrays)
             first_article += len(group)

@@ -42,8 +42,8 @@ ROWS_AT_ONCE = 256
 
 Records = Iterator[tuple[str, str]]  # titles and texts
 
-_EXTRACT = "extract the text with WikiExtractor, or give the Parquet files of wikimedia/wikipedia on the Hub"
-_AS_JSON_LINES = 'give JSON Lines, one object with a "text" on each line'
+_EXTRACT = "extract the text with WikiExtractor, or use the Parquet files of wikimedia/wikipedia on the Hub"
+_AS_JSON_LINES = 'use JSON Lines, with one object per line that has a "text" field'
 _NOT_DATA = re.compile(  # files next to the data in a download, a saved data set or an earlier --output
     r"(models|spaces)--.*|CACHEDIR\.TAG|version\.txt|(README|LICEN[CS]E)(\..*)?|.*\.(py|log|lock|hdf5)|vocab\.txt"
     r"|(dataset_infos?|dataset_dict|state|tokenizer|tokenizer_config)\.json"
@@ -54,7 +54,7 @@ _REFUSED_FIRST_LINES = (
     (re.compile(r"<(\?xml|!doctype|(html|mediawiki|page|feed)\b)", re.IGNORECASE), f"XML or HTML; {_EXTRACT}"),
     (re.compile(r'\[\s*($|\{|".*",|".*"\s*\])'), f"one JSON array; {_AS_JSON_LINES}"),
     (re.compile(r'("?\w*"?[,;\t])+"?text"?([,;\t]"?\w+"?)*$|"?text"?([,;\t]"?\w+"?)+$'), f"a table; {_AS_JSON_LINES}"),
-    (re.compile(r"version https://git-lfs"), "a pointer of Git LFS, without the data; run git lfs pull"),
+    (re.compile(r"version https://git-lfs"), "a Git LFS pointer, not the data itself; run git lfs pull"),
 )
 _TAGS = (
     "a|b|br|div|doc|gallery|h[1-6]|i|li|math|nowiki|p|page|ref|span|sub|sup|table|td|templatestyles|text|title|tr|ul"
@@ -77,10 +77,10 @@ def input_files(inputs: Sequence[Path], inventory: Inventory) -> list[Path]:
     files = []
     for path in inputs:
         if not (path.is_file() or path.is_dir()):
-            raise UserError(f"--input: no file {path}; give files or directories of {FORMATS}")
+            raise UserError(f"--input: no file {path}; pass files or directories of {FORMATS}")
         inside = inventory.files_below(path, not_data=_NOT_DATA) if path.is_dir() else [path]
         if not inside:
-            raise UserError(f"--input: no data in the directory {path}; give files or directories of {FORMATS}")
+            raise UserError(f"--input: no data in the directory {path}; pass files or directories of {FORMATS}")
         files += inside
     inventory.check_complete(files)
     return inventory.distinct(files)
@@ -217,7 +217,7 @@ def _open_articles(
     content = _decompressed(file)
     start = content.peek(512)
     if _ARCHIVE.match(start):
-        raise UserError(f"{name}: an archive; unpack it, and give the directory")
+        raise UserError(f"{name}: an archive; unpack it, and pass the directory")
     if is_table:
         raise UserError(f"{name}: a table; {_AS_JSON_LINES}")
     lines = decoded_lines(content, name)
@@ -228,7 +228,7 @@ def _open_articles(
             break
     first = "".join(leading).strip()
     if "\0" in first:
-        raise UserError(f"{name}: not a text file; give {FORMATS}")
+        raise UserError(f"{name}: not a text file; pass {FORMATS}")
     for pattern, problem in _REFUSED_FIRST_LINES:
         if pattern.match(first[:1000]):
             raise UserError(f"{name}: {problem}")
@@ -297,8 +297,10 @@ def _table_records(file: io.BufferedReader, name: str) -> Records:
 
 def _title_and_text(record: dict[str, Any], place: str) -> tuple[str, str]:
     if "text" not in record:
-        raise UserError(f'{place} has no "text", only {quoted(", ".join(record))}; give each article under that name')
+        raise UserError(
+            f'{place} has no "text" field, only {quoted(", ".join(record))}; store each article in that field'
+        )
     text = record["text"]
     if not isinstance(text, str | None):
-        raise UserError(f'{place}: "text" is of type {type(text).__name__}; give each article as one string')
+        raise UserError(f'{place}: "text" is of type {type(text).__name__}; store each article as a single string')
     return str(record.get("title", "")), text or ""

@@ -96,9 +96,9 @@ def load_vocabulary(path: Path, *, lowercase: bool | None = None) -> Vocabulary:
     stated = _stated_normalisation(file)
     is_uncased = stated.get("do_lower_case", not _changes_tokens(str.lower, ids))
     if lowercase is False and stated.get("do_lower_case"):
-        raise UserError(f"--cased, but the tokenizer of {path} turns text into lower case; leave out --cased")
+        raise UserError(f"--cased is set, but the tokenizer of {path} lowercases the text; remove --cased")
     if lowercase is False and is_uncased and _changes_tokens(str.upper, ids):
-        logger.warning(f"warning: --cased, but {path} has hardly any capitals, so words with them become [UNK]")
+        logger.warning(f"warning: --cased is set, but {path} has hardly any capitals, so words with them become [UNK]")
     if lowercase is None:
         lowercase = bool(is_uncased)
     strip_accents = stated.get("strip_accents")
@@ -134,7 +134,7 @@ def _read_json(path: Path) -> dict[str, Any]:
     except (ValueError, RecursionError):
         values = None
     if not isinstance(values, dict):
-        raise UserError(f"{path}: not a JSON object; give the files that a tokenizer's save_pretrained writes")
+        raise UserError(f"{path}: not a JSON object; pass the files that a tokenizer's save_pretrained writes")
     return values
 
 
@@ -153,7 +153,7 @@ def _json_tokens(path: Path) -> list[str]:
     model = _read_json(path).get("model")
     ids = model.get("vocab") if isinstance(model, dict) and "max_input_chars_per_word" in model else None
     if not isinstance(ids, dict) or set(ids.values()) != set(range(len(ids))):
-        raise UserError(f"{path}: not a WordPiece tokenizer; give one of a BERT, or a vocab.txt")
+        raise UserError(f"{path}: not a WordPiece tokenizer; pass a BERT tokenizer or a vocab.txt")
     return sorted(ids, key=ids.__getitem__)
 
 
@@ -170,7 +170,7 @@ def read_tokens(path: Path) -> list[str]:
     if path.suffix == ".json":
         return _json_tokens(path)
     unreadable = f"{path}: not a readable vocabulary"
-    remedy = "give a vocab.txt, one token a line"
+    remedy = "pass a vocab.txt with one token per line"
     try:
         with open_text(path, remedy=remedy) as lines:
             tokens = [line.rstrip(" \t\n") or line.rstrip("\n") for line in lines]
@@ -193,12 +193,12 @@ def read_vocabulary(path: Path) -> dict[str, int]:
     vocabulary = {token: number for number, token in enumerate(tokens)}
     missing = [token for token in SPECIAL if token not in vocabulary]
     if missing:
-        raise UserError(f"{path}: no {missing[0]} in it; a BERT vocabulary has {', '.join(SPECIAL)}")
+        raise UserError(f"{path}: {missing[0]} is missing; a BERT vocabulary has {', '.join(SPECIAL)}")
     if len(vocabulary) != len(tokens):
         twice = next(token for token, count in Counter(tokens).items() if count > 1)
         first, second, *_ = (number for number, token in enumerate(tokens, 1) if token == twice)
         what = quoted(twice) if twice else "an empty line"
-        raise UserError(f"{path}: {what} occurs twice (lines {first} and {second}); give every token one line")
+        raise UserError(f"{path}: {what} occurs twice (lines {first} and {second}); list each token only once")
     return vocabulary
 
 
@@ -224,7 +224,9 @@ def train_vocabulary(
     continuations = sorted({f"##{character}" for word in spellable for character in word[1:]})
     least = len(SPECIAL) + len(continuations) + len({word[0] for word in spellable})
     if size < least:
-        raise UserError(f"a vocabulary of {size} does not hold the alphabet; give --train-vocab {least} or more")
+        raise UserError(
+            f"a vocabulary of {size} tokens is too small for the alphabet; use --train-vocab {least} or more"
+        )
     trainer = trainers.WordPieceTrainer(
         vocab_size=size, special_tokens=[*SPECIAL, *continuations], limit_alphabet=len(alphabet), show_progress=False
     )
@@ -246,7 +248,7 @@ def _count_words(lines: Iterable[str], *, lowercase: bool) -> Counter[str]:
         for word, _ in cut(normalise(spelling)):
             words[word] += count
     if not words:
-        raise UserError("no words to train a vocabulary on; give text with --input")
+        raise UserError("no words to train a vocabulary on; pass text with --input")
     return words
 
 

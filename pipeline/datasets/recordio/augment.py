@@ -72,10 +72,12 @@ class Augmentation:
 
     def __post_init__(self) -> None:
         if self.data_shape[0] != 3:
-            raise UserError(f"images of {self.data_shape[0]} channels; give 3")
+            raise UserError(f"the images have {self.data_shape[0]} channels; expected 3")
         sized = self.rand_crop or self.max_crop_size > 0 or self.min_crop_size > 0
         if self.random_resized_crop and (sized or (self.min_random_scale, self.max_random_scale) != (1, 1)):
-            raise UserError("a random resized crop chooses size and place itself; give no other crop, size or scale")
+            raise UserError(
+                "a random resized crop chooses its own size and position; remove the other crop, size and scale options"
+            )
 
     def chain(self) -> Chain:
         """Return the transform from an RGB PIL image to (3, height, width) float32."""

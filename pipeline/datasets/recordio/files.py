@@ -64,7 +64,7 @@ def frame(record: bytes) -> bytes:
     '0a23d7ce 05000000 68656c6c 6f000000'
     """
     if len(record) > LONGEST:
-        raise UserError(f"a record of {len(record)} bytes; RecordIO holds {LONGEST} at most")
+        raise UserError(f"a record of {len(record)} bytes; RecordIO allows at most {LONGEST}")
     pieces = list(_cut_at_magic(record))
     flags = [WHOLE] if len(pieces) == 1 else [FIRST, *[MIDDLE] * (len(pieces) - 2), LAST]
     chunks = [HEAD.pack(MAGIC, flag << 29 | len(piece)) + piece for flag, piece in zip(flags, pieces, strict=True)]
@@ -105,7 +105,7 @@ def chunks(read: Callable[[int, int], bytes], size: int) -> Iterator[Chunk]:
     while at < size:
         head = read(at, HEAD.size)
         if len(head) < HEAD.size:
-            raise ValueError(f"truncated: the file ends at byte {size}, in the head of a record")
+            raise ValueError(f"truncated: the file ends at byte {size}, inside a record header")
         magic, word = HEAD.unpack(head)
         flag = word >> 29
         length = word & LONGEST
@@ -115,7 +115,7 @@ def chunks(read: Callable[[int, int], bytes], size: int) -> Iterator[Chunk]:
         at = chunk.stop + -length % 4
         inside = flag in (FIRST, MIDDLE)
         if at > size:
-            raise ValueError(f"truncated: the record at byte {chunk.at} ends at byte {at}, the file at {size}")
+            raise ValueError(f"truncated: the record at byte {chunk.at} ends at byte {at}, but the file ends at {size}")
         yield chunk
     if inside:
         raise ValueError(f"truncated: the file ends at byte {size}, between two parts of a record")
@@ -152,10 +152,10 @@ class RecordFile:
         try:
             starts = [chunk.at for chunk in chunks(self.read, self.size) if chunk.begins_a_record]
         except ValueError as error:
-            raise UserError(f"{self.path}: {error}; copy it again, or make it with im2rec.py") from error
+            raise UserError(f"{self.path}: {error}; copy it again, or create it with im2rec.py") from error
         if indexed is not None and len(indexed) > len(starts):
             raise UserError(
-                f"{self.path}: truncated: {len(starts)} records, and the .idx beside it knows {len(indexed)}; "
+                f"{self.path}: truncated: {len(starts)} records, but its .idx file lists {len(indexed)}; "
                 "copy it again, or delete the .idx if it belongs to another file"
             )
         return np.array(starts, dtype=np.int64)
@@ -203,15 +203,15 @@ class Records:
         try:
             record = unframe(self.files[file].read(start, stop - start))
         except ValueError as error:
-            raise UserError(f"{self.place(index)}: {error}; make the file again, and its .idx") from error
+            raise UserError(f"{self.place(index)}: {error}; regenerate the file and its .idx") from error
         except OSError as error:
             raise UserError(f"{self.place(index)}: cannot be read ({os.strerror(error.errno or 0)})") from error
         try:
             return parse(record)
         except ValueError as error:
             raise UserError(
-                f"{self.place(index)}: {error}; the file is valid RecordIO of another layout (such as detection, "
-                "multi-label or non-image data): give records of one image and one class each, as im2rec.py packs "
+                f"{self.place(index)}: {error}; the file is valid RecordIO with a different layout (such as detection, "
+                "multi-label or non-image data): use records with one image and one class each, as im2rec.py packs "
                 "them without --pack-label"
             ) from error
 
@@ -294,7 +294,7 @@ def open_records(paths: Sequence[Path]) -> Records:
 def _spans(number: int, file: RecordFile) -> NDArray[np.int64]:
     starts = file.offsets()
     if not len(starts):
-        raise UserError(f"{file.path}: no record in it; make it with im2rec.py")
+        raise UserError(f"{file.path}: contains no records; create it with im2rec.py")
     return np.stack([np.full_like(starts, number), starts, np.append(starts[1:], file.size)], axis=1)
 
 
@@ -320,7 +320,7 @@ def _find(path: Path) -> list[Path]:
     except (OSError, re.error):
         files = []
     if not files:
-        raise UserError(f"{path}: no such file; give a .rec, which im2rec.py makes of a folder of images")
+        raise UserError(f"{path}: no such file; pass a .rec file, which im2rec.py creates from a directory of images")
     return files
 
 

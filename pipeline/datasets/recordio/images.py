@@ -47,7 +47,7 @@ def load(options: Options) -> Splits:
     if not options.training and all("train" not in path.stem for path in train_files):
         val_files = list(train_files)  # only the validation records are present
     if not val_files and options.validation:
-        options.warn(f"recordio: no *val*.rec beside {train_files[0]}; training goes on without validation")
+        options.warn(f"recordio: no *val*.rec beside {train_files[0]}; training continues without validation")
     train = open_records(train_files)
     val = open_records(val_files) if val_files and options.validation else None
     size = options.image_size or default_size(
@@ -74,7 +74,7 @@ def record_split(records: Records, transform: Step, *, seed: int, num_classes: i
     wrong = np.flatnonzero((labels < 0) | (labels >= most) | (labels != np.floor(labels)))
     if len(wrong):
         raise UserError(
-            f"{records.place(int(wrong[0]))}: label {labels[wrong[0]]:g} is none of the classes 0 to {most - 1}"
+            f"{records.place(int(wrong[0]))}: label {labels[wrong[0]]:g} is outside the class range 0 to {most - 1}"
         )
     classes = Labels(torch.from_numpy(labels.astype(np.int64)))
     images = Images(RecordImages(records), len(records), transform, seed)
@@ -84,14 +84,16 @@ def record_split(records: Records, transform: Step, *, seed: int, num_classes: i
 def _training_files(given: Path | None) -> Sequence[Path]:
     """Return the given files, or the training file of a directory."""
     if given is None:
-        raise UserError("recordio: no file given; give --data DIR with train.rec in it, or --data FILE.rec")
+        raise UserError(
+            "recordio: no file given; pass --data DIR, a directory that contains train.rec, or --data FILE.rec"
+        )
     files = find_files(str(given))
     if not given.expanduser().is_dir():
         return files
     train = [path for path in files if "train" in path.stem] or files
     if len(train) > 1:
         names = ", ".join(path.name for path in train)
-        raise UserError(f"{given}: which one is to be trained on, {names}? Give --data {train[0]}")
+        raise UserError(f"{given}: found several training files ({names}); choose one, as in --data {train[0]}")
     return train
 
 

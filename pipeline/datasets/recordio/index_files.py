@@ -40,7 +40,7 @@ def read_offsets(index: Path) -> NDArray[np.int64]:
     try:
         offsets = np.array(index.read_bytes().split()[1::2], dtype=np.int64)
     except OverflowError as error:
-        raise ValueError(f"{index} holds a number that is no offset") from error
+        raise ValueError(f"{index} contains a number that is not a valid offset") from error
     offsets.sort()
     return offsets
 
@@ -65,7 +65,7 @@ def read_list(lines: Iterable[str], say: Callable[[str], None]) -> Iterator[List
 
 def _listed(fields: list[str]) -> ListEntry:
     if len(fields) < 3:
-        raise ValueError("expected a number, a label and a path with tabs between them")
+        raise ValueError("expected a number, a label and a path separated by tabs")
     try:
         number = int(fields[0])
         labels = tuple(map(float, fields[1:-1]))

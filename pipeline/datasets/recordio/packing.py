@@ -153,7 +153,7 @@ def encode_records(
 def _readable(made: Iterable[tuple[int, bytes] | str], log: Callable[[str], None]) -> Iterator[tuple[int, bytes]]:
     for record in made:
         if isinstance(record, str):
-            log(f"left out: {record}")
+            log(f"skipped: {record}")
         else:
             yield record
 

@@ -48,7 +48,7 @@ def _share(size: int, parts: int) -> int:
 
 def _not_empty(first: int, last: int, *, part: int, parts: int, records: int) -> slice:
     if first >= last:
-        raise UserError(f"{records} records in {parts} parts leave none for part {part}; take fewer workers")
+        raise UserError(f"{records} records split into {parts} parts leave none for part {part}; use fewer workers")
     return slice(first, last)
 
 
@@ -68,7 +68,9 @@ class RoundBatches:
 
     def __post_init__(self) -> None:
         if self.size < self.batch_size:
-            raise UserError(f"{self.size} images are fewer than a batch of {self.batch_size}; make the batch smaller")
+            raise UserError(
+                f"the data set has {self.size} images, fewer than one batch of {self.batch_size}; reduce the batch size"
+            )
 
     @property
     def count(self) -> None:

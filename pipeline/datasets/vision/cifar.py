@@ -83,8 +83,8 @@ def load_variant(variant: Variant, options: Options) -> Splits:
 
 def _find_folder(variant: Variant, data_dir: Path | None) -> Path:
     remedy = (
-        f"give --data DIR with {variant.folder}/ in it, "
-        f"unpacked from https://www.cs.toronto.edu/~kriz/{variant.archive}"
+        f"pass --data DIR, a directory that contains {variant.folder}/, unpacked from "
+        f"https://www.cs.toronto.edu/~kriz/{variant.archive}"
     )
     root = required_data_dir(data_dir, what=variant.name, remedy=remedy)
     if root.name == variant.folder:
@@ -104,7 +104,7 @@ def _read(path: Path, variant: Variant) -> tuple[Tensor, Tensor]:
     content = _unpickle(path, variant)
     for key in ("data", variant.label_key):
         if key not in content:
-            raise UserError(f"{path}: no {key!r} in it; unpack {variant.archive} again")
+            raise UserError(f"{path}: the key {key!r} is missing; unpack {variant.archive} again")
     pixels = np.asarray(content["data"])
     labels = np.asarray(content[variant.label_key])
     if pixels.dtype != np.uint8 or pixels.ndim != 2 or pixels.shape[1] != 3072 or labels.shape != pixels.shape[:1]:
@@ -113,10 +113,12 @@ def _read(path: Path, variant: Variant) -> tuple[Tensor, Tensor]:
             f"uint8 (n, 3072) with (n,); unpack {variant.archive} again"
         )
     if len(labels) == 0:
-        raise UserError(f"{path}: no images in it; unpack {variant.archive} again")
+        raise UserError(f"{path}: contains no images; unpack {variant.archive} again")
     if labels.min() < 0 or labels.max() >= variant.num_classes:
         wrong = labels[(labels < 0) | (labels >= variant.num_classes)][0]
-        raise UserError(f"{path}: label {wrong} is none of {variant.num_classes} classes; is this {variant.name}?")
+        raise UserError(
+            f"{path}: label {wrong} is out of range for {variant.num_classes} classes; is this {variant.name}?"
+        )
     return torch.from_numpy(pixels.reshape(-1, 3, 32, 32)), torch.from_numpy(labels.astype(np.int64))
 
 

@@ -28,7 +28,7 @@ BYTES = 8  # IDX's type code for uint8
 
 def load(options: Options) -> Splits:
     """Return images of (3, 28, 28), or of `image_size`, in 10 classes."""
-    remedy = "apt-get install dataset-fashion-mnist, or give --data DIR with its four files"
+    remedy = "apt-get install dataset-fashion-mnist, or pass --data DIR with its four files"
     directory = required_data_dir(options.data_dir or DEBIAN, what="Fashion-MNIST", remedy=remedy)
     normalise = Normalise((MEAN,) * 3, (STD,) * 3)
     augment = Chain((PadAndCrop(2), RandomFlip(), normalise))

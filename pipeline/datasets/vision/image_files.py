@@ -44,7 +44,7 @@ def class_names(root: Path) -> list[str]:
     """Return the sorted names of the subdirectories of `root`."""
     names = sorted(entry.name for entry in os.scandir(root) if entry.is_dir() and not entry.name.startswith("."))
     if not names:
-        raise UserError(f"{root}: no class folders in it; expected {root}/<class>/*.jpg")
+        raise UserError(f"{root}: contains no class directories; expected {root}/<class>/*.jpg")
     return names
 
 
@@ -66,7 +66,7 @@ def scan(
         report_progress()
         class_paths = sorted(_images_below(root, name, ignore))
         if not class_paths:
-            raise UserError(f"{root / name}: no images in this class folder; add some or remove the folder")
+            raise UserError(f"{root / name}: no images in this class directory; add some or remove the directory")
         paths += class_paths
         labels += [numbers[name]] * len(class_paths)
     return ImageFiles(root, np.array(paths), torch.tensor(labels))

@@ -57,10 +57,12 @@ THUMBNAIL = 64  # the largest side, in pixels, that gets CIFAR's transforms
 
 def load(options: Options) -> Splits:
     """Load DIR/train, and DIR/val or DIR/test if present."""
-    remedy = "give --data DIR with train/<class>/*.jpg and val/<class>/*.jpg in it, or with tars or Parquet files"
+    remedy = "pass --data DIR with train/<class>/*.jpg and val/<class>/*.jpg in it, or with tars or Parquet files"
     train, val = sources_below(options, (VALIDATION, ("test",)), what="imagefolder", remedy=remedy)
     if val is None and options.validation:
-        options.warn(f"imagefolder: neither val/ nor test/ in {options.data_dir}; training goes on without validation")
+        options.warn(
+            f"imagefolder: neither val/ nor test/ in {options.data_dir}; training continues without validation"
+        )
     return from_sources(train, val, options)
 
 
@@ -83,7 +85,7 @@ def sources_below(
         val = source_in(directory)
     if train is None and (options.training or val is None):
         missing = TRAIN if options.training else VALIDATION
-        raise UserError(f"{what}: no folder {directory / missing[0]}; {advice_for(directory, missing) or remedy}")
+        raise UserError(f"{what}: no directory {directory / missing[0]}; {advice_for(directory, missing) or remedy}")
     report_unread(directory, (train, val), options)
     return train, val
 
@@ -102,7 +104,8 @@ def report_unread(directory: Path | None, splits: Sequence[Source | None], optio
             others.append(path)
     if loose_images:
         options.warn(
-            f"warning: left out {plural(len(loose_images), 'image')} in no class folder, such as {loose_images[0]}"
+            f"warning: skipped {plural(len(loose_images), 'image')} outside the class directories, such as "
+            f"{loose_images[0]}"
         )
     options.inventory.ignore(others, "not among the images that this run reads")
 
@@ -153,19 +156,20 @@ def _warn_of_numbered_folders(listing: Listing, options: Options, *, is_training
     if moved is None:
         return
     effect = (
-        f"folder {names[moved]} is class {moved}, which is wrong for weights that take it for class {stated[moved]}"
+        f"folder {names[moved]} is class {moved}, which is wrong for weights that expect it to be class {stated[moved]}"
     )
     if stated != sorted(stated):
         shortest = min(reversed(names), key=len)
         padded = shortest.zfill(max(map(len, names)))
         options.warn(
-            f"warning: the numbered folders of {listing.path} are sorted as text, as in torchvision, so {effect}; for "
-            f"the order of the numbers, pad the names with zeros, as in: mv {shortest} {padded}"
+            f"warning: the numbered folders of {listing.path} are sorted as text, as in torchvision, so {effect}; "
+            f"to sort them numerically, pad the names with zeros, as in: mv {shortest} {padded}"
         )
     elif not is_training:
         options.warn(
-            f"warning: the numbered folders of {listing.path} do not count up from 0, so {effect}; for those, list "
-            f"all class numbers in {KAGGLE_CLASSES} in --data DIR, one on a line and spelt like the folders"
+            f"warning: the numbered folders of {listing.path} do not count up from 0, so {effect}; to use such "
+            f"weights, list all class numbers in {KAGGLE_CLASSES} in --data DIR, one per line and spelt like the "
+            "folder names"
         )
 
 
@@ -205,7 +209,7 @@ def default_size(
     side = max(thumbnails, key=lambda side: (thumbnails[side], side))
     if len(sides) > 1:
         warn(
-            f"{place}: images of {min(sides)} to {max(sides)} pixels, most of {side}; "
-            f"all are resized to {side}, or give --image-size"
+            f"{place}: image sizes range from {min(sides)} to {max(sides)} pixels, and most are {side}; "
+            f"all are resized to {side} (set --image-size to change this)"
         )
     return side

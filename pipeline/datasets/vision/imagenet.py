@@ -15,8 +15,8 @@ from pipeline.datasets.vision.layouts import VALIDATION, Source, source_in
 CLASSES = 1000
 IMAGES = {"training": 1_281_167, "validation": 50_000}  # split sizes in ILSVRC 2012
 _REMEDY = (
-    "give --data DIR with train/<class>/*.JPEG and val/ in it, or with *train*.tar or *train*.parquet, "
-    "or set IMAGENET_TRAIN_ROOT and IMAGENET_VAL_ROOT"
+    "pass --data DIR with train/<class>/*.JPEG and val/ in it, or with *train*.tar or *train*.parquet, or set "
+    "IMAGENET_TRAIN_ROOT and IMAGENET_VAL_ROOT"
 )
 
 
@@ -28,7 +28,7 @@ def load(options: Options) -> Splits:
     else:
         train, val = sources_below(options, (VALIDATION,), what="imagenet", remedy=_REMEDY)
     if train is not None and val is None and options.validation:
-        options.warn(f"imagenet: no validation images beside {train.directory}; training goes on without validation")
+        options.warn(f"imagenet: no validation images beside {train.directory}; training continues without validation")
     splits = from_sources(train, val, replace(options, image_size=options.image_size or 224))
     if train is not None:
         _compare_counts(splits.train, "training", train.directory, options)

@@ -38,7 +38,7 @@ NUM_CLASSES = 1000  # counting the classes would read the whole file
 # Keys of the entries that are not samples.
 KEYS = b"__keys__"
 LENGTH = b"__len__"
-_REMEDY = "give --data DIR with train.lmdb and val.lmdb in it"
+_REMEDY = "pass --data DIR with train.lmdb and val.lmdb in it"
 _NOT_MESSAGEPACK = (ValueError, TypeError, KeyError, msgpack.UnpackException)
 
 # LMDB lets a process open a file only once, and workers may be threads of one process.
@@ -75,10 +75,10 @@ class LmdbImages(EncodedImages):
         except (*_NOT_MESSAGEPACK, lmdb.Error):
             raise UserError(
                 f"{self.place(index)}: expected an image and its class in MessagePack; "
-                "pack it again with TENSORPACK_SERIALIZE=msgpack, or give folders to --dataset imagenet"
+                "pack it again with TENSORPACK_SERIALIZE=msgpack, or use --dataset imagenet with image directories"
             ) from None
         if not 0 <= label < NUM_CLASSES:
-            raise UserError(f"{self.place(index)}: label {label} is none of the classes 0 to {NUM_CLASSES - 1}")
+            raise UserError(f"{self.place(index)}: label {label} is outside the class range 0 to {NUM_CLASSES - 1}")
         return image, label
 
 
@@ -113,7 +113,7 @@ def load(options: Options) -> Splits:
     train = _split(train_path, training, options.seed)
     val = directory / "val.lmdb"
     if options.validation and not val.exists():
-        options.warn(f"imagenet-lmdb: no {val}; training goes on without validation")
+        options.warn(f"imagenet-lmdb: no {val}; training continues without validation")
     return Splits(train, _split(val, validation, options.seed) if options.validation and val.exists() else None)
 
 
@@ -124,7 +124,7 @@ def _split(path: Path, transform: Step, seed: int) -> Split:
         reason = str(error).removeprefix(f"{path}: ")
         raise UserError(f"{path}: cannot be read as an LMDB ({reason}); {_REMEDY}") from None
     if not keys:
-        raise UserError(f"{path}: no images in it; {_REMEDY}")
+        raise UserError(f"{path}: contains no images; {_REMEDY}")
     images = LmdbImages(path, np.array(keys))
     images.entry(0)  # detect another format before training
     inputs = Images(images, len(keys), transform, seed)

@@ -42,7 +42,7 @@ KNOWN_NAMES = (
     GROUND_TRUTH,
     "imagenet_2012_validation_synset_labels.txt",
 )
-REMEDY = f"put {DEVKIT}.tar.gz or Kaggle's {KAGGLE_LABELS} into --data DIR, or give --val-labels FILE"
+REMEDY = f"put {DEVKIT}.tar.gz or Kaggle's {KAGGLE_LABELS} into --data DIR, or pass --val-labels FILE"
 _IMAGE_NUMBER = re.compile(r"_val_(\d{8})")
 _DELIMITED = re.compile(r'("[^"]*"|[^\s,;]*) *(?P<delimiter>[,;\t])')
 # matches the first cell of a heading row, such as Kaggle's ImageId, but no image name
@@ -89,8 +89,8 @@ def read_labels(path: Path, file_names: Sequence[str]) -> ClassLabels:
     missing = [name for name, stem in zip(file_names, stems, strict=True) if stem not in by_image]
     if missing:
         raise UserError(
-            f"{path}: no label for {missing[0]} ({len(missing)} of {len(stems)} images have none); give the label "
-            "file of these images, or remove them"
+            f"{path}: no label for {missing[0]} ({len(missing)} of {len(stems)} images have none); "
+            "pass the label file for these images, or remove them"
         )
     texts = np.array([os.fsencode(by_image[stem]) for stem in stems])
     return ClassLabels.of_texts(texts, label_file.classes or list(by_image.values()))
@@ -103,8 +103,8 @@ def _match_lines(labels: Sequence[str], stems: Sequence[str], path: Path) -> dic
         return {stem: labels[number - 1] for stem, number in numbers.items() if 1 <= number <= len(labels)}
     if len(labels) != len(stems):
         raise UserError(
-            f"{path}: {len(labels)} labels for {len(stems)} images; give one line for each image, in the order of "
-            "their names, or lines with an image's name and its class"
+            f"{path}: {len(labels)} labels for {len(stems)} images; "
+            "write one line per image, sorted by image name, or lines with an image's name and its class"
         )
     return dict(zip(sorted(stems), labels, strict=True))
 
@@ -121,7 +121,7 @@ def _read(path: Path) -> _LabelFile:
 def _read_text_file(path: Path) -> _LabelFile:
     rows = _rows(path)
     if not rows:
-        raise UserError(f"{path}: no labels in it; {REMEDY}")
+        raise UserError(f"{path}: contains no labels; {REMEDY}")
     is_named = len(rows[len(rows) // 2]) > 1
     if is_named:
         headings = [number for number, row in enumerate(rows[:_HEADING_ROWS], 1) if _HEADING.fullmatch(row[0])]
@@ -144,7 +144,7 @@ def _rows(path: Path) -> list[list[str]]:
     rows = []
     for line in map(str.strip, read_text(path, remedy=REMEDY).splitlines()):
         if len(line) > csv.field_size_limit():
-            raise UserError(f"{path}: a line has {len(line):,} characters; give one line for each image")
+            raise UserError(f"{path}: a line has {len(line):,} characters; write one line per image")
         delimited = _DELIMITED.match(line)
         if delimited:
             cells = next(csv.reader([line], delimiter=delimited["delimiter"], skipinitialspace=True))
@@ -175,7 +175,7 @@ def _class_in(cell: str, path: Path) -> str:
     ['n03995372', '65', '3 toed sloth']
     """
     if is_image_name(cell):
-        raise UserError(f"{path}: expected a class, found {quoted(cell)}; give an image's name and then its class")
+        raise UserError(f"{path}: expected a class, found {quoted(cell)}; write an image's name followed by its class")
     if _SPREADSHEET_NUMBER.fullmatch(cell) and not _NUMBER.fullmatch(cell) and float(cell).is_integer():
         return str(int(float(cell)))
     before_boxes = _BEFORE_BOXES.match(cell)
@@ -211,8 +211,8 @@ def _meta_beside(ground_truth: Path) -> bytes:
     if archive.is_file():
         return _from_archive(archive, META)
     raise UserError(
-        f"{ground_truth} numbers the classes in the devkit's order, which is not that of the models; put the devkit's "
-        f"{META} or {archive.name} beside it"
+        f"{ground_truth} numbers the classes in the devkit's order, which differs from the order that models use; "
+        f"put the devkit's {META} or {archive.name} beside it"
     )
 
 
@@ -221,8 +221,8 @@ def _through_devkit(numbers: Sequence[str], meta: bytes, path: Path) -> _LabelFi
     for line, number in enumerate(numbers, 1):
         if number not in names:
             raise UserError(
-                f"{path}: label {line} is {quoted(number)}, none of the devkit's classes 1 to {len(names)}; give the "
-                f"devkit's own {GROUND_TRUTH}"
+                f"{path}: label {line} is {quoted(number)}, outside the devkit's class range 1 to {len(names)}; "
+                f"pass the devkit's own {GROUND_TRUTH}"
             )
     return _LabelFile({}, [names[number] for number in numbers], list(names.values()))
 
@@ -256,4 +256,4 @@ def _from_archive(path: Path, name: str) -> bytes:
     except (OSError, EOFError, tarfile.TarError, zlib.error) as error:
         reason = first_line(error)
         raise UserError(f"{path}: cannot be read ({reason}); download it again") from error
-    raise UserError(f"{path}: no {name} in it; give {DEVKIT}.tar.gz")
+    raise UserError(f"{path}: no {name} in it; pass {DEVKIT}.tar.gz")

@@ -118,7 +118,7 @@ def advice_for(directory: Path, words: Sequence[str]) -> str | None:
     if is_split(directory):
         absolute = Path(os.path.abspath(directory))
         if absolute.name in (*TRAIN, *VALIDATION) and find_source(absolute.parent, words):
-            return f"give --data {absolute.parent}, which holds the splits"
+            return f"pass --data {absolute.parent}, which holds the splits"
         return None
     waiting = [directory]
     arrow_files: list[Path] = []
@@ -131,7 +131,7 @@ def advice_for(directory: Path, words: Sequence[str]) -> str | None:
             waiting += folders
             arrow_files += [path for path in files if path.suffix == ".arrow"]
             if find_source(folder, words):
-                return f"there is such a split further down, so give --data {folder}"
+                return f"that split is in a subdirectory, so pass --data {folder}"
     return _about_arrow(arrow_files[0]) if arrow_files else None
 
 
@@ -165,7 +165,7 @@ def _named_shards(root: Path, words: Sequence[str]) -> Source | None:
             series.setdefault(match[1], []).append(path)
     if len(series) > 1:
         first, second, *_ = (paths[0].name for paths in series.values())
-        raise UserError(f"{root}: {first} and {second} are of two data sets; give each a directory of its own")
+        raise UserError(f"{root}: {first} and {second} belong to different data sets; put each in its own directory")
     return next((Source(root, _shards(paths)) for paths in series.values()), None)
 
 
@@ -189,7 +189,7 @@ def _shards(files: Sequence[Path]) -> list[Path]:
             return shards
     for path in files:
         if path.name.endswith(COMPRESSED):
-            raise UserError(f"{path}: a compressed tar cannot be read in a random order; decompress it to a .tar")
+            raise UserError(f"{path}: a compressed tar does not support random access; decompress it to a .tar")
         if path.suffix == ".arrow":
             raise UserError(_about_arrow(path))
     return []
@@ -197,6 +197,7 @@ def _shards(files: Sequence[Path]) -> list[Path]:
 
 def _about_arrow(path: Path) -> str:
     return (
-        f"{path} is an Arrow file of the datasets library, which is not read; give --data the download itself, in "
-        "~/.cache/huggingface/hub/datasets--OWNER--NAME, or write each split with to_parquet('DIR/SPLIT.parquet')"
+        f"{path} is an Arrow file of the datasets library, which is not supported; point --data at the original "
+        "download, in ~/.cache/huggingface/hub/datasets--OWNER--NAME, or write each split with "
+        "to_parquet('DIR/SPLIT.parquet')"
     )

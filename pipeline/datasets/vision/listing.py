@@ -146,8 +146,8 @@ def _check_range(listing: Listing, count: int) -> None:
     wrong = np.flatnonzero((numbers < 0) | (numbers >= count))
     if len(wrong):
         raise UserError(
-            f"{listing.images.place(int(wrong[0]))}: label {numbers[wrong[0]]} is none of the classes 0 to "
-            f"{max(count, 1) - 1}; give labelled images, numbered alike for training and validation"
+            f"{listing.images.place(int(wrong[0]))}: label {numbers[wrong[0]]} is outside the class range 0 to "
+            f"{max(count, 1) - 1}; use labelled images, with the same class numbers for training and validation"
         )
 
 
@@ -177,7 +177,7 @@ def in_training_numbers(val: Listing, train: Listing, count: int) -> NDArray[np.
         if len(labels.names) != count:
             raise UserError(
                 f"{val.path} names {len(labels.names)} classes, but {train.path} numbers {count}, so they cannot be "
-                "matched; give both in the same form"
+                "matched; label both splits in the same way"
             )
         stated = [int(name) for name in labels.names if _NUMBER.fullmatch(name)]
         if sorted(stated) == list(range(count)):  # folders named 0, 1, 2 ... 10, which are sorted as text
@@ -207,7 +207,8 @@ def _matched_by_name(val: Listing, labels: ClassLabels, train_path: Path, train_
     assert labels.names is not None
     if len(set(train_names)) < len(train_names):
         raise UserError(
-            f"{train_path} has two classes of one name, so {val.path} cannot be matched; give both in the same form"
+            f"{train_path} has two classes with the same name, so {val.path} cannot be matched; "
+            "label both splits in the same way"
         )
     number_of = {name: number for number, name in enumerate(train_names)}
     renumbered = np.array([number_of.get(name, -1) for name in labels.names], dtype=np.int64)[labels.numbers]

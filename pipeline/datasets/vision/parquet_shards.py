@@ -63,7 +63,9 @@ class _Labelling(NamedTuple):
         """Return the labelling of both files; raises `UserError` if a label would mean another class in each."""
         remedy = "write all files of a split with the same classes"
         if self.is_text != other.is_text:
-            raise UserError(f"{self.path} and {other.path.name}: one names its classes, one numbers them; {remedy}")
+            raise UserError(
+                f"{self.path} and {other.path.name}: one uses class names and the other class numbers; {remedy}"
+            )
         for number, (name, other_name) in enumerate(zip(self.class_names, other.class_names, strict=False)):
             if name != other_name:
                 raise UserError(
@@ -127,7 +129,7 @@ def list_parquet(
         common = labelling if common is None else common.joined(labelling)
         texts += [os.fsencode(str(label)) for label in labels.to_pylist()]
     if not groups or common is None:
-        raise UserError(f"{paths[0]}: no rows in it; give Parquet files with images")
+        raise UserError(f"{paths[0]}: contains no rows; use Parquet files with images")
 
     largest_bytes = max(group.size_bytes for group in groups)
     mean_bytes = sum(group.size_bytes for group in groups) / len(groups)
@@ -138,7 +140,7 @@ def list_parquet(
     cache = RowGroupCache(len(groups), max(capacity, 3 * largest_bytes), name=name, group_bytes=largest_bytes)
     images = ParquetImages(groups, shards, cache)
     if not images.encoded(0).read(1):
-        raise UserError(f"{images.place(0)}: the image is not embedded; give the folders of the images instead")
+        raise UserError(f"{images.place(0)}: the image is not embedded; pass the image directories instead")
     class_labels = _with_class_names(ClassLabels.of_texts(np.array(texts)), common.class_names)
     if not shuffled or len(groups) <= window:  # read in order, or all groups fit into the cache
         return Listing(paths[0].parent, images, class_labels)
@@ -164,7 +166,7 @@ def _opened(path: Path) -> Iterator[pq.ParquetFile]:
         if isinstance(error, OSError) and error.errno is not None:
             raise unreadable(path, error) from error
         reason = first_line(error)
-        raise UserError(f"{path}: not a whole Parquet file ({reason}); download it again") from None
+        raise UserError(f"{path}: not a complete Parquet file ({reason}); download it again") from None
 
 
 def _is_text(kind: pa.DataType) -> bool:
@@ -178,7 +180,7 @@ def _column(file: pq.ParquetFile, known_names: Sequence[str], path: Path) -> str
     for name in known_names:
         if name in columns:
             return name
-    raise UserError(f"{path}: no column {known_names[0]!r} among {', '.join(columns)}; rename the one that is meant")
+    raise UserError(f"{path}: no column {known_names[0]!r} among {', '.join(columns)}; rename the intended column")
 
 
 def _row_groups(file: pq.ParquetFile, path: Path) -> Iterator[_RowGroup]:

@@ -84,7 +84,7 @@ def with_all_classes(val: Listing, options: Options) -> Listing:
 
 def _refuse_label_file(source: Source, options: Options, is_training: bool) -> None:
     if options.val_labels is not None and not is_training:
-        raise UserError(f"--val-labels: the images in {source.directory} have their labels already; leave it out")
+        raise UserError(f"--val-labels: the images in {source.directory} already have labels; remove this option")
 
 
 def _list_class_folders(source: Source, options: Options) -> Listing:
@@ -92,14 +92,14 @@ def _list_class_folders(source: Source, options: Options) -> Listing:
     names = [path.name for path in source.folders]
     others: list[Path] = []
     files = scan(folder, names, ignore=others.append)
-    options.inventory.ignore(others, "not named as images")
+    options.inventory.ignore(others, "no image file extension")
     return Listing(folder, files, ClassLabels(files.labels.numpy(), names, len(names)))
 
 
 def _list_flat_folder(folder: Path, options: Options, is_training: bool) -> Listing:
     file_names = [path.name for path in entries(folder).files if is_image_name(path.name)]
     if not file_names:
-        raise UserError(f"{folder}: no class folders, images or shards in it; expected {folder}/<class>/*.jpg")
+        raise UserError(f"{folder}: contains no class directories, images or shards; expected {folder}/<class>/*.jpg")
     names = np.array([os.fsencode(name) for name in file_names])
     texts = np.array([class_in_name(name).encode() for name in file_names])
     labels = _labels(names, texts, folder, options, is_training)
@@ -139,14 +139,14 @@ def _labels(
     if label_file is None and not is_training:
         label_file = label_files.find_label_file(_places_of_label_files(directory, options))
     if label_file is None:
-        remedy = "put each class into a folder, or give each image in a tar a .cls member"
+        remedy = "put each class in its own directory, or add a .cls member for each image in a tar"
         if not is_training:
             remedy = label_files.REMEDY
         raise UserError(
             f"{directory}: {len(unlabelled)} of {len(names)} images have no label, such as "
             f"{os.fsdecode(unlabelled[0])}; {remedy}"
         )
-    logger.info(f"the validation labels are those of {label_file}")
+    logger.info(f"reading the validation labels from {label_file}")
     return label_files.read_labels(Path(label_file).expanduser(), [os.fsdecode(name) for name in names])
 
 

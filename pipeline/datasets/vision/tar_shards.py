@@ -89,7 +89,7 @@ def open_tars(paths: Sequence[Path], *, environment: Mapping[str, str], warn: Ca
     complete = [_index(path) if index is None else index for path, index in indices.items()]
     sizes = [len(index) for index in complete]
     if not sum(sizes):
-        raise UserError(f"{paths[0]}: no images in it; expected members such as 0001.jpg and 0001.cls")
+        raise UserError(f"{paths[0]}: contains no images; expected members such as 0001.jpg and 0001.cls")
     return TarImages(paths, np.repeat(np.arange(len(paths), dtype=np.int32), sizes), np.concatenate(complete))
 
 
@@ -182,7 +182,7 @@ def _index(path: Path) -> Index:
                         images.append(member)
                         labels.append(os.fsencode(_label(member.name, members, file)))
     except tarfile.TarError as error:
-        raise UserError(f"{path}: not a whole, uncompressed tar file ({error}); download it again") from error
+        raise UserError(f"{path}: not a complete, uncompressed tar file ({error}); download it again") from error
     except OSError as error:
         raise unreadable(path, error) from error
     names = [os.fsencode(image.name) for image in images]
@@ -219,7 +219,7 @@ def _members(file: IO[bytes], start: int, *, nested: bool = False) -> Iterator[_
         # tarfile takes the end of the file, or a damaged header, for the end of the archive.
         file.seek(archive.offset)
         if file.read(tarfile.BLOCKSIZE) != bytes(tarfile.BLOCKSIZE):
-            raise tarfile.ReadError(f"it breaks off at byte {archive.offset}")
+            raise tarfile.ReadError(f"it is truncated at byte {archive.offset}")
 
 
 def _label(image: str, members: Mapping[str, _Member], file: IO[bytes]) -> str:

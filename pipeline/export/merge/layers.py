@@ -33,7 +33,7 @@ Readers = Mapping[str, Callable[[], Entries]]  # name in the model -> reader; a 
 def check_mergeable(config: Any) -> None:
     """Raise `UserError` for an adapter that is not a fixed change of the weights."""
     if config.is_prompt_learning or config.is_adaption_prompt or config.peft_type == "XLORA":
-        raise UserError(f"a {type(config).__name__} adapter cannot be merged, since it is no change of the weights")
+        raise UserError(f"a {type(config).__name__} adapter cannot be merged, since it is not a weight update")
 
 
 class LayerMerger:

@@ -100,7 +100,7 @@ def _library_class(library: str, name: str) -> Any:
     kind = getattr(import_module(library), name, None)
     is_model = isinstance(kind, type) and issubclass(kind, nn.Module)
     if not is_model and name not in _AUTO_CLASSES.values():
-        raise UserError(f"the adapter is for {name}, which is no model of {library}; {IN_THE_SCRIPT}")
+        raise UserError(f"the adapter is for {name}, which is not a {library} model; {IN_THE_SCRIPT}")
     return kind
 
 

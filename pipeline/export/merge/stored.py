@@ -85,11 +85,11 @@ def merge_adapter(directory: Path, target: Path, init: str | None) -> str:
         changes_weights = str(getattr(config, "init_lora_weights", "")).lower().startswith(_CHANGES_BASE)
         if changes_weights or getattr(config, "layer_replication", None):
             raise UserError(
-                f"{directory}: this adapter's init_lora_weights or layer_replication has changed its base model; give "
-                "a checkpoint of the run, which has that model"
+                f"{directory}: this adapter's init_lora_weights or layer_replication has changed its base model; "
+                "use a checkpoint of the run, which contains the changed model"
             )
         if not (directory / ADAPTER_FILE).is_file():
-            raise UserError(f"{directory} has no {ADAPTER_FILE}; give a directory that peft's save_pretrained wrote")
+            raise UserError(f"{directory} has no {ADAPTER_FILE}; pass a directory that peft's save_pretrained wrote")
         adapter = open_files(directory / ADAPTER_FILE)
         base_name = init or config.base_model_name_or_path
         base_directory = _base_directory(base_name, str(directory))
@@ -99,7 +99,9 @@ def merge_adapter(directory: Path, target: Path, init: str | None) -> str:
 
     base = open_files(base_name)
     if "quantization_config" in (base.config or {}):
-        raise UserError(f"{base_name} is stored quantised; give --init its original, or merge a checkpoint of the run")
+        raise UserError(
+            f"{base_name} is stored quantised; set --init to the unquantised model, or merge a checkpoint of the run"
+        )
     readers: dict[str, Callable[[], Entries]] = {}
     for name in adapter.shapes:
         # peft also upcasts a 16-bit adapter to float32.
@@ -145,11 +147,13 @@ def _only_adapter(directory: Path, where: str) -> tuple[str, Any]:
     folders = [path.parent for path in directory.rglob(ADAPTER_CONFIG)]
     if not folders:
         raise UserError(
-            f"{where} has no config of an adapter; export it without --merge, or if the model has an adapter, resume "
-            f"and {skeletons.IN_THE_SCRIPT}"
+            f"{where} has no adapter config; export it without --merge, or if the model has an adapter, resume and "
+            f"{skeletons.IN_THE_SCRIPT}"
         )
     if len(folders) > 1:
-        raise UserError(f"{where} has {len(folders)} adapters; export it without --merge, then merge one's directory")
+        raise UserError(
+            f"{where} has {len(folders)} adapters; export it without --merge, then merge the directory of one adapter"
+        )
     (folder,) = folders
     name = "default" if folder == directory else folder.name
     return name, _adapter_config(folder)
@@ -166,7 +170,7 @@ def _adapter_config(directory: Path) -> Any:
 
 def _base_directory(name: str | None, where: str) -> Path:
     """Return a directory with the configs of the base model of this name."""
-    remedy = "give --init the base model, as a directory or as OWNER/MODEL"
+    remedy = "set --init to the base model, as a directory or as OWNER/MODEL"
     if not name:
         raise UserError(f"{where} does not name the adapter's base model; {remedy}")
     if is_hub_model_id(name):
@@ -175,7 +179,7 @@ def _base_directory(name: str | None, where: str) -> Path:
         directory = Path(name)
     directory = model_folder(directory)
     if not (directory / "config.json").is_file():
-        raise UserError(f"{where}: there is no config.json of its base model at {name}; {remedy}")
+        raise UserError(f"{where}: its base model has no config.json at {name}; {remedy}")
     return directory
 
 
@@ -184,8 +188,8 @@ def _check_all_used(names: Iterable[str], model: nn.Module, where: str) -> None:
     unused = set(names) - {name for name, _ in named_state(model)}
     if unused:
         raise UserError(
-            f"{where} has {min(unused).removeprefix(PEFT_PREFIX)}, which the model of its configs lacks; check --init, "
-            f"or {skeletons.IN_THE_SCRIPT}"
+            f"{where} has {min(unused).removeprefix(PEFT_PREFIX)}, which the model built from its configs lacks; "
+            f"check --init, or {skeletons.IN_THE_SCRIPT}"
         )
 
 

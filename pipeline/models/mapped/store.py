@@ -164,9 +164,11 @@ class Store:
     def _prepare_directory(self) -> None:
         self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         if self._file_system in _IN_MEMORY:
-            self._warn_once("place", f"the mapped weights in {self.directory} take memory ({self._file_system})")
+            self._warn_once("place", f"the mapped weights in {self.directory} use RAM ({self._file_system})")
         elif self._file_system.startswith(_ON_NETWORK):
-            self._warn_once("place", f"the mapped weights in {self.directory} cross the network ({self._file_system})")
+            self._warn_once(
+                "place", f"the mapped weights in {self.directory} are read over the network ({self._file_system})"
+            )
 
     def warn_of(self, error: OSError) -> None:
         """Warn, once, that weights stay in memory because of this error."""

@@ -25,7 +25,7 @@ from pipeline.models.replay.trial import explained
 from pipeline.models.replay.units import copy_modules
 from pipeline.models.tensor_subclasses import flattened
 
-REMEDY = "build this model with its weights, as from_pretrained does, or give init= weights that include the adapter"
+REMEDY = "build this model with its weights, as from_pretrained does, or set init= to weights that include the adapter"
 SAME_VALUE = 1e-2  # largest relative difference between two devices' results, in 16 bits
 
 

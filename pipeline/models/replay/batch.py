@@ -58,7 +58,7 @@ class BatchFormat:
         self._known.learning = False
         if not described.tensors:
             raise UserError(
-                f"the example is {example!r:.60}; give a batch of tensors, such as a dict or (input, label)"
+                f"the example is {example!r:.60}; pass a batch of tensors, such as a dict or (input, label)"
             )
         self.example: Tensors = tuple(tensor.detach().cpu() for tensor in described.tensors)
         self._tree = described.tree
@@ -116,7 +116,7 @@ class BatchFormat:
         if not any_form and set(described.paths).isdisjoint(self._paths):
             raise UserError(
                 f"a batch has {_shown(described.paths)}, but the first had {_shown(self._paths)}; "
-                "give batches of one form"
+                "all batches must have the same structure"
             )
         return (*described.tensors, to_host_data([described.tree, described.paths]))
 
@@ -186,25 +186,25 @@ def default_loss(model: nn.Module, batch: Any) -> Tensor:
         scores = output if isinstance(output, Tensor) else getattr(output, "logits", output)
         if not isinstance(scores, Tensor):
             raise UserError(
-                f"the model returns a {type(output).__name__}, not scores; give loss=(model, batch) -> loss"
+                f"the model returns a {type(output).__name__}, not scores; pass loss=(model, batch) -> loss"
             )
         return F.cross_entropy(scores.float(), as_targets(pair[1], scores, ignore_index=IGNORE_INDEX))
     if not isinstance(batch, Mapping):
-        raise UserError("a batch is neither a dict nor (input, label); give loss=, a function (model, batch) -> loss")
+        raise UserError("a batch is neither a dict nor (input, label); pass loss=, a function (model, batch) -> loss")
     try:
         output = model(**batch)
     except ValueError as error:
         if "no padding token is defined" not in str(error):  # an error of transformers' decoders that classify texts
             raise
         raise UserError(
-            "the model finds the end of each text by config.pad_token_id, which is None; set "
-            "model.config.pad_token_id to tokenizer.pad_token_id, or without a pad token to tokenizer.eos_token_id"
+            "the model finds the end of each text by config.pad_token_id, which is None; set model.config.pad_token_id "
+            "to tokenizer.pad_token_id, or, if there is no pad token, to tokenizer.eos_token_id"
         ) from error
     loss: Tensor | None = output.get("loss") if isinstance(output, Mapping) else getattr(output, "loss", None)
     if loss is None:
         raise NoLoss(
-            f"the model returns no `loss` for a batch of {', '.join(batch)}; add `labels` to the batch, or give loss=, "
-            "a function (model, batch) -> loss"
+            f"the model returns no `loss` for a batch of {', '.join(batch)}; "
+            "add `labels` to the batch, or pass loss=, a function (model, batch) -> loss"
         )
     return loss
 

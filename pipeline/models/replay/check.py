@@ -42,8 +42,8 @@ NOISE = 10  # this multiple of the difference between two runs of the whole mode
 FOLD = 251  # values compared per result; a prime, so that a row, which may sum to 0, is spread over them
 PRIME = 2**61 - 1  # modulus of the path counts
 REMEDY = (
-    "let its layers pass values only as arguments and results, and draw random numbers with torch; or give a "
-    "--partition that keeps these layers together"
+    "make its layers pass values only as arguments and results, and draw random numbers with torch; "
+    "or use a --partition that keeps these layers together"
 )
 ALTERNATIVE = "the model as a list of blocks"
 
@@ -90,7 +90,7 @@ def _compare(recipe: Recipe, starts: Sequence[int], original: nn.Module | None, 
     mode = "training" if training else "evaluation"
 
     def run(model: nn.Module, starts: Sequence[int]) -> list[Outcome]:
-        what = "in stages" if len(starts) > 1 else "in a trial forward"
+        what = "in stages" if len(starts) > 1 else "in a trial forward pass"
         with explained(f"{name} cannot be cut: {what} it fails in {mode} mode", REMEDY, ALTERNATIVE):
             return _run(recipe, model, starts, training=training)
 
@@ -106,14 +106,16 @@ def _compare(recipe: Recipe, starts: Sequence[int], original: nn.Module | None, 
         return
     if not noise <= tolerance:
         raise CannotCut(
-            f"{name} gives other results each time it runs with the same seed, so its stages cannot be checked",
+            f"{name} gives different results each time it runs with the same seed, so its stages cannot be checked",
             "draw random numbers with torch",
             "give check=False",
         )
     if original is not None and (of_copy := _difference(expected, run(recipe.module(), [0]), tolerance, mode)):
-        raise UserError(f"a hook or closure of {name} does not follow it into a copy, where {of_copy}; {COPY_REMEDY}")
+        raise UserError(
+            f"a hook or closure of {name} does not carry over to a copy of the model, in which {of_copy}; {COPY_REMEDY}"
+        )
     changed = sorted({**recipe.plan.changed, **recipe.plan.temporary})
-    hint = f" (the forward changes {', '.join(changed[:3])}{', ...' * (len(changed) > 3)})" if changed else ""
+    hint = f" (the forward pass changes {', '.join(changed[:3])}{', ...' * (len(changed) > 3)})" if changed else ""
     raise CannotCut(f"{name} cannot be cut: in stages {what}{hint}", REMEDY, ALTERNATIVE)
 
 
@@ -242,10 +244,10 @@ def relative_error(expected: Tensor, actual: Tensor) -> float:
 def _difference(expected: Sequence[Outcome], actual: Sequence[Outcome], tolerance: float, mode: str) -> str | None:
     """Describe the first difference between two runs, if there is one."""
     for number, (one, other) in enumerate(zip(expected, actual, strict=True)):
-        when = " in the second forward" if number else ""
+        when = " in the second forward pass" if number else ""
         first = next((path for path, error in _result_errors(one, other) if error > tolerance), None)
         if relative_error(one.loss, other.loss) > tolerance:
-            source = "" if first is None else f", from {first} on"
+            source = "" if first is None else f", starting at {first}"
             return f"its {mode} loss is {float(other.loss):.6g} instead of {float(one.loss):.6g}{when}{source}"
         if first is not None:
             return f"the result of {first} differs{when}"
@@ -296,5 +298,6 @@ def check_copy_is_private(recipe: Recipe, original: nn.Module, *, threads: bool)
         changed += [name for name, (holder, _) in before.changes().items() if id(watched[holder]) in modules]
     if changed:
         raise UserError(
-            f"a hook or closure changes {changed[0]}, which a copy of the model cannot keep for itself; {COPY_REMEDY}"
+            f"a hook or closure changes {changed[0]}, which a copy of the model would share with the original; "
+            f"{COPY_REMEDY}"
         )

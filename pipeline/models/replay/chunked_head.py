@@ -80,7 +80,7 @@ class ChunkedHead:
         elif (difference := why_not_bare(head)) is not None:
             self.obstacle = f"the head {path} {difference}"
         else:
-            with startup_phase("following the logits to the loss", quiet=True):
+            with startup_phase("tracing the logits to the loss", quiet=True):
                 outcome = attempt(partial(_obstacle, model, path, loss, batches, conditions))
             self.obstacle = str(outcome) if isinstance(outcome, UserError) else outcome
         self.path = path if self.obstacle is None else None
@@ -95,7 +95,9 @@ def _obstacle(model: nn.Module, path: str, loss: Loss, batches: BatchFormat, con
         return trial.compute(unit, call)
 
     with (
-        explained("a trial forward with a chunked loss fails", "it may need the logits or compute gradients itself"),
+        explained(
+            "a trial forward pass with a chunked loss fails", "it may need the logits or compute gradients itself"
+        ),
         trial_of(model, loss, Conditions(conditions.device, conditions.autocast)) as trial,
         seeded(0),
         without_collectives(True),
@@ -107,9 +109,9 @@ def _obstacle(model: nn.Module, path: str, loss: Loss, batches: BatchFormat, con
     if uses.whole:
         return uses.whole[0]
     if not uses.losses:
-        return f"the result of {path} does not go into a cross-entropy"
+        return f"the result of {path} is not passed to a cross-entropy"
     if bool(value.isnan()) and not any(
         bool(loss_value.isnan()) for loss_value in uses.losses
     ):  # deferred logits hold NaN
         return "the loss is NaN, so code outside torch may read the logits"
-    return f"the forward calls {later[0]} after the head" if later else None
+    return f"the forward pass calls {later[0]} after the head" if later else None

@@ -97,9 +97,9 @@ class CutModel(LayeredModel):
     @contextmanager
     @override
     def scratch(self, device: torch.device) -> Iterator[Iterator[nn.Module]]:
-        remedy = "give a --partition, so that nothing is measured"
+        remedy = "set --partition to skip the measurement"
         what = f"{self.name} fails when its blocks are measured one by one"
-        with explained(what, remedy, "give the model as a list of blocks"), self.recipe.scratch(device) as blocks:
+        with explained(what, remedy, "pass the model as a list of blocks"), self.recipe.scratch(device) as blocks:
             yield blocks
 
     def check(self, starts: Sequence[int]) -> str:
@@ -209,7 +209,7 @@ def _cut(
     if options.split or loss is not default_loss or options.conditions.device.index:
         what = f"{name} cannot be traced" + (" without its weights" if stored else "")
         remedy = "build it with its weights" if stored else REMEDY
-        alternative = "give it as a list of blocks"
+        alternative = "pass it as a list of blocks"
         if not options.in_place:
             alternative += f"; {COPY_REMEDY}"
         is_explained = options.split or stored or not options.in_place
@@ -309,7 +309,7 @@ def _warn_of_second_calls(model: CutModel) -> None:
         share = size / max(1, sum(weight.numel() for weight in template.parameters())) if len(again) > 1 else 0.0
         if share > 0.25:
             logger.warning(
-                f"the forward calls {again[0]} and {len(again) - 1} more layers a second time, so the stage of "
+                f"the forward pass calls {again[0]} and {len(again) - 1} more layers a second time, so the stage of "
                 f"{block.name} must also hold their {share:.0%} of the weights and run that call alone; concatenate "
                 "both inputs along the batch, and call the model once"
             )

@@ -62,7 +62,7 @@ def why_not_bare(head: nn.Module) -> str | None:
     if type(head) is not nn.Linear:
         return f"is a {type(head).__module__}.{type(head).__name__}, not a plain nn.Linear"
     if "forward" in vars(head) or head._compiled_call_impl is not None:
-        return "has a forward of its own"
+        return "has a custom forward method"
     if head._forward_hooks or head._forward_pre_hooks or head._backward_hooks or head._backward_pre_hooks:
         return "has hooks"
     return None if type(head.weight) is nn.Parameter else f"has a weight of the class {type(head.weight).__name__}"
@@ -85,14 +85,14 @@ def deferring_logits(head: nn.Module | None) -> Iterator[LogitUses]:
         vars(head).pop("forward", None)
     for logits in (reference() for reference in uses.deferred):
         if logits is not None:  # the next update changes the weights that they would be computed from
-            logits.call.compute("the logits are kept after the forward")
+            logits.call.compute("the logits are kept after the forward pass")
 
 
 def _forward(head: Any, input: Tensor) -> Tensor:
     if torch.compiler.is_compiling() or (uses := _USES.get(None)) is None:
         return F.linear(input, head.weight, head.bias)
     if checkpoint_region() is not None or type(input) is not Tensor or input.is_nested or input.dim() < 2:
-        uses.whole.append("the head runs in torch.utils.checkpoint, or its input is no plain batch")
+        uses.whole.append("the head runs in torch.utils.checkpoint, or its input is not a plain batch")
         return F.linear(input, head.weight, head.bias)
     kind = input.device.type
     casts = torch.is_autocast_enabled(kind) and input.dtype is not torch.float64
@@ -151,8 +151,8 @@ class _Placeholder(torch.autograd.Function):
     @override
     def backward(ctx: Any, *gradients: Any) -> Any:
         raise UserError(
-            "a custom autograd Function takes the logits, which it did not do for the first batch; give "
-            "--chunked-loss off"
+            "a custom autograd Function takes the logits, which it did not do for the first batch; "
+            "pass --chunked-loss off"
         )
 
 

@@ -34,7 +34,7 @@ def first_on_meta(model: nn.Module) -> str | None:
 def check_has_values(model: nn.Module) -> None:
     """Raise `UserError` if a model for which no weights are named has a tensor on the meta device."""
     if (name := first_on_meta(model)) is not None:
-        raise UserError(f"{name} is on the meta device; give init=, a hub name, a directory or a safetensors file")
+        raise UserError(f"{name} is on the meta device; set init= to a Hub name, a directory or a safetensors file")
 
 
 def fill_buffers(model: nn.Module, stored: Stored) -> None:
@@ -60,8 +60,8 @@ def fill_buffers(model: nn.Module, stored: Stored) -> None:
         if tensor.is_meta and id(tensor) not in done:
             if isinstance(tensor, nn.Parameter):
                 raise UserError(
-                    f"{name} is on the meta device, and `init` does not have it; name weights that fit the model, "
-                    "or give a new layer values first, with its to_empty(device='cpu') and reset_parameters()"
+                    f"{name} is on the meta device, and `init` does not have it; use weights that match the model, or "
+                    "initialise a new layer first, with its to_empty(device='cpu') and reset_parameters()"
                 )
             rebuilt = _constructed_buffers(model) if rebuilt is None else rebuilt
             values.append((tensor, rebuilt[name] if name in rebuilt else _reset_buffer(model, name)))

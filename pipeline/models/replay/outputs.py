@@ -208,9 +208,9 @@ def unlabelled_output(loss: Loss, model: nn.Module, batch: Any) -> Any:
             return outputs[0]
         except (AttributeError, IndexError, KeyError, TypeError, ValueError) as error:
             raise UserError(
-                f"a batch has no labels, and the forward fails without them ({type(error).__name__}: "
-                f"{one_line(error):.200}); let the loss function call the model before it uses the "
-                "labels, or give the data dummy labels"
+                f"a batch has no labels, and the forward pass fails without them ({type(error).__name__}: "
+                f"{one_line(error):.200}); make the loss function call the model before it uses the labels, or add "
+                "dummy labels to the data"
             ) from error
     raise _no_outputs("is never called by the loss function")
 
@@ -237,8 +237,8 @@ def _first_output(model: nn.Module, *, stops: bool) -> Iterator[list[Any]]:
 
 def _no_outputs(why: str) -> UserError:
     return UserError(
-        f"metrics and predictions need the model's outputs, but the model {why}; let the loss function call "
-        "model(...), and that return the logits"
+        f"metrics and predictions need the model's outputs, but the model {why}; "
+        "call model(...) in the loss function, and have the model return the logits"
     )
 
 
@@ -309,6 +309,6 @@ def _joined(values: Sequence[Any]) -> Any:
 
 def _differ(what: str) -> UserError:
     return UserError(
-        f"the outputs or labels of two batches differ in their {what}, so they cannot be joined; give "
-        "preprocess_logits_for_metrics=, a function (logits, labels) -> tensors with one row per sample"
+        f"the outputs or labels of two batches differ in their {what}, so they cannot be joined; "
+        "pass preprocess_logits_for_metrics=, a function (logits, labels) -> tensors with one row per sample"
     )

@@ -103,7 +103,7 @@ def _trace_training(trial: Trial, plan: Plan, trace: Trace) -> list[Tracer]:
 
 
 def _trace_evaluation(trial: Trial, trace: Trace) -> Tracer:
-    remedy = "let the loss function work after model.eval() and without gradients, or evaluate nothing"
+    remedy = "make the loss function work after model.eval() and without gradients, or disable evaluation"
     with explained(f"the loss of {type(trial.model).__name__} fails in evaluation mode", remedy):
         trial.reset(training=False)
         return trace()
@@ -132,7 +132,7 @@ def _divide(tree: ModuleTree, tracers: Sequence[Tracer], written: Collection[int
     changing = {name for name, home in tree.homes.items() if home.identity in written or name in plan.changed}
     spans |= set(_state_spans(tree, calls, reads, changing))
     for path in (path for path in plan.units if path in plan.changed):
-        spans.add(Span(0, END, f"the forward replaces {path}; run one forward of the model before it is trained"))
+        spans.add(Span(0, END, f"the forward pass replaces {path}; run the model once before training"))
     spans = {span._replace(stop=min(span.stop, len(order) - 1)) for span in spans}
     plan.joined = sorted((span for span in spans if span.start < span.stop), key=lambda s: (s.start - s.stop, s))
     inside = {cut for start, stop in {span[:2] for span in plan.joined} for cut in range(start + 1, stop + 1)}
@@ -170,10 +170,10 @@ def _state_spans(tree: ModuleTree, calls: Positions, reads: Positions, changing:
             uses[tree.homes[name].identity] |= positions
     for names in tree.plan.views:
         positions = set[int]().union(*(uses[tree.homes[name].identity] | reads[name] or {0} for name in names))
-        yield Span(min(positions), max(positions), f"{' and '.join(names)} are two Parameters over the same memory")
+        yield Span(min(positions), max(positions), f"{' and '.join(names)} are two Parameters that share memory")
     for name, home in tree.homes.items():
         if (home.is_buffer or name in changing) and (positions := uses.pop(home.identity, set())):
-            what = f"the forward changes {name}" if name in changing else f"{name} is a buffer"
+            what = f"the forward pass changes {name}" if name in changing else f"{name} is a buffer"
             yield Span(min(positions), max(positions), f"{what}, and they all use it")
 
 

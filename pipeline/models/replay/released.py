@@ -216,10 +216,10 @@ def _one_by_one(function: Any, args: Sequence[Any], kwargs: Any) -> Any:
 def _no_value(tensor: Released) -> UserError:
     if FORWARD_DEVICE.get() is not None:
         return UserError(
-            f"{tensor._location}, but the forward reads its value outside its layer, as the update of a momentum "
+            f"{tensor._location}, but the forward pass reads its value outside its layer, as the update of a momentum "
             "encoder does; do that in the training loop, between two calls of the model"
         )
     return UserError(
-        f"{tensor._location}, so this rank cannot read or save its value; write all weights with export, or skip "
-        "the tensors whose is_meta is True; to run the model, use generate of the Result or the Pipeline"
+        f"{tensor._location}, so this rank cannot read or save its value; write all weights with export, or skip the "
+        "tensors whose is_meta is True; to run the model, use Result.generate or Pipeline.generate"
     )

@@ -445,7 +445,8 @@ def _call_site() -> tuple[str, int]:
 
 def _other_path(what: str) -> UserError:
     return CannotCut(
-        f"the forward takes another path than it was cut for: at {users_line(traceback.extract_stack())} it {what}",
+        "the forward pass takes a different path from the one traced when the model was split: "
+        f"at {users_line(traceback.extract_stack())} it {what}",
         "make it call the same layers for every batch",
-        "give the model as a list of blocks",
+        "pass the model as a list of blocks",
     )

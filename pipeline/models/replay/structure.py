@@ -41,8 +41,8 @@ class Known:
         name = class_key(type(value))
         if name not in self.classes and not self.learning:
             raise UserError(
-                f"batch{path} is a {type(value).__name__}, but the first batch had none; give example=, a batch that "
-                "has one, or let `collate` return a dict in its place"
+                f"batch{path} is a {type(value).__name__}, but the first batch did not contain one; "
+                "pass example=, a batch that has one, or make `collate` return a dict instead"
             )
         self.classes.setdefault(name, type(value))
         return name
@@ -122,7 +122,7 @@ class Described(ObjectEncoder):
         if index is None:
             raise UserError(
                 f"batch{self._path} is a {type(value).__name__} that changes between batches and cannot be sent to a "
-                "stage; let `collate` return tensors, numbers and strings, in lists, dicts or objects"
+                "stage; make `collate` return tensors, numbers and strings, in lists, dicts or objects"
             )
         return ["constant", index]
 
@@ -152,5 +152,7 @@ class _BatchDecoder(ObjectDecoder):
     @override
     def find_class(self, name: str) -> Any:
         if name not in self._known.classes:
-            raise UserError(f"the first stage's batch holds a {name}, but this stage's first did not; give example=")
+            raise UserError(
+                f"the first stage's batch holds a {name}, but this stage's first batch did not; pass example="
+            )
         return self._known.classes[name]

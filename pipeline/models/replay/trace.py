@@ -24,7 +24,9 @@ from pipeline.models.replay.trial import Trial
 from pipeline.models.tensor_access import GRAD_FLAGS, METADATA, function_name, tensors_in
 from pipeline.torch_internals import has_storage
 
-_ESCAPED = "a tensor leaves a layer other than as its result: through a hook, a list or an object that is no dataclass"
+_ESCAPED = (
+    "a tensor leaves a layer other than as its result: through a hook, a list or an object that is not a dataclass"
+)
 _CUSTOM = "a custom autograd Function or a backward hook spans them"
 _NUMBERS = ("idx", "index", "_id", "number", "layer")  # endings of the attributes that only number a layer
 
@@ -100,7 +102,9 @@ class Tracer(Run):
         for key in self._foreign_uses.keys() & trial.probe.written:
             name = trial.probe.reachable.tensors[key][0]
             positions = self._foreign_uses[key]
-            self.spans.add(Span(min(positions), max(positions), f"the forward changes {name}, and they all use it"))
+            self.spans.add(
+                Span(min(positions), max(positions), f"the forward pass changes {name}, and they all use it")
+            )
         self._regions = {}
         self._state = {}
         return self
@@ -130,7 +134,7 @@ class Tracer(Run):
         self._check_escaped(tensors)
         if getattr(function, "__name__", "") in ("grad", "backward"):
             first = min((self._origins[source][0].position for source in tensors if source in self._origins), default=0)
-            self._forbid(first, "the forward computes gradients, whose graph must be on one stage")
+            self._forbid(first, "the forward pass computes gradients, whose graph must be on one stage")
         state = self._random_state()
         events = len(self._events)
         result = super().__torch_function__(function, types, args, kwargs)
@@ -312,7 +316,7 @@ def _signature(unit: Unit) -> Any:
 
 def _foreign_parameter(parameter: str, place: str) -> UserError:
     return UserError(
-        f"the forward uses a trainable parameter {f'({parameter}) ' if parameter else ''}in {place} that is not "
+        f"the forward pass uses a trainable parameter {f'({parameter}) ' if parameter else ''}in {place} that is not "
         "registered in the model; use the `model` argument of the loss function, and freeze what is not part of it. "
         "Closures and globals do not reach the copy that heturun.cut and --launcher threads train"
     )

@@ -184,8 +184,8 @@ def checking_collectives(check: Callable[[dist.ProcessGroup, str], None]) -> Ite
 def collective_in_stages(name: str) -> UserError:
     """Return the error for a collective that the model or the loss calls."""
     return UserError(
-        f"the forward calls the collective {name} at {users_line(traceback.extract_stack())}, but the process group "
-        "spans stages that run different code; leave it out, since heturun combines the pipelines' losses and "
+        f"the forward pass calls the collective {name} at {users_line(traceback.extract_stack())}, but the process "
+        "group spans stages that run different code; remove the call, since heturun combines the pipelines' losses and "
         "gradients itself, or use one stage"
     )
 

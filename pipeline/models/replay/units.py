@@ -22,7 +22,7 @@ LEVEL_SHARE = 0.4  # levels are split only if one of them has this share of all 
 SPLIT_SHARE = 0.1  # then every level with at least this share is split too
 
 COPY_REMEDY = (
-    "heturun.cut and --launcher threads train a copy, so give fit the module itself, with a process per worker"
+    "heturun.cut and --launcher threads train a copy, so pass the module itself to fit, with one process per worker"
 )
 
 Memo = dict[int, Any]  # id of an original -> its replacement, as `copy.deepcopy` takes it
@@ -170,10 +170,10 @@ def check_is_cuttable(model: nn.Module) -> None:
     """Raise `UserError` for the kinds of model that replay cannot serve."""
     for path, module in model.named_modules():
         if isinstance(module, torch.jit.ScriptModule):
-            raise UserError(f"{path or 'the model'} is TorchScript, which cannot be cut; give the plain nn.Module")
+            raise UserError(f"{path or 'the model'} is TorchScript, which cannot be cut; pass the plain nn.Module")
     for name, tensor in named_state(model):
         if is_lazy(tensor):
-            raise UserError(f"{name} has no shape yet; run one forward of the model before it is cut")
+            raise UserError(f"{name} has no shape yet; run the model once before it is split")
 
 
 def check_is_module(model: nn.Module) -> None:
@@ -191,6 +191,6 @@ def check_is_module(model: nn.Module) -> None:
             )
         if is_trained and id(tensor) not in views and first.setdefault(tensor.data_ptr(), name) != name:
             raise UserError(
-                f"{first[tensor.data_ptr()]} and {name} are two Parameters over parts of the same memory; slice one "
-                "in the forward, or give each a copy with .clone()"
+                f"{first[tensor.data_ptr()]} and {name} are two Parameters whose memory overlaps; "
+                "slice one in the forward pass, or copy each with .clone()"
             )

@@ -267,8 +267,8 @@ def _gpu_for(named: torch.device) -> torch.device:
 def _check_is_visible(device: torch.device) -> None:
     if _state.awaited is not None and device.type == "cuda" and 0 < torch.cuda.device_count() <= (device.index or 0):
         raise UserError(
-            f'--split: the program names {device}, but sees only its own stage\'s GPU; give it "cuda", and choose the '
-            "GPUs with CUDA_VISIBLE_DEVICES"
+            f"--split: the program names {device}, but sees only its own stage's GPU; "
+            'use "cuda", and choose the GPUs with CUDA_VISIBLE_DEVICES'
         )
 
 

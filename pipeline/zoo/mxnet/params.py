@@ -94,7 +94,7 @@ class _Reader:
     def take(self, count: int) -> bytes:
         taken = self._data[self._at : self._at + count]
         if len(taken) < count:
-            raise ValueError("it ends too early")
+            raise ValueError("it is truncated")
         self._at += count
         return taken
 

@@ -304,7 +304,7 @@ def counter_before_the_layers():
     return Script(Net(body=body))
 
 
-@habit(refused=r"embed to layers.3 are one block, because the forward keeps calls for the next forward")
+@habit(refused=r"embed to layers.3 are one block, because the forward pass keeps calls for the next one")
 def counter_after_the_layers():
     def body(net, x):
         x = through(net, x * (0.5 if net.calls > 2 else 1.0))  # which two forwards at the start cannot show
@@ -332,7 +332,7 @@ def hidden_state_of_one_layer():
     return Script(model)
 
 
-@habit(refused=r"in stages its training loss is .* in the second forward.*the forward changes history")
+@habit(refused=r"in stages its training loss is .* in the second forward.*the forward pass changes history")
 def list_kept_between_forwards():
     def body(net, x):
         x = through(net, x * (1 + len(net.history)))
@@ -406,7 +406,7 @@ def buffer_that_is_resized():
     return Script(Net(Observing))
 
 
-@habit(refused=r"because the forward changes layers.3.\w+.\w+, and they all use it")
+@habit(refused=r"because the forward pass changes layers.3.\w+.\w+, and they all use it")
 def momentum_encoder():
     def body(net, x):
         for slow, fast in zip(net.layers[3].parameters(), net.layers[0].parameters(), strict=True):
@@ -418,7 +418,7 @@ def momentum_encoder():
     return Script(model)
 
 
-@habit(refused=r"because the forward changes teacher.\w+, and they all use it")
+@habit(refused=r"because the forward pass changes teacher.\w+, and they all use it")
 def teacher_that_the_loss_updates():
     model = Net()
     teacher = copy.deepcopy(model.embed).requires_grad_(False)  # so the first updates change nothing
@@ -431,7 +431,7 @@ def teacher_that_the_loss_updates():
     return Script(model, loss)
 
 
-@habit(refused="the forward computes gradients")
+@habit(refused="the forward pass computes gradients")
 def gradient_penalty():
     def loss(model, batch):
         x = batch[0].clone().requires_grad_()
@@ -481,7 +481,7 @@ def reentrant_checkpoints_after_frozen_layers():
     return Script(model)
 
 
-@habit(refused="embed.weight and head.weight are two Parameters over the same memory")
+@habit(refused="embed.weight and head.weight are two Parameters that share memory")
 def transposed_twin():
     model = Net()
     model.head.weight = nn.Parameter(model.embed.weight.data.t())
@@ -496,7 +496,7 @@ def frozen_norm_statistics():
     return Script(model)
 
 
-@habit(refused="the forward calls the collective all_reduce at .*habits.py")
+@habit(refused="the forward pass calls the collective all_reduce at .*habits.py")
 def collective_in_a_layer():
     class Reducing(Layer):
         def forward(self, x):

@@ -160,7 +160,7 @@ def test_a_tokenizer_changes_nothing_where_no_padding_is_needed():
 NAMED = [{"input_ids": ids, "label": "bug"} for ids in TEXTS]
 NOT_ENCODED = [{"id": 1, "body": "a b", "label": 0}] * 8
 PADDING_COLLATOR = {"collate": hf.DataCollatorWithPadding(tokenizer())}
-NUMBER_THE_CLASSES = r"text columns are left out \(label\).*class_encode_column\('label'\)"
+NUMBER_THE_CLASSES = r"text columns are ignored \(label\).*class_encode_column\('label'\)"
 ENCODE = r"text \(body\), but no input_ids.*tokenizer\(row\['body'\]"
 MISTAKES = {
     "text labels": (bert, NAMED, {}, NUMBER_THE_CLASSES),

@@ -166,7 +166,7 @@ def test_extra_state_that_cannot_be_stored_is_refused_only_with_checkpoints(capf
     assert not list(Path("saved").glob("step-*"))
     fit(nn.Sequential(nn.Linear(4, 4), Locked(4, 3)), max_steps=1).export("export")
     assert set(exported()) == {"0.weight", "0.bias", "1.weight", "1.bias"}
-    assert "1._extra_state is left out" in "".join(capfd.readouterr())
+    assert "1._extra_state is omitted" in "".join(capfd.readouterr())
 
 
 @dataclass(frozen=True)

@@ -119,7 +119,7 @@ def test_batchnorm_sees_a_short_batch_once_and_a_single_sample_is_left_out_with_
         plain(default_collate(samples(11)[start:stop])[0])
     assert_same(model.state_dict(), plain.state_dict())
     assert heturun.fit(Net(norm=True), InOrder(9)).steps == 1
-    assert "1 of 9 samples are left out" in capfd.readouterr().out
+    assert "1 of 9 samples are dropped" in capfd.readouterr().out
 
 
 def train_threads(size, *, stages, pipelines, **options):

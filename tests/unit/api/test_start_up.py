@@ -200,7 +200,7 @@ class Noisy(Layer):
 
 def test_the_check_tolerates_kernels_that_are_not_deterministic():
     assert len(heturun.cut(Net(Noisy), (X, Y)).blocks) == 6
-    with pytest.raises(UserError, match=r"other results each time it runs .* check=False"):
+    with pytest.raises(UserError, match=r"different results each time it runs .* check=False"):
         heturun.cut(Net(type("Random", (Noisy,), {"noise": 10.0})), (X, Y))
 
 
@@ -299,7 +299,7 @@ def test_a_layer_that_the_first_forward_replaces_trains_on_one_stage_and_is_name
     model = Net(body=body)
     model.is_rebuilt, plain = False, copy.deepcopy(model)
     plain.body = through
-    with pytest.raises(UserError, match=r"the forward replaces layers\.0; run one forward"):
+    with pytest.raises(UserError, match=r"the forward pass replaces layers\.0; run the model once"):
         fit_in_threads(model, 3, monkeypatch)
     heturun.fit(model, (X, Y), optimizer="sgd", learning_rate=0.1)
     cross_entropy(plain, (X, Y)).backward()

@@ -122,10 +122,14 @@ def test_bad_plugin_file_or_name_gives_a_one_line_error_for_every_option(folder:
             "def f(width): ...",
             "mine.py:f asks for width; the available arguments are num_classes, image_size$",
         ),
-        ("--model", "def f(): return {'a': 1}", "gives {'a': 1}; give a list of functions that build a block each"),
-        ("--model", "def f(): return nn.Linear(1, 1)", "give a list of functions"),
-        ("--dataset", "def f(): return 3", "gives 3; give a data set, or two, whose samples are"),
-        ("--dataset", "def f(): return ['ab']", "give a data set, or two, whose samples are"),
+        (
+            "--model",
+            "def f(): return {'a': 1}",
+            "returns {'a': 1}; return a list of functions that each build one block",
+        ),
+        ("--model", "def f(): return nn.Linear(1, 1)", "return a list of functions"),
+        ("--dataset", "def f(): return 3", "returns 3; expected Splits, or one or two data sets whose samples are"),
+        ("--dataset", "def f(): return ['ab']", "expected Splits, or one or two data sets whose samples are"),
         ("--sync", "def f(settings): return settings.seed", "gives 0, which cannot mix"),
     ],
 )
@@ -140,8 +144,8 @@ def test_plugin_with_wrong_arguments_or_return_type_is_rejected(
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("[lambda: 3]", "block 0 is 3; give an nn.Module"),
-        ("[nn.ReLU, partial(nn.LazyLinear, 2)]", "block 1 learns its si"),
+        ("[lambda: 3]", "block 0 is 3; expected an nn.Module"),
+        ("[nn.ReLU, partial(nn.LazyLinear, 2)]", "block 1 infers its si"),
     ],
 )
 def test_non_module_or_lazy_block_is_rejected_when_built(folder: Path, text: str, expected: str) -> None:

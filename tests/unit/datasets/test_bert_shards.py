@@ -216,9 +216,9 @@ def assert_load_fails(message: str, folder: Path, **options: Any) -> None:
 
 
 def test_missing_directory_or_shards_are_reported(tmp_path: Path) -> None:
-    assert_load_fails(f"wiki: no folder {tmp_path}/x; .*prepare-wiki", tmp_path / "x")
+    assert_load_fails(f"wiki: no directory {tmp_path}/x; .*prepare-wiki", tmp_path / "x")
     assert_load_fails(rf"wiki: no \*.hdf5 shards to train on in {tmp_path}; .*prepare-wiki", tmp_path)
-    with pytest.raises(UserError, match="wiki: no folder given"):
+    with pytest.raises(UserError, match="wiki: no directory given"):
         datasets.load("wiki", kind="tokens")
 
 
@@ -275,7 +275,7 @@ def test_a_micro_batch_is_read_again_after_an_io_error(folder, monkeypatch, batc
     _, (ids, _, _) = next(iter(MicrobatchFeed(flaky, sampler)))
     assert not failures and ids.tolist() == shard_arrays(batch_size)["input_ids"].tolist()
     failures += [OSError(errno.ESTALE, "Stale file handle")] * 4
-    with pytest.raises(SampleReadError, match=r"training_0\.hdf5, row 0: cannot be read .*trying again did not help"):
+    with pytest.raises(SampleReadError, match=r"training_0\.hdf5, row 0: cannot be read .*retrying did not help"):
         next(iter(MicrobatchFeed(broken, sampler)))
 
 
@@ -291,7 +291,7 @@ def test_locked_or_deleted_shard_is_not_reported_as_corrupt(folder: Path) -> Non
     train = load(folder).train
     with shard.open("rb") as writer:
         fcntl.flock(writer, fcntl.LOCK_EX)
-        assert_load_fails(f"{shard}: another program is writing it .it is locked.; wait until that has ended", folder)
+        assert_load_fails(f"{shard}: another program is writing it .it is locked.; wait until it has finished", folder)
     shard.unlink()
     with pytest.raises(UserError, match=r"training_0\.hdf5, row 0: cannot be read \(No such file or directory\)"):
         train.inputs[0]
@@ -350,7 +350,7 @@ def test_values_out_of_range_are_reported_with_file_and_row(
 def test_the_sequence_length_of_the_model_must_be_that_of_the_shards(folder: Path) -> None:
     assert load(folder, sequence_length=LENGTH).train.size == 33
     assert_load_fails(
-        "sequences of 16 tokens, the model has 128; give --sequence-length 16", folder, sequence_length=128
+        "sequences of 16 tokens, but the model expects 128; pass --sequence-length 16", folder, sequence_length=128
     )
 
 
@@ -386,7 +386,7 @@ def test_synthetic_training_and_validation_sequences_differ() -> None:
 
 
 def test_a_vocabulary_too_small_for_sequences_is_refused() -> None:
-    with pytest.raises(UserError, match="synthetic sequences of 128 tokens out of 5"):
+    with pytest.raises(UserError, match="synthetic sequences of 128 tokens from a vocabulary of 5"):
         datasets.load("synthetic", kind="tokens", vocab_size=5)
 
 

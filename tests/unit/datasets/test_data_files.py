@@ -121,7 +121,7 @@ def test_a_list_gives_the_same_records_however_it_was_saved(save, separator, pic
     ("text", "why"),
     [
         (LIST.replace(".jpg", ".png"), "the folder that its paths start from"),
-        (LIST.replace("\t", " "), "with tabs between them"),
+        (LIST.replace("\t", " "), "separated by tabs"),
         ("-1\t0\ta.jpg\n", "expected a number from 0"),
         ("0\t0,5\ta.jpg\n", "labels such as 3 or 3.0"),
         ("0\t0\ta.jpg\0\n", "NUL"),
@@ -179,6 +179,6 @@ def test_the_images_of_a_face_data_set_are_read(label, tmp_path):
     ids=["detection", "short", "long"],
 )
 def test_valid_records_of_another_layout_are_not_reported_as_corrupt(record, tmp_path):
-    with pytest.raises(UserError, match="valid RecordIO of another layout") as caught:
+    with pytest.raises(UserError, match="valid RecordIO with a different layout") as caught:
         load_records(tmp_path, [record] * 2)
     assert "again" not in str(caught.value)

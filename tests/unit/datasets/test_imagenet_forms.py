@@ -128,7 +128,7 @@ def test_an_evaluation_needs_no_training_images(tmp_path, form):
     form(tmp_path, [], VAL)
     splits = load(tmp_path, training=False)
     assert contents(splits.val) == expected(VAL) and splits.train.num_classes == 4
-    assert_refused(tmp_path, "no folder .*train")
+    assert_refused(tmp_path, "no directory .*train")
 
 
 def test_the_counts_are_stated_with_their_difference_from_imagenets_and_the_rest_is_named(tmp_path, capsys):
@@ -164,13 +164,13 @@ def test_a_copy_of_some_images_is_left_out(tmp_path, form, original, copy, tiny_
 def test_an_evaluation_takes_the_validation_folder_itself(tmp_path, form, folder):
     form(tmp_path, TRAIN, VAL)
     assert contents(load(tmp_path / folder, training=False).val) == expected(VAL)
-    assert_refused(tmp_path / folder, f"give --data {(tmp_path / folder).parent},")
+    assert_refused(tmp_path / folder, f"pass --data {(tmp_path / folder).parent},")
 
 
 def test_data_further_down_are_pointed_to(tmp_path):
     hub_cache(tmp_path / "hub/datasets--a--b", TRAIN, VAL)
     snapshot = tmp_path / "hub/datasets--a--b/snapshots/b04c"
-    assert_refused(tmp_path, f"give --data {snapshot}$", training=False)
+    assert_refused(tmp_path, f"pass --data {snapshot}$", training=False)
     assert contents(load(snapshot).val) == expected(VAL)
 
 
@@ -346,7 +346,10 @@ def test_validation_parquet_files_are_matched_to_the_training_classes_by_name(tm
 
 @pytest.mark.parametrize(
     ("names", "message"),
-    [(["dog", "cat", "emu", "bee"], "no class 'ant' in"), (["dog", "cat", "emu", "emu"], "two classes of one name")],
+    [
+        (["dog", "cat", "emu", "bee"], "no class 'ant' in"),
+        (["dog", "cat", "emu", "emu"], "two classes with the same name"),
+    ],
     ids=["unknown", "ambiguous"],
 )
 def test_validation_folders_that_parquet_files_do_not_name_are_refused(tmp_path, names, message):
@@ -363,16 +366,16 @@ def test_parquet_files_of_one_split_must_number_their_classes_alike(tmp_path):
     shutil.copy(tmp_path / "other" / second, tmp_path / "hub" / second)
     assert_refused(tmp_path / "hub", f"{second}: class 0 is 'ant', but 'dog' in train-00000")
     shutil.copy(tmp_path / "named" / second, tmp_path / "hub" / second)
-    assert_refused(tmp_path / "hub", "one names its classes, one numbers them")
+    assert_refused(tmp_path / "hub", "one uses class names and the other class numbers")
 
 
 @pytest.mark.parametrize(
     ("form", "name", "length", "message"),
     [
-        (forms.webdataset, "imagenet1k-train-0001.tar", 1700, "not a whole, uncompressed tar"),
-        (forms.webdataset, "imagenet1k-train-0001.tar", 1024, "breaks off at byte 1024"),
+        (forms.webdataset, "imagenet1k-train-0001.tar", 1700, "not a complete, uncompressed tar"),
+        (forms.webdataset, "imagenet1k-train-0001.tar", 1024, "is truncated at byte 1024"),
         (forms.official_archives, "ILSVRC2012_devkit_t12.tar.gz", 100, "cannot be read"),
-        (forms.parquet, "data/train-00001-of-00002.parquet", 2000, "not a whole Parquet file"),
+        (forms.parquet, "data/train-00001-of-00002.parquet", 2000, "not a complete Parquet file"),
     ],
 )
 def test_a_download_that_broke_off_is_named(tmp_path, form, name, length, message):
@@ -464,5 +467,5 @@ def test_the_resnet_preset_trains_without_validation_images(tmp_path, monkeypatc
     command += " --global-batch 2 --batch-size 2 --max-steps 1 --workers 0 --no-plots --checkpoint saved"
     monkeypatch.setattr("sys.argv", command.split())
     train_resnet.main()
-    assert "goes on without validation" in capsys.readouterr().out
+    assert "continues without validation" in capsys.readouterr().out
     assert (tmp_path / "saved/step-00000001").is_dir()

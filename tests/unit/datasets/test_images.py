@@ -323,28 +323,30 @@ def assert_load_fails(message: str, **options: Any) -> None:
         ("cifar10", "cifar-10-batches-py/.*cifar-10-python.tar.gz"),
         ("cifar100", "cifar-100-python/.*cifar-100-python.tar.gz"),
         ("imagenet", "IMAGENET_TRAIN_ROOT"),
-        ("imagefolder", "give --data DIR"),
+        ("imagefolder", "pass --data DIR"),
     ],
 )
 def test_missing_directory_is_reported_with_a_remedy(name: str, remedy: str, tmp_path: Path) -> None:
-    assert_load_fails(f"{name}: no folder given; .*{remedy}", name=name, environment={})
-    assert_load_fails(f"{name}: no folder {tmp_path}/x; .*{remedy}", name=name, data_dir=tmp_path / "x")
-    assert_load_fails(f"{name}: no folder {tmp_path}/.*; .*{remedy}", name=name, data_dir=tmp_path)
+    assert_load_fails(f"{name}: no directory given; .*{remedy}", name=name, environment={})
+    assert_load_fails(f"{name}: no directory {tmp_path}/x; .*{remedy}", name=name, data_dir=tmp_path / "x")
+    assert_load_fails(f"{name}: no directory {tmp_path}/.*; .*{remedy}", name=name, data_dir=tmp_path)
 
 
 def test_a_missing_validation_root_is_refused(tmp_path: Path) -> None:
     write_images(tmp_path / "a", ("n01",))
     roots = {"IMAGENET_TRAIN_ROOT": str(tmp_path / "a"), "IMAGENET_VAL_ROOT": str(tmp_path / "b")}
-    assert_load_fails(f"IMAGENET_VAL_ROOT: no folder {tmp_path}/b", name="imagenet", environment=roots)
+    assert_load_fails(f"IMAGENET_VAL_ROOT: no directory {tmp_path}/b", name="imagenet", environment=roots)
 
 
 def test_empty_class_directory_or_no_classes_is_reported(tmp_path: Path) -> None:
     write_images(tmp_path / "train", ("ape", "bee"))
     (tmp_path / "train" / "cow").mkdir()
     (tmp_path / "train" / "cow" / "notes.txt").write_text("no image")
-    assert_load_fails(f"{tmp_path}/train/cow: no images in this class folder", name="imagefolder", data_dir=tmp_path)
+    assert_load_fails(f"{tmp_path}/train/cow: no images in this class directory", name="imagefolder", data_dir=tmp_path)
     (tmp_path / "none" / "train").mkdir(parents=True)
-    assert_load_fails(f"{tmp_path}/none/train: no class folders", name="imagefolder", data_dir=tmp_path / "none")
+    assert_load_fails(
+        f"{tmp_path}/none/train: contains no class directories", name="imagefolder", data_dir=tmp_path / "none"
+    )
 
 
 def test_class_only_in_the_validation_split_is_rejected(tmp_path: Path) -> None:
@@ -395,7 +397,7 @@ def test_floats_are_scaled_by_the_range_they_use_and_nan_is_refused(tmp_path: Pa
         Image.fromarray(np.array([values], np.float32)).save(tmp_path / "x.tif")
         assert np.asarray(read_rgb(tmp_path / "x.tif"))[0, :, 0].tolist() == expected
     Image.fromarray(np.array([[0.0, np.nan]], np.float32)).save(tmp_path / "x.tif")
-    with pytest.raises(UserError, match=r"x\.tif: not a readable image \(it has pixels that are not finite\)"):
+    with pytest.raises(UserError, match=r"x\.tif: not a readable image \(it has non-finite pixel values\)"):
         read_rgb(tmp_path / "x.tif")
 
 
@@ -414,7 +416,8 @@ def test_small_images_of_mixed_sizes_use_the_most_common_size_and_warn(tmp_path:
     train = datasets.load("imagefolder", data_dir=tmp_path, validation=False, warn=warnings.append).train
     assert train.inputs[0][0].shape == (3, 32, 32)
     assert warnings == [
-        f"{tmp_path}/train: images of 8 to 32 pixels, most of 32; all are resized to 32, or give --image-size"
+        f"{tmp_path}/train: image sizes range from 8 to 32 pixels, and most are 32; "
+        "all are resized to 32 (set --image-size to change this)"
     ]
 
 
@@ -446,7 +449,7 @@ def test_image_over_the_pixel_limit_is_not_reported_as_corrupt(tmp_path: Path, m
     write_images(tmp_path / "train", ("ape",))
     train = datasets.load("imagefolder", data_dir=tmp_path, validation=False).train
     monkeypatch.setattr(Image, "MAX_IMAGE_PIXELS", 500)  # Pillow refuses twice as many: 32 x 40 are too many
-    with pytest.raises(UserError, match=r"ape/0\.jpg: has more than 0 million pixels; make it smaller"):
+    with pytest.raises(UserError, match=r"ape/0\.jpg: has more than 0 million pixels; downscale it"):
         train.inputs[0]
 
 
@@ -478,12 +481,12 @@ def test_corrupt_cifar_files_are_reported_with_their_path(tmp_path: Path) -> Non
     after(lambda: file.write_bytes(b"no pickle"), ": damaged")
     after(lambda: file.write_bytes(pickle.dumps([1])), ": holds a list")
     after(lambda: file.write_bytes(pickle.dumps({"data": Path("x")})), ": damaged .*is not allowed in a CIFAR file")
-    after(lambda: rewrite(file, labels=None), ": no 'labels' in it")
+    after(lambda: rewrite(file, labels=None), ": the key 'labels' is missing")
     after(lambda: rewrite(file, data=np.zeros((12, 100), np.uint8)), r": uint8 images \(12, 100\)")
     after(lambda: rewrite(file, data=np.zeros((12, 3072), np.float32)), ": float32 images")
     after(lambda: rewrite(file, labels=[0] * 11), r".* labels \(11,\)")
-    after(lambda: rewrite(file, labels=[*range(10), 10, 1]), ": label 10 is none of 10 classes")
-    after(lambda: rewrite(file, labels=[], data=np.zeros((0, 3072), np.uint8)), ": no images")
+    after(lambda: rewrite(file, labels=[*range(10), 10, 1]), ": label 10 is out of range for 10 classes")
+    after(lambda: rewrite(file, labels=[], data=np.zeros((0, 3072), np.uint8)), ": contains no images")
     write_cifar(tmp_path, CIFAR10)
     file.unlink()
     assert_load_fails(f"cifar10: no file {file}", name="cifar10", data_dir=tmp_path)
@@ -496,7 +499,7 @@ def test_the_cifar_folder_itself_may_be_given(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("option", ["image_size", "samples", "num_classes"])
 def test_options_out_of_range_are_refused(option: str) -> None:
-    assert_load_fails(f"{option.replace('_', ' ')} is 0; give 1 or more", name="synthetic", **{option: 0})
+    assert_load_fails(f"{option.replace('_', ' ')} is 0; use 1 or more", name="synthetic", **{option: 0})
 
 
 # ---- synthetic ---------------------------------------------------------------------------------------------------

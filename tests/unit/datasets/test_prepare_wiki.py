@@ -206,7 +206,7 @@ def test_the_same_text_gives_the_same_vocabulary_in_every_process() -> None:
 
 def test_a_vocabulary_too_small_for_the_alphabet_is_refused() -> None:
     with pytest.raises(
-        UserError, match=r"a vocabulary of 20 does not hold the alphabet; give --train-vocab \d+ or more"
+        UserError, match=r"a vocabulary of 20 tokens is too small for the alphabet; use --train-vocab \d+ or more"
     ):
         train_vocabulary(random_text(2).splitlines(), 20, lowercase=True)
     with pytest.raises(UserError, match="no words to train a vocabulary on"):
@@ -233,7 +233,7 @@ def test_a_line_of_a_vocabulary_does_not_end_at_unicode_separators(ending: str, 
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        ("[PAD]\n[UNK]\n[CLS]\n[SEP]\na\n", r"no \[MASK\] in it"),
+        ("[PAD]\n[UNK]\n[CLS]\n[SEP]\na\n", r"\[MASK\] is missing"),
         ("\n".join([*SPECIAL, "a", "b", "a"]), "'a' occurs twice"),
         (b"\xff\xfe", "not a readable vocabulary"),
         (None, "not a readable vocabulary"),
@@ -427,11 +427,11 @@ def test_directory_with_extra_shards_from_another_run_is_rejected(text: Path, vo
     ("arguments", "message"),
     [
         (["--shards", "13"], r"24 articles cannot fill 13 shards, .* give more text \(.*\), or --shards 12 or fewer"),
-        (["--shards", "0"], "--shards is 0; give 1 or more"),
-        (["--seq-length", "4"], "--seq-length is 4; give 8 or more"),
+        (["--shards", "0"], "--shards is 0; use 1 or more"),
+        (["--seq-length", "4"], "--seq-length is 4; use 8 or more"),
         (["--max-predictions", "0"], "--max-predictions is 0"),
         (["--dup-factor", "0"], "--dup-factor is 0"),
-        (["--masked-lm-prob", "1.5"], "--masked-lm-prob is 1.5; give a probability from 0 to 1"),
+        (["--masked-lm-prob", "1.5"], "--masked-lm-prob is 1.5; use a probability from 0 to 1"),
         (["--processes", "0"], "--processes is 0"),
         (["--train-vocab", "100"], "exactly one vocabulary is needed"),
         (["--vocab", "nowhere.txt"], "nowhere.txt: not a readable vocabulary"),
@@ -583,7 +583,7 @@ def test_user_error_in_a_worker_process_reaches_the_caller(vocab: Path, tmp_path
     path.write_text("\n\n".join(["The cat."] * 2 + ["\u200d"] * 2))  # nothing is left of the last two articles
     job = Job(recipe=JOB.recipe, shards=2)
     with pytest.raises(
-        UserError, match=r"wikicorpus_en_training_\d\.hdf5: 1 articles with words in them, 2 are needed"
+        UserError, match=r"wikicorpus_en_training_\d\.hdf5: 1 non-empty articles, but at least 2 are needed"
     ):
         prepare([path], tmp_path / "out", job, vocab=vocab, processes=2, console=QUIET)
 

@@ -196,7 +196,7 @@ def test_each_shuffled_epoch_is_a_different_permutation() -> None:
 
 
 def test_a_part_smaller_than_a_batch_is_refused() -> None:
-    with pytest.raises(UserError, match="3 images are fewer than a batch of 4"):
+    with pytest.raises(UserError, match="3 images, fewer than one batch of 4"):
         RoundBatches(size=3, batch_size=4)
 
 
@@ -223,7 +223,7 @@ def test_augmentation_steps_run_in_mxnet_order() -> None:
     assert step_names(Augmentation()) == ["Crop", "to_tensor", "Standardise"]
     assert step_names(Augmentation(min_crop_size=100, max_crop_size=200))[0] == "SizedCrop"
     assert step_names(Augmentation(random_resized_crop=True, max_aspect_ratio=0.25))[0] == "ResizedCrop"
-    with pytest.raises(UserError, match="give no other crop"):
+    with pytest.raises(UserError, match="remove the other crop"):
         Augmentation(random_resized_crop=True, rand_crop=True)
 
 
@@ -349,7 +349,7 @@ def test_im2rec_shuffles_and_splits_lists_and_skips_unreadable_images(tmp_path: 
     assert sorted(numbers) == list(range(20)) and numbers != sorted(numbers)
 
     output = im2rec("--resize", "20", "--center-crop", tmp_path / "pets", tmp_path / "x")
-    assert "left out: " in output and "bee/3.png: not a readable image" in output
+    assert "skipped: " in output and "bee/3.png: not a readable image" in output
     splits = datasets.load("recordio", data_dir=tmp_path)
     assert splits.val is not None and splits.train.size + splits.val.size in (17, 18)
     assert splits.train.inputs[0][0].shape == (3, 20, 20)
@@ -396,8 +396,8 @@ def test_non_recordio_empty_or_missing_file_is_reported(tmp_path: Path) -> None:
     noise(8, 8).save(tmp_path / "train.rec", "PNG")
     assert_load_fails(tmp_path, r"train\.rec: not RecordIO: found 89504e47.* at byte 0, .*im2rec\.py")
     (tmp_path / "train.rec").write_bytes(b"")
-    assert_load_fails(tmp_path, r"train\.rec: no record in it")
-    assert_load_fails(tmp_path / "nothing", "nothing: no such file; give a .rec")
+    assert_load_fails(tmp_path, r"train\.rec: contains no records")
+    assert_load_fails(tmp_path / "nothing", "nothing: no such file; pass a .rec")
 
 
 def test_mismatched_index_is_ignored_or_rejected(tmp_path: Path) -> None:
@@ -414,7 +414,7 @@ def test_labels_that_are_not_class_indices_are_rejected(tmp_path: Path) -> None:
     write(tmp_path, labels=(0.0, (1.0,), (2.0, 3.0)))
     assert_load_fails(tmp_path, r"train\.rec, record at byte \d+: has 2 labels, expected 1")
     write(tmp_path, labels=(0.0, 1.5))
-    assert_load_fails(tmp_path, r"label 1.5 is none of the classes 0 to 1")
+    assert_load_fails(tmp_path, r"label 1.5 is outside the class range 0 to 1")
 
 
 @pytest.mark.integration
@@ -441,5 +441,5 @@ def test_several_files_are_found_as_mxnet_finds_them(tmp_path: Path) -> None:
         rf"{tmp_path}/a_.*\.rec": ["a_0", "a_1"],
     }
     assert {given: [path.stem for path in find_files(given)] for given in found} == found
-    assert_load_fails(tmp_path, r"which one is to be trained on, a_0\.rec, a_1\.rec, b\.rec\? Give --data")
+    assert_load_fails(tmp_path, r"found several training files \(a_0.rec, a_1.rec, b.rec\); choose one, as in --data")
     assert datasets.load("recordio", data_dir=tmp_path / "b.rec", validation=False).train.size == 3

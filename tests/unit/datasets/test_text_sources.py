@@ -114,16 +114,16 @@ REFUSED = {
     "wikitext": ("'''Rome''' is a [[city]].\n\nIt is old.<ref>A book</ref>", "has markup or JSON in it"),
     "template": ("{{Infobox}}\nA [[city]].", "has markup or JSON in it"),
     "wikitext in json": (json.dumps({"text": "A [[city]] in [[Italy]]."}), "has markup or JSON in it"),
-    "json array": (json.dumps(RECORDS), "one JSON array; give JSON Lines"),
+    "json array": (json.dumps(RECORDS), "one JSON array; use JSON Lines"),
     "indented array": (json.dumps(RECORDS, indent=1), "one JSON array"),
     "array of strings": (json.dumps(["One.", "Two."]), "one JSON array"),
     "indented object": (json.dumps(RECORDS[0], indent=1), "line 1 is not a whole JSON object"),
     "json after a remark": ("Dump of May\n" + JSON_LINES, "has markup or JSON in it"),
     "cut json": (JSON_LINES[:-9], "line 2 is not a whole JSON object"),
-    "other key": ('{"id": 1, "body": "Text."}', "line 1 has no \"text\", only 'id, body'"),
+    "other key": ('{"id": 1, "body": "Text."}', "line 1 has no \"text\" field, only 'id, body'"),
     "list of paragraphs": ('{"text": ["One."]}', '"text" is of type list'),
-    "other column": (as_parquet([{"title": "A", "body": "Text."}]), "row 0 has no \"text\", only 'title, body'"),
-    "csv": ('id,url,title,text\n1,x,Rome,"A city."', "a table; give JSON Lines"),
+    "other column": (as_parquet([{"title": "A", "body": "Text."}]), "row 0 has no \"text\" field, only 'title, body'"),
+    "csv": ('id,url,title,text\n1,x,Rome,"A city."', "a table; use JSON Lines"),
     "zip": (as_zip(), "an archive; unpack it"),
     "tar": (as_tar(), "an archive; unpack it"),
     "git lfs": ("version https://git-lfs.github.com/spec/v1\noid sha256:0", "run git lfs pull"),
@@ -195,7 +195,7 @@ def test_only_the_current_snapshot_of_the_hubs_cache_is_read(tmp_path, given):
     files, log = listed(tmp_path / given)
     assert files == [snapshot / name] and f"ignoring {repository}/snapshots/a1" in log
     (repository / "refs/main").unlink()
-    with pytest.raises(UserError, match=r"holds 2 revisions; give one of them, such as .*snapshots/a1"):
+    with pytest.raises(UserError, match=r"holds 2 revisions; pass one of them, such as .*snapshots/a1"):
         listed(tmp_path / given)
 
 
@@ -221,7 +221,7 @@ def test_no_article_is_read_again_through_a_link_a_copy_or_another_format(tmp_pa
         ),
         ("a-0-of-2-ab12.parquet a-1-of-2-cd34.parquet.incomplete", "1 files like a-0-of-2-ab12.parquet, not 2"),
         ("AA/wiki_00 AA/wiki_02 AB/wiki_01", "AA has 2 files like wiki_00, not 3"),
-        ("a-0-of-1.json a-0-of-2.json a-1-of-2.json", "two sets of shards"),
+        ("a-0-of-1.json a-0-of-2.json a-1-of-2.json", "different sets of shards"),
         ("a-1-of-2-ab12.json a-2-of-2-cd34.json news_2019.txt news_2023.txt", ""),
     ],
 )

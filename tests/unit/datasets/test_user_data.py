@@ -203,7 +203,7 @@ def test_with_seeded_samples_wraps_only_datasets_that_use_randomness():
 
 def test_unseedable_rng_is_rejected_for_labels_but_allowed_for_inputs():
     private = "class Private(Turned):\n    rng = numpy.random.default_rng()\n    def __getitem__(self, index):\n"
-    with pytest.raises(UserError, match="has another label each time it is read"):
+    with pytest.raises(UserError, match="has a different label each time it is read"):
         load("Private()", private + "        return torch.zeros(1), self.rng.integers(1000)")
     assert load("Private()", private + "        return torch.tensor(self.rng.random()), 1").train.size == 160
 
@@ -237,9 +237,9 @@ def test_common_torch_dataset_containers_are_accepted(returned, sizes, warning):
 @pytest.mark.parametrize(
     ("returned", "message"),
     [
-        ("random_split(numbered(8), [2] * 4)", "gives 4 data sets"),
+        ("random_split(numbered(8), [2] * 4)", "returns 4 data sets"),
         ("[(torch.ones(1), 'cat')]", "the label of sample 0 is 'cat'"),
-        ("torch.utils.data.DataLoader(numbered(8))", "give a data set, or two"),
+        ("torch.utils.data.DataLoader(numbered(8))", "expected Splits, or one or two"),
     ],
 )
 def test_invalid_dataset_return_value_is_rejected(returned, message):

@@ -150,6 +150,6 @@ def test_the_weights_are_written_even_if_save_pretrained_fails(capfd):
     model = adapter()
     model.peft_config["default"].revision = object()
     weights = export(model, "tuned")
-    assert "has the weights alone" in "".join(capfd.readouterr())
+    assert "contains only the weights" in "".join(capfd.readouterr())
     stored = load_file("tuned/model.safetensors")
     torch.testing.assert_close({name: stored[name] for name in weights}, weights)

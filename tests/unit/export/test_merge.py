@@ -169,7 +169,7 @@ def test_an_adapter_from_add_adapter_is_exported_and_merged():
 @thorough
 def test_pissa_is_merged_only_into_the_base_that_it_has_changed():
     model = get_peft_model(pretrained("llama"), lora(init_lora_weights="pissa"))
-    with pytest.raises(UserError, match="has changed its base model; give a checkpoint"):
+    with pytest.raises(UserError, match="has changed its base model; use a checkpoint"):
         merge_in_every_way(fit(model, text(4, False)))
     model.merge_and_unload().save_pretrained("reference")
     assert_same_weights("of-result", "reference")
@@ -257,7 +257,7 @@ def test_the_base_and_the_adapter_are_not_replaced_and_a_moved_base_can_be_named
 
 def test_a_trainer_checkpoint_of_0_2_0_needs_only_the_config_of_its_base():
     checkpoint = RELEASE / "trainer_with_dropout" / "checkpoint-4"
-    with pytest.raises(UserError, match="does not name the adapter's base model; give --init"):
+    with pytest.raises(UserError, match="does not name the adapter's base model; set --init"):
         export([str(checkpoint), "merged", "--merge"])
     model = lora_script.make_model()
     model.config.save_pretrained("base")

@@ -78,7 +78,7 @@ def test_an_export_says_when_it_has_no_tokenizer_and_another_model_is_not_loaded
         pipe.export("bare", processing_class=tiny_tokenizer())
         assert hf.AutoTokenizer.from_pretrained("bare")("b")["input_ids"] == [3]
         built("llama").save_pretrained("other")
-        with pytest.raises(UserError, match="give an export of this model"):
+        with pytest.raises(UserError, match="use an export of this model"):
             pipe.load_weights("other")
 
 
@@ -90,7 +90,7 @@ def test_a_plain_module_is_exported_with_all_names_of_its_tied_weights():
     )
     export(["run", "plain"])
     assert_close(load_file("plain/model.safetensors"), dict(model.state_dict()))
-    with pytest.raises(UserError, match="no checkpoint there"):
+    with pytest.raises(UserError, match="no checkpoint found"):
         export(["plain", "again"])
 
 

@@ -113,7 +113,7 @@ def test_a_loop_takes_a_batch_sampler_and_resumes_in_its_order():
         (DataLoader(ROWS, sampler=DistributedSampler(ROWS, 2, 0)), {}, "shards the data by rank"),
         (ROWS, {"sampler": [0, 1, 2, 20], "batch_size": 4}, "yields index 20; expected 0 to 19"),
         (ROWS, {"sampler": [[0, 1]] * 4, "batch_size": 4}, "expected indices"),
-        (ROWS, {"sampler": 3}, "give a torch Sampler"),
+        (ROWS, {"sampler": 3}, "pass a torch Sampler"),
         (DataLoader(ROWS), {"sampler": [0]}, "has its own"),
         (DataLoader(ROWS, batch_size=4), {"batch_size": 8}, "the DataLoader has 4"),
         (DataLoader(ROWS, batch_sampler=[[0], [1, 2], [3, 4, 5]]), {}, "expected one size"),

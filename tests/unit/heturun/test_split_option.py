@@ -45,7 +45,7 @@ def test_the_program_runs_on_the_first_host(tmp_path):
     ("words", "message"),
     [
         ("--replan python3 train.py", "--replan asks; use --trainer .* or heturun.fit"),
-        ("--min-replicas 1 python3 train.py", "one pipeline.*for replicas, use --trainer"),
+        ("--min-replicas 1 python3 train.py", "one pipeline.*to train replicas, use --trainer"),
         ("--trainer python3 train.py", "give one of them"),
         ("--max-restarts 1 python3 train.py", "its own resume option"),
         ("--launcher threads python3 train.py", "one for every stage"),

@@ -169,7 +169,7 @@ def test_validation_sees_every_sample_exactly_once_over_uneven_shards(
             {"min_samples": 2, "microbatches": 5},
             "into 5 micro-batches of 2 .* BatchNorm .* --batch-size 10 .* --microbatches 4",
         ),
-        ({"min_samples": 2, "batch_size": 1, "microbatches": 1}, "a batch of 1 .* give --batch-size 2 or more$"),
+        ({"min_samples": 2, "batch_size": 1, "microbatches": 1}, "a batch of 1 .* use --batch-size 2 or more$"),
         ({"batch_size": 0}, "--batch-size is 0"),
         ({"microbatches": 0}, "--microbatches is 0"),
         ({"pipeline": 2}, "pipeline 2 of 2 does not exist"),
@@ -378,7 +378,7 @@ def test_killed_workers_are_replaced_and_the_batches_stay_the_same(shared_memory
                 worker.kill()
     feed.close()
     assert keys == [(0, index) for index in range(80)]
-    assert capsys.readouterr().err.count("perhaps for lack of memory; a new one reads its batches again") == 4
+    assert capsys.readouterr().err.count("perhaps for lack of memory; a new process takes over its batches") == 4
 
 
 @pytest.mark.integration
@@ -432,7 +432,7 @@ def test_a_feed_that_is_left_half_way_follows_another_sampler_with_the_same_work
             9,
             4,
             1,
-            "1 of 9 samples are left out of every epoch, different ones each time: .* fewer than 2, .* BatchNorm",
+            "1 of 9 samples are dropped from every epoch, different ones each time: .* fewer than 2, .* BatchNorm",
         ),
         (11, 8, 2, "3 of 11 samples"),
         (12, 8, 2, ""),

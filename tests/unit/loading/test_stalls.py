@@ -71,7 +71,7 @@ def test_forks_that_inherit_a_held_lock_are_replaced_by_ones_with_their_seeds():
         received = results(started, 4)
     generators = [torch.Generator().manual_seed(seed) for seed in (7, 8)]
     assert received == [(turn, torch.rand((), generator=generators[turn % 2]).item()) for turn in range(4)]
-    assert sum("has inherited" in line and "in take_lock" in line for line in lines) == 2
+    assert sum("inherited lock" in line and "in take_lock" in line for line in lines) == 2
 
 
 @shows_system_calls

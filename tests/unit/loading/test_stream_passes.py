@@ -121,7 +121,7 @@ def test_an_order_that_cannot_be_repeated_gets_a_warning(capsys):
     resumed = started(stream, restarts=0)
     resumed.follow(first.start_of(1))
     resumed.read(1, 10)
-    assert capsys.readouterr().err.count("begins the resumed epoch with other samples") == 1
+    assert capsys.readouterr().err.count("begins the resumed epoch with different samples") == 1
 
 
 def test_a_state_dict_that_needs_the_loaders_counts_is_left_alone(capsys):

@@ -124,7 +124,7 @@ def test_a_collate_that_changes_its_samples_sees_each_once():
 def test_an_error_of_the_stream_comes_only_with_its_batch():
     feed = iter(feed_of({"number": torch.tensor(number)} for number in range(3 * 2 * BATCH)))
     assert [microbatch for microbatch, _ in islice(feed, 3)] == [0, 1, 2]
-    with pytest.raises(UserError, match="cannot start again"):
+    with pytest.raises(UserError, match="cannot be restarted"):
         next(feed)
 
 

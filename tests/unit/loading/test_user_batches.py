@@ -152,7 +152,7 @@ def test_the_first_and_the_last_stage_see_the_same_random_masks(seed):
 def test_non_deterministic_count_function_is_rejected():
     numbers = count()
     data = prepare_data(net(), (X, Y), count=lambda batch: next(numbers))
-    with pytest.raises(UserError, match="another number of counted labels each time"):
+    with pytest.raises(UserError, match="a different number of counted labels each time"):
         splits_of(data)
 
 
@@ -161,7 +161,7 @@ def test_non_deterministic_count_function_is_rejected():
     [
         ([{"x": [1] * size} for size in (3, 4)], r"sample 0\['x'\] has shape \(3,\), .* has \(4,\).*collate"),
         ([{"x": 1}, {"y": 1}], "a dict of x, but sample 1 is a dict of y"),
-        ([(object(), 1)], "cannot become a tensor"),
+        ([(object(), 1)], "cannot be converted to a tensor"),
         ([], "data has no samples"),
         ({"train": [1], "test": [2]}, r"such as data\['train'\]"),
         ((X, Y * 0 - 100), "nothing to count"),
@@ -228,5 +228,5 @@ def test_a_stream_gives_the_same_samples_in_any_order_of_reading(monkeypatch):
 
 
 def test_exhausted_one_shot_iterator_raises():
-    with pytest.raises(UserError, match="cannot start again"):
+    with pytest.raises(UserError, match="cannot be restarted"):
         StreamReader(iter(range(3)), 0).read(0, 3)

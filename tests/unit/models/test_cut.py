@@ -157,7 +157,9 @@ def long_skip_in_large_batches(model, x):
 def test_changed_control_flow_is_reported_with_its_source_line():
     layered = cut(Stack(long_skip_in_large_batches), vectors(2, False))
     stages = [fused([block]) for block in build_blocks(layered, 0, len(layered.blocks), 0)]
-    with pytest.raises(UserError, match=r"another path .* at .*test_cut.py:\d+ it needs a result of layers.0 for add"):
+    with pytest.raises(
+        UserError, match=r"a different path .* at .*test_cut.py:\d+ it needs a result of layers.0 for add"
+    ):
         in_stages(stages, vectors(3, False))
 
 
@@ -183,8 +185,8 @@ ORIGINAL = nn.Linear(6, 10)
 @pytest.mark.parametrize(
     ("make", "example", "loss", "message"),
     [
-        (partial(nn.LazyLinear, 10), vectors(2, False), None, "weight has no shape yet; run one forward"),
-        (partial(nn.Linear, 6, 10), ["a", "b"], None, "give a batch of tensors"),
+        (partial(nn.LazyLinear, 10), vectors(2, False), None, "weight has no shape yet; run the model once"),
+        (partial(nn.Linear, 6, 10), ["a", "b"], None, "pass a batch of tensors"),
         (partial(nn.Linear, 6, 10), vectors(2, False), lambda m, b: m(b[0]), r"returns a .* of shape \(2, 10\)"),
         (lambda: ORIGINAL, vectors(2, False), lambda m, b: ORIGINAL(b[0]).sum(), "use the `model` argument"),
         (FAMILIES["gpt2"].model, {"input_ids": torch.ones(2, 4).long()}, None, "no `loss` .*; add `labels`"),

@@ -159,7 +159,7 @@ def test_weights_stay_in_memory_if_the_directory_is_a_file(store):
     assert "weights stay in memory" in lines[0]
 
 
-@pytest.mark.parametrize(("kind", "effect"), [("tmpfs", "take memory"), ("nfs4", "cross the network")])
+@pytest.mark.parametrize(("kind", "effect"), [("tmpfs", "use RAM"), ("nfs4", "are read over the network")])
 def test_a_directory_that_is_on_no_local_disk_gets_a_warning(tmp_path, monkeypatch, kind, effect):
     mounts = [SimpleNamespace(mountpoint="/", fstype="ext4"), SimpleNamespace(mountpoint=str(tmp_path), fstype=kind)]
     monkeypatch.setattr(psutil, "disk_partitions", lambda all: mounts)

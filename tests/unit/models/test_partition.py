@@ -123,7 +123,7 @@ def test_workers_with_several_stages_have_a_count_for_each():
         ("8,0,8", (1, 1, 1), "--partition 8,0,8 leaves stage 1 without a block"),
         ("8,-1,9", (1, 1, 1), "--partition 8,-1,9: expected counts such as 4,4,4,4"),
         ("half", (1, 1), "--partition half: expected counts such as 4,4,4,4, or balanced or reference"),
-        ("reference", (1, 1), "SDPipe has no reference partition of resnet50 for 2 rows; give --partition balanced"),
+        ("reference", (1, 1), "SDPipe has no reference partition of resnet50 for 2 rows; use --partition balanced"),
         (None, (1,) * 19, "18 blocks cannot fill 19 stages"),
     ],
 )
@@ -308,8 +308,8 @@ def test_saved_profile_round_trips(tmp_path):
         (small(), {"autocast": torch.bfloat16}, "was measured with precision float32, not bfloat16; delete"),
         (replace(small(), name="other"), {}, "was measured with model mlp, not other; delete"),
         (small(inputs=5), {}, "was measured with inputs 4, not 5; delete"),
-        (small(width=5), {}, "was measured with other blocks than mlp has here; delete"),
-        (small(depth=4), {}, "was measured with other blocks than mlp has here; delete"),
+        (small(width=5), {}, "was measured with blocks that differ from those of this mlp; delete"),
+        (small(depth=4), {}, "was measured with blocks that differ from those of this mlp; delete"),
     ],
 )
 def test_profile_measured_under_other_conditions_is_rejected_with_a_remedy(tmp_path, model, options, message):
@@ -341,5 +341,5 @@ def test_malformed_profile_is_rejected(tmp_path, text):
 def test_missing_profile_or_output_directory_is_reported(tmp_path):
     with pytest.raises(UserError, match=r"cannot read profile .*none\.json: No such file"):
         load_profile(tmp_path / "none.json", small(), batch=2, device="cpu")
-    with pytest.raises(UserError, match=r"cannot write profile .*give a file in a directory that exists"):
+    with pytest.raises(UserError, match=r"cannot write profile .*use a path in an existing directory"):
         save_profile(tmp_path / "no" / "p.json", Profile(conditions_of(small(), batch=2, device="cpu"), ()))

@@ -52,7 +52,7 @@ def test_profile_accepts_hand_written_number_formats_and_comments(tmp_path, enco
         ({"backward_s": float("nan")}, "backward_s is nan"),
         ({"update_s": True}, "update_s is True"),
         ({"update_ms": 3}, "unknown key 'update_ms'; did you mean update_s"),
-        ({"backward_s": None}, "no 'backward_s' in it"),
+        ({"backward_s": None}, "the key 'backward_s' is missing"),
         ({"output_bytes": 0.5}, "output_bytes is 0.5, expected a whole number"),
         ({"parameter_bytes": 10**400}, "parameter_bytes is 1000"),
     ],

@@ -52,13 +52,13 @@ def test_the_first_layer_that_differs_is_named():
 def test_rounding_and_noise_raise_no_alarm():
     assert verdict(results(), results(2.001, device="T4")) == Verdict()
     assert verdict(results(), results(2.001), again=results(2.0005)) == Verdict()
-    assert "other results each time" in verdict(results(), results(3.0), again=results(1.0)).obstacle
+    assert "different results each time" in verdict(results(), results(3.0), again=results(1.0)).obstacle
 
 
 def test_dropout_cannot_be_compared_only_on_unlike_gpus():
     ours = results(has_drawn_on_gpu=True)
     assert verdict(ours, results(3.0, device="T4")) == Verdict(
-        obstacle="unlike GPUs draw other random numbers, as for dropout"
+        obstacle="different GPU models draw different random numbers, for example in dropout"
     )
     assert verdict(ours, results(3.0, arithmetic=["A100", "other host", 8])).difference == "the result of second"
 
@@ -66,12 +66,12 @@ def test_dropout_cannot_be_compared_only_on_unlike_gpus():
 @pytest.mark.parametrize("order", [1, -1])
 def test_a_backward_that_fails_on_one_side_differs(order):
     sides = [results(backwards={"Scaling": [[1.0]]}), results(failed_backwards={"Scaling": "KeyError"})]
-    assert verdict(*sides[::order]) == Verdict(difference="the backward of Scaling")
+    assert verdict(*sides[::order]) == Verdict(difference="the backward pass of Scaling")
 
 
 def test_a_backward_that_fails_on_both_sides_does_not_count_as_equal():
     failed = results(failed_backwards={"Scaling": "KeyError"})
-    assert verdict(failed, failed) == Verdict(obstacle="the backward of Scaling fails in a trial (KeyError)")
+    assert verdict(failed, failed) == Verdict(obstacle="the backward pass of Scaling fails in a trial (KeyError)")
 
 
 @pytest.mark.parametrize(

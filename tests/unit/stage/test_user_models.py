@@ -422,9 +422,9 @@ def test_replicas_that_are_threads_get_modules_of_their_own(tmp_path):
 @pytest.mark.parametrize(
     ("name", "expected"),
     [
-        ("own_forward", "gives a Net with a forward of its own"),
-        ("hooked", "gives a Sequential with hooks"),
-        ("same_memory", "1.weight and 2.weight are two Parameters over the same memory"),
+        ("own_forward", "returns a Net with a custom forward method"),
+        ("hooked", "returns a Sequential with forward hooks"),
+        ("same_memory", "1.weight and 2.weight are two Parameters that share memory"),
         ("shared_norm", "blocks 1 and 2 share a BatchNorm1d"),
     ],
 )

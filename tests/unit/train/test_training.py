@@ -296,6 +296,6 @@ def test_a_last_batch_of_one_sample_is_left_out_where_batchnorm_could_not_use_it
     for name, batchnorm, updates in (("with", True, 10), ("without", False, 12)):
         run_here(tmp_path / name, microbatches=2, task={"batchnorm": batchnorm, "train_size": 43})
         assert len(losses(tmp_path / name)) == updates, "43 = 5 * 8 + 3, which would be cut into 2 and 1"
-        assert ("3 of 43 samples are left out" in capsys.readouterr().out) == batchnorm
+        assert ("3 of 43 samples are dropped" in capsys.readouterr().out) == batchnorm
     with pytest.raises(UserError, match=r"8 cannot be split into 5 micro-batches of 2 .* --microbatches 4 or fewer"):
         run_here(tmp_path, microbatches=5, task={"batchnorm": True})

@@ -178,18 +178,18 @@ def test_config_file_with_the_extra_keys_of_published_models_is_read(tmp_path):
 @pytest.mark.parametrize(
     ("spec", "message"),
     [
-        ('{"hiden_size": 3}', "unknown key 'hiden_size'; known are attention_probs"),
+        ('{"hiden_size": 3}', "unknown key 'hiden_size'; the known keys are attention_probs"),
         ('{"hidden_size": "3"}', 'hidden_size is "3"; it must be of type int'),
         ('{"hidden_size": true}', "hidden_size is true; it must be of type int"),
         ('{"num_hidden_layers": 0}', "num_hidden_layers is 0; it must be above 0"),
-        ('{"hidden_size": 10, "num_attention_heads": 3}', "hidden_size 10 does not divide into 3 heads"),
+        ('{"hidden_size": 10, "num_attention_heads": 3}', "hidden_size 10 is not divisible by 3 heads"),
         ('{"hidden_dropout_prob": 1.5}', "hidden_dropout_prob is 1.5; it must be 0 <= p < 1"),
         ('{"hidden_act": "reluu"}', "unknown hidden_act 'reluu'; choose from"),
         ('{"model_type": "gpt2"}', "model_type is 'gpt2'; only 'bert' can be built"),
         ('{"vocab_size": 5, "pad_token_id": 5}', "pad_token_id 5 is outside a vocabulary of 5"),
         ('{"vocab_size"', "the inline BERT config is not JSON"),
         ("no-such-file.json", "cannot read BERT config 'no-such-file.json' (No such file"),
-        ('{"max_position_embeddings": 64}', "has positions for 64 tokens, not 128; give shorter"),
+        ('{"max_position_embeddings": 64}', "has positions for 64 tokens, not 128; use shorter"),
     ],
 )
 def test_a_wrong_config_is_refused_in_one_line(spec, message):

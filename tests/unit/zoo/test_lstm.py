@@ -117,8 +117,12 @@ def test_single_samples_are_bptt_windows_with_padded_targets() -> None:
 @pytest.mark.parametrize(
     ("name", "files", "expected"),
     [
-        ("wikitext2", (), "wikitext2: no wiki.train.tokens in .*; give --data DIR with wiki.train.tokens and"),
-        ("ptb", ("ptb.train.txt",), "a text of 2 words is too short for 2 parallel streams; give fewer"),
+        (
+            "wikitext2",
+            (),
+            "wikitext2: no wiki.train.tokens in .*; pass --data DIR, a directory that contains wiki.train.tokens and",
+        ),
+        ("ptb", ("ptb.train.txt",), "a text of 2 words is too short for 2 parallel streams; use fewer"),
     ],
 )
 def test_a_text_that_cannot_be_read_is_refused(tmp_path: Path, name: str, files: Sequence[str], expected: str) -> None:
