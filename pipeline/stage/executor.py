@@ -37,6 +37,7 @@ from pipeline.stage.protocols import HandBack, Hooks, NoMixer, NoReducer, Reduce
 from pipeline.stage.run_ahead import RunAheadLimit
 from pipeline.stage.stage import Stage
 from pipeline.stage.tied_weights import BorrowedParameter, Tie, links_of
+from pipeline.stage.update_pace import UpdatePace
 from pipeline.torch_internals import is_profiling
 from pipeline.transport.protocol import Tensors, Transport
 
@@ -65,6 +66,7 @@ class Executor:
         look_ahead: how many actions a program is read ahead.
         clock: times actions on a GPU, and records them in place of `hooks.record`.
         run_ahead: limits how many forwards are queued on a GPU, in training and in validation.
+        pace: delays each update until the GPU nearly needs it.
         late_checks: lets a forward on a GPU check its labels without waiting for the result.
         before_exchange: is called with the peer, before transfers under NCCL are queued.
         timeout_s: how long other ranks wait for this one. A first slow pass or load restarts their timeout.
@@ -86,6 +88,7 @@ class Executor:
         look_ahead: int = LOOK_AHEAD,
         clock: CudaTimer | None = None,
         run_ahead: RunAheadLimit | None = None,
+        pace: UpdatePace | None = None,
         late_checks: LateChecks | None = None,
         before_exchange: Callable[[int], object] = lambda peer: None,
         timeout_s: float = inf,
@@ -109,6 +112,7 @@ class Executor:
         self._apply_update = True
         self._empty: set[tuple[int, int | None]] = set()  # (micro-batch, stage) of the empty micro-batches in flight
         self._clock = clock
+        self._pace = pace
         self._checking_labels: Callable[[], AbstractContextManager[None]] = nullcontext
         if late_checks is not None:
             self._checking_labels = late_checks.collecting
@@ -116,6 +120,8 @@ class Executor:
         self._slow_passes = SlowPasses(timeout_s)
         handlers = self._handlers()
         self._evaluation = handlers | {Op.FORWARD: self._evaluate, Op.BACKWARD: self._acknowledge}
+        if pace is not None:
+            handlers = pace.wrap(handlers)
         training = handlers if wrap is None else wrap(handlers)
         self._training = training if clock is None else clock.timed(training)
         if run_ahead is not None:
@@ -160,6 +166,8 @@ class Executor:
         """
         if self._clock is not None:
             self._clock.begin()
+        if self._pace is not None:
+            self._pace.begin()
         if self.mixer.overlaps:
             program = with_late_rounds(program)
         handlers = self._training if hand_back is None else self._handing_back(hand_back)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from dataclasses import dataclass
+from math import inf
 from typing import Any
 
 from pipeline.core.nccl_kernels import DUPLEX_REMEDY
@@ -30,8 +31,11 @@ class DeviceWaiter:
     timeout_s: float = 300.0
     is_duplex: bool = False
 
-    def wait_event(self, event: Any, what: str) -> None:
+    def wait_event(self, event: Any, what: str, *, at_most_s: float = inf) -> bool:
         """Block until the GPU has reached `event`; `what` names the work before it, such as "an update".
+
+        Returns:
+            False if `at_most_s` passed first.
 
         Raises:
             PeerOverdue: the deadline passed.
@@ -39,6 +43,8 @@ class DeviceWaiter:
         start = time.monotonic()
         while not event.query():
             waited_s = time.monotonic() - start
+            if waited_s >= at_most_s:
+                return False
             if waited_s > self.timeout_s:
                 problem = (
                     f"{self.who} waited {self.timeout_s:g} s for its GPU to finish {what}; "
@@ -47,6 +53,7 @@ class DeviceWaiter:
                 raise PeerOverdue(f"{problem}; {DUPLEX_REMEDY}" if self.is_duplex else problem)
             time.sleep(min(MAX_POLL_S, waited_s * POLL_FRACTION))
         event.synchronize()  # returns at once; profilers and sanitisers see the wait only through this call
+        return True
 
     def wait_stream(self, stream: Any, what: str) -> None:
         """Block until the work queued on `stream` so far is complete; raises as `wait_event`."""

@@ -47,6 +47,7 @@ from pipeline.loading.user_sampler import SamplerOrder
 from pipeline.models.labels import LateChecks
 from pipeline.models.min_batch_size import has_batch_norm
 from pipeline.replicas.collectives import Collectives
+from pipeline.replicas.elastic import ElasticReplicas
 from pipeline.replicas.reducer import GradientReducer
 from pipeline.report.live_stats import LiveStats
 from pipeline.report.peak_memory import peak_memory_bytes
@@ -64,7 +65,10 @@ from pipeline.stage.protocols import Hooks
 from pipeline.stage.run_ahead import run_ahead_limit
 from pipeline.stage.sections import split_stage
 from pipeline.stage.stage import Stage, StageOptions
+from pipeline.stage.update_pace import UpdatePace, update_pace
 from pipeline.sync import make_synchroniser
+from pipeline.sync.model_averaging.adpsgd import AdPsgd
+from pipeline.sync.model_averaging.partial_reduce import PartialReduce
 from pipeline.sync.registry import ALLREDUCE, SERVED
 from pipeline.train.checks.precision import check_16_bit_updates
 from pipeline.train.checks.sections import check_sections
@@ -572,10 +576,20 @@ class Worker(ABC):
             look_ahead=look_ahead_for(self.world.num_stages),
             clock=self.cuda_timer,
             run_ahead=run_ahead_limit(self.world.device, device_waiter(self.world)),
+            pace=self._make_pace(),
             late_checks=LateChecks(lambda event: device_waiter(self.world).wait_event(event, "the check of labels")),
             before_exchange=self._mark_exchange,
             timeout_s=self.world.timeout_s,
         )
+
+    def _make_pace(self) -> UpdatePace | None:
+        world = self.world
+        if world.device.type != "cuda" or world.num_pipelines == 1 or not isinstance(self.replicas, ElasticReplicas):
+            return None
+        sync = self.replicas.sync
+        if sync.timing != "background" or not isinstance(sync, PartialReduce | AdPsgd):
+            return None
+        return update_pace(world.device, device_waiter(world))
 
     def _mark_exchange(self, peer: int) -> None:
         if self._gpu_progress is not None:

@@ -1,0 +1,140 @@
+"""Launch each update only shortly before the GPU needs it.
+
+Under rounds in the background, the host's position decides which weights are averaged, when their correction is added,
+and when a batch counts as done. A host that is three passes ahead would average weights that are four updates old.
+
+    host      U4 X4 F5 B5 . . . . . . . . . . U5 X5 F6 B6 . . . . .      the dots are waits for the GPU
+    GPU       B4 ------| U4 F5 ---- B5 ----------------| U5 F6 ----
+                       mark                   '- lead -'
+
+An event, the mark, is recorded before each update. The host predicts when the GPU will reach it from the intervals
+between earlier marks, and resumes one lead before that. The lead covers the launch of the update and of the next pass,
+so the GPU does not idle. If passes are shorter than the lead, several stay queued. The host never waits for a round.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from math import inf
+from time import monotonic
+from typing import Any
+
+import torch
+
+from pipeline.core.actions import Action, Handlers, Op
+from pipeline.transport.device_wait import DeviceWaiter
+
+SPARE_S = 0.01  # work that the GPU should have left once the host has launched the pass after an update
+REMEMBERED_INTERVALS = 3
+REMEMBERED_LAUNCHES = 8
+
+
+class _Mark:
+    """A timing event that remembers when, on the host's clock, it was last seen unfinished."""
+
+    def __init__(self, event: Any, now: Callable[[], float]) -> None:
+        self.event = event
+        self.unfinished_at = now()
+        self._now = now
+
+    def query(self) -> bool:
+        asked_at = self._now()
+        if self.event.query():
+            return True
+        self.unfinished_at = asked_at
+        return False
+
+    def synchronize(self) -> None:
+        self.event.synchronize()
+
+
+class UpdatePace:
+    """Makes an update wait until the GPU has just enough work left to hide the launches that follow.
+
+    Args:
+        record_event: records a timing event on the compute stream and returns it.
+    """
+
+    def __init__(
+        self, record_event: Callable[[], Any], waiter: DeviceWaiter, *, now: Callable[[], float] = monotonic
+    ) -> None:
+        self._record_event = record_event
+        self._waiter = waiter
+        self._now = now
+        self._queued: deque[_Mark] = deque()  # the marks that the GPU may not have reached
+        self._reached: Any = None  # the event of the last mark that it has reached
+        self._reached_at = 0.0  # when it did, on the host's clock
+        self._intervals_s: deque[float] = deque(maxlen=REMEMBERED_INTERVALS)
+        # A launch lasts from the end of a wait until the next pass is queued.
+        self._launch_began: float | None = None
+        self._in_actions_s = 0.0  # the part of the present launch that was spent in actions, such as loading
+        self._launches_s: deque[float] = deque(maxlen=REMEMBERED_LAUNCHES)  # that part of recent launches
+        self._gaps_s: deque[float] = deque(maxlen=REMEMBERED_LAUNCHES)  # their other part: callbacks and waits
+
+    def begin(self) -> None:
+        """Start a program while the GPU is idle, so that no measured time includes a validation or a checkpoint."""
+        self._queued.clear()
+        self._reached = self._record_event()
+        self._reached_at = self._now()
+        self._launch_began = None
+
+    def wrap(self, handlers: Handlers) -> Handlers:
+        """Return `handlers` with an update that waits until it is due."""
+        timed = {op: self._timed(handler) for op, handler in handlers.items() if not op.traits.waits}
+
+        def update(action: Action) -> None:
+            self._wait_until_due()
+            self._launch_began = self._now()
+            self._in_actions_s = 0.0
+            timed[Op.UPDATE](action)
+
+        return {**handlers, **timed, Op.UPDATE: update}
+
+    def _timed(self, handler: Callable[[Action], object]) -> Callable[[Action], object]:
+        def act(action: Action) -> None:
+            if self._launch_began is None:
+                handler(action)
+                return
+            start = self._now()
+            handler(action)
+            end = self._now()
+            self._in_actions_s += end - start
+            if action.op.traits.slowed:  # a forward or a backward
+                self._launches_s.append(self._in_actions_s)
+                self._gaps_s.append(end - self._launch_began - self._in_actions_s)
+                self._launch_began = None
+
+        return act
+
+    def _lead_s(self) -> float:
+        # Only the shortest gap counts. A progress line waits for the GPU, so its gap is longer than any lead.
+        return SPARE_S + max(self._launches_s, default=0.0) + min(self._gaps_s, default=0.0)
+
+    def _wait_until_due(self) -> None:
+        queued = self._queued
+        queued.append(_Mark(self._record_event(), self._now))
+        lead_s = self._lead_s()
+        while queued:
+            interval_s = min(self._intervals_s, default=inf)  # an early launch is better than an idle GPU
+            later_marks = len(queued) - 1
+            due_in_s = self._reached_at + len(queued) * interval_s - lead_s - self._now()
+            if later_marks and later_marks * interval_s > lead_s:  # too much is queued, whatever the prediction says
+                due_in_s = inf
+            if not self._waiter.wait_event(queued[0], "an earlier backward", at_most_s=due_in_s):
+                return
+            self._note_reached(queued.popleft())
+
+    def _note_reached(self, mark: _Mark) -> None:
+        interval_s = self._reached.elapsed_time(mark.event) / 1e3
+        self._intervals_s.append(interval_s)
+        self._reached = mark.event
+        # The GPU's clock drifts against the host's, so its sum is kept between the times that the host has observed.
+        self._reached_at = min(max(self._reached_at + interval_s, mark.unfinished_at), self._now())
+
+
+def update_pace(device: torch.device, waiter: DeviceWaiter) -> UpdatePace:
+    """Return the pace for the current stream of a GPU."""
+    make_event: Any = torch.cuda.Event  # typed in some versions of torch only
+    stream = torch.cuda.current_stream(device)
+    return UpdatePace(lambda: stream.record_event(make_event(enable_timing=True)), waiter)
