@@ -9,6 +9,8 @@ All pipelines wait at a segment's end for the batches that a straggler holds. If
 is therefore granted in advance near the end. A pipeline is then also judged by its latest batch, as long as the job's
 slowdowns have tended to last; a pause for garbage collection or a long sequence says nothing about the next batch.
 Under blocking rounds the median always counts, since a batch's time includes the waits for a straggler.
+A GPU's host reports batches when it launches them, and so in a burst whenever it refills the GPU's queue. A time far
+below every pipeline's recent mean therefore proves no speed, and the pipeline's own mean replaces it.
 
 A pipeline that reads ahead gets a forecast of its next batches. The forecast is not binding: a cut ignores it, and a
 faster pipeline may take those batches over.
@@ -25,7 +27,7 @@ from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from itertools import islice
 from math import ceil, inf
-from statistics import median_high
+from statistics import fmean, median_high
 
 from pipeline.coordination.rpc.messages import NEAR_END, SegmentProgress
 
@@ -38,6 +40,7 @@ SCANNED_PER_GRANT = 16  # shares scanned per grant, on average, to find the firs
 SLOWDOWN = 2.0  # a batch counts as slow if it takes over this many times its pipeline's median
 MAX_RISE = 3.0  # the largest factor over the median that one slow batch proves; it may have been a long pause
 MAX_EVIDENCE = 4  # slow batches that are remembered; older ones no longer decide whether slowdowns last
+BURST = 0.5  # a time below this fraction of the fastest pipeline's mean comes from a burst of reports
 MARGIN = 0.9  # the others count as sooner if they need less than this fraction of the time
 
 
@@ -376,14 +379,15 @@ class WorkQueue:
         """Return whether other shares would finish all remaining batches clearly before this one finished another."""
         if share.batch_s is None:
             return False
-        time_s = MARGIN * (len(share.in_flight) + 1) * self._expected_s(share)
+        batches = len(share.in_flight) + 1
         left = self._left()
-        if left > len(self._shares) * ceil(time_s / self._least_s):
+        if left > len(self._shares) * ceil(batches * max(share.recent_s) / self._least_s):
             return False  # not even if all shares were as fast as the fastest so far
-        for other in self._open:
-            if len(other.recent_s) < MIN_SAMPLES:
-                continue
-            batch_s = self._expected_s(other)
+        measured = [other for other in self._shares if len(other.recent_s) >= MIN_SAMPLES]
+        burst_s = BURST * min((fmean(other.recent_s) for other in measured), default=0.0)
+        time_s = MARGIN * batches * self._expected_s(share, burst_s)
+        for other in self._open.intersection(measured):
+            batch_s = self._expected_s(other, burst_s)
             if time_s / batch_s > len(other.in_flight) + 1:
                 # counts only batches that end strictly before `time_s`, so none of this share's
                 left -= ceil(time_s / batch_s) - 1 - len(other.in_flight)
@@ -391,12 +395,15 @@ class WorkQueue:
                     return True
         return False
 
-    def _expected_s(self, share: _Share) -> float:
-        """Return the time per batch of a share whose speed is known."""
+    def _expected_s(self, share: _Share, burst_s: float) -> float:
+        """Return the time per batch of a share whose speed is known; a time below `burst_s` is not believed."""
         assert share.batch_s is not None
-        if not self._in_background or self._lasting <= 0:
+        if not self._in_background:
             return share.batch_s
-        return min(share.recent_s[-1], MAX_RISE * share.batch_s)
+        expected_s = share.batch_s
+        if self._lasting > 0:
+            expected_s = min(share.recent_s[-1], MAX_RISE * share.batch_s)
+        return fmean(share.recent_s) if expected_s < burst_s else expected_s
 
     def done(self, pipeline: int, k: int, now: float) -> None:
         """Record that a pipeline has finished its batches up to `k`, ignoring those that it no longer holds."""

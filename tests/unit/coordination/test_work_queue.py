@@ -323,3 +323,25 @@ def test_background_rounds_judge_a_pipeline_by_its_latest_batch_once_slowdowns_h
     assert takes_another([5.0, 1.0, 5.0], in_background=True), "the last one was a pause"
     assert not takes_another([5.0] * 3 + [1.0] * 6 + [5.0], in_background=True), "the last one lasted"
     assert takes_another([5.0] * 8 + [1.0], in_background=True), "it has recovered"
+
+
+# The reports of a GPU that needs 0.45 s per batch, while its host fills the queue, reads the loss, and refills it.
+BURSTS_S = [0.03, 0.05, 0.05, 2.09, 0.0, 0.0, 0.0]
+
+
+@pytest.mark.parametrize("reported", range(4, len(BURSTS_S) + 1))
+@pytest.mark.parametrize("fast_s", [[0.15] * 8, [0.01, 0.02, 0.02, 0.15, 0.15, 0.15], [0.01, 0.02, 0.02, 0.7, 0.15]])
+def test_a_burst_of_reports_leaves_the_segment_to_the_fast_pipeline(fast_s: list[float], reported: int) -> None:
+    queue = WorkQueue(2, even=False)
+    queue.begin(0, 0, 120, in_background=True)
+    for pipeline, times_s in enumerate([fast_s, BURSTS_S[:reported]]):
+        for k, now in enumerate(accumulate([0.0, *times_s])):
+            queue.ask(pipeline, k, now)
+            queue.done(pipeline, k, now)
+    now = sum(fast_s)
+    k = queue.next_k(0)
+    while queue.ask(0, k, now) is not None:
+        now += 0.15
+        queue.done(0, k, now)
+        k += 1
+    assert len(queue.undone) <= 1
