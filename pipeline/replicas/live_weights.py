@@ -54,7 +54,8 @@ class Reading(NamedTuple):
 
     span: slice
     step: int
-    copy: Tensor | Download
+    values: Tensor
+    download: Download | None  # on a GPU, the copies into `values`
     lacking: Sequence[_Correction]
 
 
@@ -139,40 +140,34 @@ class LiveWeights:
 
     def start_reading(self, span: slice) -> Reading:
         """Copy a part of the present weights, or have the GPU do so."""
+        values = self.buffer(span)  # before the guard is taken, since pinning may wait for the whole GPU
         with self._guard:
             lacking = [correction for correction in self._corrections if _overlap(correction.span, span)]
             if not self.is_on_gpu:
-                return Reading(span, self._step, self._joined(self._vector.views(span), span), lacking)
+                return Reading(span, self._step, _join(self._vector.views(span), values), None, lacking)
             stream = self._copier.stream(self._device, "out")
             _, last_change = self._changes[-1]
             stream.wait_event(last_change)
             with torch.cuda.stream(stream):
                 views = self._vector.views(span)
-            download = self._copier.download(views, stream)
+            download = self._copier.download_into(values, views, stream)
             self._vector.write_after(stream, download.event)
-            return Reading(span, self._step, download, lacking)
+            return Reading(span, self._step, values, download, lacking)
 
     def finish_reading(self, reading: Reading) -> Tensor:
         """Return the part in host memory, with the corrections that its weights lacked."""
         span = reading.span
-        if isinstance(reading.copy, Download):
-            copies = reading.copy.wait()
-            is_whole = len(copies) == 1 and copies[0].dtype == self._vector.dtype
-            values = copies[0] if is_whole else self._joined(copies, span)
-        else:
-            values = reading.copy
+        values = reading.values
+        if reading.download is not None:
+            copies = reading.download.wait()
+            if any(copy.dtype != values.dtype for copy in copies):
+                values = _join(copies, self.buffer(span))
         for correction in reading.lacking:
             start = max(span.start, correction.span.start)
             stop = min(span.stop, correction.span.stop)
             lacking = correction.values[start - correction.span.start : stop - correction.span.start]
             values[start - span.start : stop - span.start].add_(lacking)
         return values
-
-    def _joined(self, pieces: Sequence[Tensor], span: slice) -> Tensor:
-        joined = self.buffer(span)
-        for piece, target in zip(pieces, torch.split(joined, [len(piece) for piece in pieces]), strict=True):
-            target.copy_(piece)
-        return joined
 
     def buffer(self, span: slice) -> Tensor:
         """Return host memory for a part."""
@@ -211,6 +206,13 @@ class LiveWeights:
             self._staging_bytes = 0.0
             return
         correction.staged = values, stream.record_event()
+
+
+def _join(pieces: Sequence[Tensor], buffer: Tensor) -> Tensor:
+    """Copy flat pieces side by side into `buffer`, and return it."""
+    for piece, target in zip(pieces, torch.split(buffer, [len(piece) for piece in pieces]), strict=True):
+        target.copy_(piece)
+    return buffer
 
 
 def _overlap(one: slice, other: slice) -> bool:

@@ -73,6 +73,27 @@ def test_an_update_waits_for_the_copies_of_all_sections():
     assert simulated_gpu.run(_update_while_two_copiers_read) == [[0.0] * 32] * 2
 
 
+def _pins_with_and_without_the_guard():
+    guard = RLock()
+    weights = LiveWeights(StageVector(mixed_stage("cuda"), buffers=True), HostCopier(DEFAULT_WAITER), guard)
+    weights.changed(0)
+    is_guarded = []
+    empty = torch.empty
+
+    def noting_empty(*arguments, **options):
+        if options.get("pin_memory"):
+            is_guarded.append(guard._is_owned())
+        return empty(*arguments, **options)
+
+    with mock.patch.object(torch, "empty", noting_empty):
+        weights.finish_reading(weights.start_reading(slice(0, len(weights.begin_round()))))
+    return set(is_guarded)
+
+
+def test_no_memory_is_pinned_while_an_update_would_have_to_wait():
+    assert simulated_gpu.run(_pins_with_and_without_the_guard) == {False}
+
+
 def _average_mixed_weights(device):
     stage = mixed_stage(device)
     replica = Replica(StageVector(stage, state=True, buffers=True), parts=32)

@@ -97,6 +97,18 @@ class HostCopier:
                 copies.append(host.copy_(tensor.detach(), non_blocking=True))
         return Download(copies, stream.record_event(), self._waiter)
 
+    def download_into(self, buffer: Tensor, pieces: Sequence[Tensor], stream: Any) -> Download:
+        """Like `download`, but copy flat pieces side by side into a pinned buffer, (n,), and so pin nothing.
+
+        A piece of a narrower dtype keeps that dtype, and fills only the start of its place.
+        """
+        copies = []
+        with torch.cuda.stream(stream):
+            for piece, place in zip(pieces, torch.split(buffer, [len(piece) for piece in pieces]), strict=True):
+                target = place.view(piece.dtype)[: len(piece)] if piece.itemsize < place.itemsize else place
+                copies.append(target.copy_(piece, non_blocking=True))
+        return Download(copies, stream.record_event(), self._waiter)
+
     def to_device(self, host: Tensor, device: torch.device) -> Tensor:
         """Return `host` on `device`, ready for the current stream; raises as `to_host`."""
         if device.type == "cpu":
@@ -117,8 +129,8 @@ class HostCopier:
         self._waiter.wait_stream(torch.cuda.current_stream(device), "the last update")  # freeing has no deadline
         empty_host_cache()
 
-    def stream(self, device: torch.device, direction: str) -> Any:
-        """Return the side stream for copies "out" of this GPU, or "in" to it."""
-        if (device, direction) not in self._streams:
-            self._streams.setdefault((device, direction), torch.cuda.Stream(device))  # type: ignore[no-untyped-call]
-        return self._streams[device, direction]
+    def stream(self, device: torch.device, purpose: str) -> Any:
+        """Return the side stream for copies "out" of this GPU, for copies "in" to it, or for "swaps"."""
+        if (device, purpose) not in self._streams:
+            self._streams.setdefault((device, purpose), torch.cuda.Stream(device))  # type: ignore[no-untyped-call]
+        return self._streams[device, purpose]
