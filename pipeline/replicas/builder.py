@@ -39,6 +39,7 @@ from pipeline.replicas.mixers import DirectMixer, Mixer, NullMixer, ReceivingMix
 from pipeline.replicas.momentum import MomentumPolicy
 from pipeline.replicas.p2p.slices import MIN_SLICE_BYTES
 from pipeline.replicas.sections import InTurnMixer, SectionMixer, SectionReducer, SectionThreads, UntimedStats
+from pipeline.replicas.side_stream_mixer import SideStreamMixer
 from pipeline.replicas.sync_driver import CommContext, MixStats
 from pipeline.replicas.synchroniser_reducer import SynchroniserReducer
 from pipeline.stage.optim.loss_scaler import LossScaler
@@ -344,6 +345,8 @@ class ReplicaBuilder:
             make = partial(GroupMeanMixer, asks_early=self.options.asks_early)
         if on_device and len(self.sections) > 1:
             make = InTurnMixer
+        if type(sync) in (AdPsgd, RoundedAdPsgd) and section.weights.device.type == "cuda":
+            make = SideStreamMixer
         return make(
             section.vector,
             sync,

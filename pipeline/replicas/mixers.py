@@ -328,7 +328,7 @@ class Mixer:
     def _correct(self) -> None:
         self._raise_error()
         with self._lock:
-            correction = self._correction
+            correction = self._pending_correction()
             self._correction = None
             self._log_rounds()
         if correction is not None:
@@ -337,6 +337,10 @@ class Mixer:
             self._sync.adopted()
             self._comm_context.stats.record_staleness(self.step - self._since)
             self._momentum.mixed(self._rate)
+
+    def _pending_correction(self) -> Tensor | None:
+        """Return the correction that the weights lack, for the training thread; the lock must be held."""
+        return self._correction
 
     def _log_rounds(self) -> None:
         """Log the finished rounds, each with the step whose weights it read, as applied after the present step."""
@@ -373,8 +377,13 @@ class Mixer:
         if self._sync.serves:
             newest = self._weights.read()
             with self._lock:
-                self._published = newest if self._correction is None else newest + self._correction
-                self._published_step = self.step
+                correction = self._pending_correction()
+                self._publish(newest if correction is None else newest.add_(correction))
+
+    def _publish(self, x: Tensor) -> None:
+        """Make x the weights that peers get; the lock must be held."""
+        self._published = x
+        self._published_step = self.step
 
     def _hide(self) -> None:
         with self._lock:
