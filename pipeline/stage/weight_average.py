@@ -1,4 +1,4 @@
-"""--model-ema: an exponential moving average of a stage's weights and buffers, as in torchvision's reference script.
+"""--model-ema: an exponential moving average of a stage's weights and running statistics, as in torchvision's script.
 
     update        0 1 2 3 4 5 6 7 8 9      every 2 updates, after a warm-up of 3
     average       . . . . = . + . + .      =  a copy of the newest weights      +  lerp(average, newest, rate)
@@ -22,7 +22,7 @@ from torch import Tensor
 from pipeline.errors import UserError
 from pipeline.stage.sections import StageSection
 from pipeline.stage.stage import Stage
-from pipeline.stage.state_dict import buffer_names
+from pipeline.stage.state_dict import buffer_names, find_homes
 
 AVERAGE = "ema."  # prefix of the average's tensors in a checkpoint, in place of "model."
 
@@ -37,9 +37,10 @@ def average_rate(decay: float, *, global_batch: int, every: int, epochs: int) ->
 
 
 class WeightAverage:
-    """The average of a stage's trained parameters and floating-point buffers, in float32 or wider; a `Stateful`.
+    """The average of a stage's trained parameters and running statistics, in float32 or wider; a `Stateful`.
 
-    Until averaging begins, the weights stand in for the average. Non-finite buffers, such as masks, are left out.
+    Until averaging begins, the weights stand in for the average. Other floating-point buffers are copied, since a mean
+    of unit vectors, such as spectral norm's, is no unit vector. Non-finite buffers, such as masks, are left out.
 
     Args:
         rate: the weight of the newest values.
@@ -63,16 +64,20 @@ class WeightAverage:
         self._last_update: int | None = None  # last update that the average covers; None before averaging begins
         parameters = {f"model.{name}" for name in stage.weights.slot_of}
         buffers = buffer_names(stage.modules)
+        statistics = {f"model.{name}" for name, home in find_homes(stage.modules).items() if home.is_statistic}
         self._averages: dict[str, Tensor] = {}
-        self._buffer_names: set[str] = set()
+        self._buffer_names: set[str] = set()  # the buffers that are averaged
+        self._copied_names: set[str] = set()
         for model_name, tensor in sorted(stage.model_state().items()):
             is_buffer = model_name in buffers and tensor.is_floating_point() and bool(tensor.isfinite().all())
             if is_buffer or model_name in parameters:
                 name = AVERAGE + model_name.removeprefix("model.")
                 dtype = torch.promote_types(tensor.dtype, torch.float32)
                 self._averages[name] = tensor.to(dtype, copy=True, memory_format=torch.contiguous_format)
-                if is_buffer:
+                if is_buffer and model_name in statistics:
                     self._buffer_names.add(name)
+                elif is_buffer:
+                    self._copied_names.add(name)
 
     @property
     def has_begun(self) -> bool:
@@ -110,7 +115,10 @@ class WeightAverage:
             with self._guard:
                 for name, tensor in self._live().items():
                     average = self._averages[name]
-                    average.lerp_(tensor.to(average.dtype), rate)
+                    if name in self._copied_names:
+                        average.copy_(tensor)
+                    else:
+                        average.lerp_(tensor.to(average.dtype), rate)
                 self._last_update = update
 
     # --- at a sync point
@@ -125,10 +133,16 @@ class WeightAverage:
         """Continue from the replicas' mean; all replicas then count from `update`, the job's last update."""
         if self.has_begun or self._may_begin(update):
             self._last_update = update
+        if self._copied_names:  # the replicas have just agreed on these buffers
+            with self._guard:
+                live = self._live()
+                for name in self._copied_names:
+                    self._averages[name].copy_(live[name])
 
     def of_section(self, section: StageSection | None, *, only_buffers: bool = False) -> list[Tensor]:
         """Return the live averages of a section or the whole stage, in an order that all replicas share."""
         names = [name for name in self._averages if not only_buffers or name in self._buffer_names]
+        names = [name for name in names if name not in self._copied_names]
         if section is not None:
             names = section.select(names)
         return [self._averages[name] for name in names]

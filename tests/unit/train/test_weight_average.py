@@ -8,14 +8,18 @@ from contextlib import nullcontext
 import pytest
 import torch
 from safetensors.torch import load_file
+from torch import nn
 
 from pipeline.errors import UserError
+from pipeline.models.criterion import Classification
+from pipeline.models.layered import Block, LayeredModel
 from pipeline.stage.build import make_stage
 from pipeline.stage.optim.factory import make_optimizer
 from pipeline.stage.weight_average import WeightAverage
+from pipeline.train.plan import Task
 from tests.conftest import thorough
-from tests.helpers.scripts.tiny_task import BLOCKS, run_here, tiny_task
-from tests.helpers.threaded_jobs import train_here
+from tests.helpers.scripts.tiny_task import BLOCKS, Points, run_here, tiny_settings, tiny_task
+from tests.helpers.threaded_jobs import train_here, train_in_threads
 
 BATCHNORM = {"batchnorm": True}
 
@@ -52,6 +56,30 @@ def test_all_replicas_validate_the_average_that_is_exported(tmp_path, sync):
     validation = last_validation(tmp_path / "train")
     assert validation["eval_ema_loss"] == pytest.approx(last_validation(tmp_path / "evaluate")["loss"], abs=1e-6)
     assert abs(validation["eval_ema_loss"] - validation["loss"]) > 1e-4
+
+
+def normalised_layer():
+    return nn.Sequential(nn.utils.parametrizations.spectral_norm(nn.Linear(12, 5)), nn.BatchNorm1d(5))
+
+
+@pytest.mark.parametrize("sync", ["allreduce", "local_sgd"])
+def test_running_statistics_are_averaged_and_other_buffers_are_copied(tmp_path, sync):
+    model = LayeredModel("one", (Block("0", "0.", normalised_layer),), 0, 0, lambda batch: (torch.zeros(batch, 12),))
+    points = Points.make(96, 1)
+    task = Task(model=model, criterion=Classification(), train=points, val=points)
+
+    def exported(name, **average):
+        export = str(tmp_path / f"{name}.safetensors")
+        options = {"sync": sync, "pipeline": "dp", "microbatches": None, "learning_rate": 0.5, **average}
+        train_in_threads(tiny_settings(tmp_path / name, export=export, **options), task, pipelines=2)
+        return load_file(export)
+
+    trained = exported("trained")
+    averaged = exported("averaged", model_ema=True, model_ema_steps=1, model_ema_decay=0.97)
+    for name in ("0.0.parametrizations.weight.0._u", "0.0.parametrizations.weight.0._v"):
+        assert torch.equal(averaged[name], trained[name])
+        assert float(averaged[name].norm()) == pytest.approx(1.0)
+    assert not torch.allclose(averaged["0.1.running_var"], trained["0.1.running_var"])
 
 
 def test_a_checkpoint_also_gives_the_trained_weights_which_the_average_does_not_change(tmp_path, capsys):
