@@ -95,6 +95,8 @@ def run(sync: str, steps: int, limit_s: float, folder: Path) -> dict[str, list[S
     launcher = [sys.executable, "-m", "heturun", "-w", str(PIPELINES), "--launcher", "local"]
     script = [sys.executable, str(Path(__file__).resolve()), "--worker", "--steps", str(steps)]
     flags = ["--sync", sync, "--placement", f"1x{PIPELINES}", "--checkpoint-every", "10s"]
+    if sync == "preduce":
+        flags.append("--overlap-sync")  # the hook that samples a worker would make its rounds block
     deadline = time.monotonic() + limit_s
     coordinator = []
     with (folder / "log").open("w") as log:

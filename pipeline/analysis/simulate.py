@@ -74,7 +74,7 @@ from pipeline.train.choices.flushes import FLUSHES_EACH_BATCH, must_flush_each_b
 from pipeline.train.choices.global_batch import with_global_batch
 from pipeline.train.choices.layout_costs import allows_nccl, shares_counts, strategy_of
 from pipeline.train.choices.microbatches import preset_counts
-from pipeline.train.choices.overlap import AS_GIVEN, describe_rounds, predicted_rounds
+from pipeline.train.choices.overlap import AS_GIVEN, decide_extrapolation, describe_rounds, predicted_rounds
 from pipeline.train.decisions import Decisions
 from pipeline.train.emulated import emulated_profile
 from pipeline.train.lr.large_batch import macrobatch_accumulation
@@ -313,9 +313,11 @@ def settings_of(script: str | Path | TrainingScript, argv: Sequence[str], *, pro
         recorded = None if measured.data is None else measured.data.batch_size  # older profiles do not record it
         parts = options.get("microbatches") or DEFAULT_MICROBATCHES
         options["batch_size"] = recorded or measured.conditions.batch * parts
-    if call.is_own_loop:  # a custom loop's rounds block unless it asks otherwise
-        options.setdefault("overlap_sync", False)
-    return fit_settings(preferring_accumulate(options))
+    settings = fit_settings(preferring_accumulate(options))
+    if call.is_own_loop and decide_extrapolation(settings, {}, is_own_loop=True).why_block:
+        # Later decisions see only the settings, and not the script.
+        return fit_settings(preferring_accumulate({**options, "overlap_sync": False}))
+    return settings
 
 
 def predict(

@@ -43,7 +43,7 @@ from pipeline.stage.optim.bound import BoundOptimizer, OptimizerBinder
 from pipeline.stage.optim.float32_step import ParameterUpdate, step_in_float32, steps_in_float32
 from pipeline.stage.optim.loss_scaler import LossScaler
 from pipeline.stage.optim.state import reset, state_keys
-from pipeline.stage.optim.trial_step import optimizer_obstacle
+from pipeline.stage.optim.trial_step import has_post_hook, optimizer_obstacle
 from pipeline.stage.recompute import ForwardState, recomputed_blocks, recomputed_units
 from pipeline.stage.rng import GENERATOR_LOCK, SeededCaller, generators_of
 from pipeline.stage.split_backward import backward_inputs
@@ -484,6 +484,8 @@ class Stage:
         If any backward has finished, the batches in flight must be the rest of that update. Only then is
         `learning_rate` called. If the weights change before that update, the next forward predicts again.
         """
+        if has_post_hook(self.optimizer):  # added since start-up; a prediction could overstep the hook's clamp
+            return
         if self.last_step_reason is not None:
             self._predict = self._last_step.predict
         elif self.options.predicts_weights and self._backwards:

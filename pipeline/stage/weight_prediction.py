@@ -10,6 +10,7 @@ The trial step is like SAPipe's (Chen et al., NeurIPS 2022). It takes the pipeli
 The last-step rule is from Kosson et al. (MLSys 2021); its difference is the optimiser's step alone, without what a
 synchroniser has added since. It is used where no gradient is ready in time, or where the step cannot be tried, as under
 a step hook. Steps are recorded only under that rule, so the first prediction after a hook is added mid-run is w(t).
+Nothing is predicted while the optimiser has its own hook after the step, since both rules could overstep a clamp.
 
 Weights that two workers share are not predicted, so that they equal their copies.
 """

@@ -454,7 +454,8 @@ def _completed(
         decided["norm_rule"] = "exact"
     decided |= stored_batching(settings, stored)
     decisions = decisions.add(**decided)
-    warning = efficiency_warning(decisions.settings, stages=stages, pipelines=pipelines)
+    may_predict = decisions.by_startup.get("predict_weights", True)
+    warning = efficiency_warning(decisions.settings, stages=stages, pipelines=pipelines, may_predict=may_predict)
     if warning:
         logger.warning(warning, extra=STDOUT)
     return decisions

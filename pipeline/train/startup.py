@@ -41,13 +41,12 @@ from pipeline.replan.snapshots import Snapshots
 from pipeline.replicas.collectives import Collectives, StaticCollectives
 from pipeline.replicas.elastic_collectives import ElasticCollectives
 from pipeline.report.trackers import check_installed
-from pipeline.schedules.config import STALE_SCHEDULES
 from pipeline.schedules.orders import pipedream_window
 from pipeline.schedules.program import edges
 from pipeline.settings import Settings
 from pipeline.sync import make_synchroniser
 from pipeline.sync.compression.activations import ActivationCodec
-from pipeline.sync.registry import chosen, is_elastic
+from pipeline.sync.registry import is_elastic
 from pipeline.train.attempts.attempt_settings import check_task
 from pipeline.train.attempts.workload_report import report_workload
 from pipeline.train.checks.batch_norm import small_batch_norm_warning, warn_of_cudnn_batch_norm
@@ -65,7 +64,7 @@ from pipeline.train.choices.flushes import choose_flushes
 from pipeline.train.choices.global_batch import log_global_batch, with_global_batch
 from pipeline.train.choices.measured_speed import with_measured_speed
 from pipeline.train.choices.microbatches import choose_microbatches, choose_preset_microbatches
-from pipeline.train.choices.overlap import choose_overlap
+from pipeline.train.choices.overlap import choose_overlap, choose_prediction
 from pipeline.train.choices.partitioning import choose_partitions, resolve_partitions
 from pipeline.train.choices.schedule import choose_schedule
 from pipeline.train.choices.speed_advice import log_speed_advice
@@ -314,7 +313,7 @@ def _decide_plan(
     elif collectives is None and settings.resume_directory is not None:
         with suppress(UserError):  # the checkpoint may be on another host
             _, resumed_settings = checkpoint_partition(settings.resume_directory)
-    decisions = _with_stored_prediction(decisions, resumed_settings)
+    decisions = decisions.add(**choose_prediction(settings, memory, stored=resumed_settings))
     settings = decisions.settings
 
     if trains:
@@ -362,21 +361,6 @@ def _decide_plan(
         if warning:
             rank_zero_logger.warning(warning)
     return with_launch_order(plan, needs_launch_order(settings.backend, world)), task, profile
-
-
-def _with_stored_prediction(decisions: Decisions, stored: Mapping[str, Any]) -> Decisions:
-    """Restore a resumed HetPipe job's --predict-weights, which changes the algorithm, unless the user gives it."""
-    settings = decisions.settings
-    continues_hetpipe = settings.synchroniser == chosen(stored.get) == "hetpipe"
-    if not continues_hetpipe or settings.pipeline not in STALE_SCHEDULES or "predict_weights" in settings.typed:
-        return decisions
-    predicted = bool(stored.get("predict_weights"))
-    if predicted != settings.predict_weights:
-        kept, other = ("", "no-") if predicted else ("no-", "")
-        rank_zero_logger.info(
-            f"keeping --{kept}predict-weights from the checkpoint; give --{other}predict-weights to change that"
-        )
-    return decisions.add(predict_weights=predicted)
 
 
 def _log_tables(profile: ProfileCache) -> None:

@@ -49,12 +49,12 @@ def test_fit_does_not_return_on_a_pipeline_that_restarts_after_the_end(tmp_path:
 
 @thorough
 def test_lasting_read_error_costs_only_its_pipeline(tmp_path: Path) -> None:
-    output = run(tmp_path, "stale", "--preduce")
+    output = run(tmp_path, "stale", "--preduce --overlap-sync")
     assert re.search(r"pipeline 0 is lost: .*sample \d+ cannot be read .*Stale", output) and trained(output) == [1]
 
 
 @thorough
-@pytest.mark.parametrize("flags", ["--preduce", "--local-sgd --local-steps 8"])
+@pytest.mark.parametrize("flags", ["--preduce --overlap-sync", "--local-sgd --local-steps 8"])
 def test_replica_with_nan_weights_rejoins_and_spoils_no_other(tmp_path: Path, flags: str) -> None:
     output = run(tmp_path, "nan", f"{flags} --min-replicas 2 --disp-batches 1")
     assert output.count("copies a healthy replica") == 1 and trained(output) == [0, 1]

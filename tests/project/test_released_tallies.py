@@ -15,10 +15,8 @@ from safetensors.torch import load_file
 
 from heturun.compare.storage import read_comparison
 from pipeline.checkpointing import dcp
-from pipeline.checkpointing.resume import checkpoint_partition
 from pipeline.cli import parse_resnet
-from pipeline.train import startup
-from pipeline.train.decisions import Decisions
+from pipeline.train.choices.overlap import predicted_rounds
 from tests.conftest import ROOT, thorough
 from tests.helpers import heturun_jobs
 from tests.helpers.local_hosts import RESUMED, local_hosts, wait_until
@@ -125,9 +123,9 @@ def test_a_hetpipe_job_predicts_its_weights_only_if_the_flag_is_typed(typed, tmp
 
 
 def test_a_preset_does_not_make_a_stopped_hetpipe_job_predict_its_weights():
-    _, stored = checkpoint_partition(str(RELEASE_0_9 / "tally_hetpipe/mid_epoch"))
-    asked = parse_resnet(["--preset", "resnet50-imagenet", "--pipeline", "hetpipe"])
-    resumed = startup._with_stored_prediction(Decisions(asked), stored).settings
+    stopped = str(RELEASE_0_9 / "tally_hetpipe/mid_epoch")
+    asked = parse_resnet(["--preset", "resnet50-imagenet", "--pipeline", "hetpipe", "--resume", stopped])
+    resumed, _ = predicted_rounds(asked)
     assert (asked.predict_weights, resumed.predict_weights, resumed.looks_ahead) == (True, False, False)
 
 

@@ -54,13 +54,21 @@ def optimizer_obstacle(optimizer: Optimizer, *, is_built_in: bool) -> str | None
         return f"{kind.__name__} may keep state that a copy would miss"
     tables: list[dict[int, Any]] = [optimizer._optimizer_step_pre_hooks, optimizer._optimizer_step_post_hooks]
     tables += global_hook_tables()
-    for table in tables:
-        for hook in list(table.values()):  # another thread may register one
-            if not f"{getattr(hook, '__module__', None)}.".startswith(OBSERVERS):
-                return "the optimiser has a step hook"
+    if any(map(_has_users_hook, tables)):
+        return "the optimiser has a step hook"
     if _has_replaced_step(optimizer):
         return "the optimiser's step has been replaced"
     return None
+
+
+def has_post_hook(optimizer: Optimizer) -> bool:
+    """Return whether the optimiser has a `register_step_post_hook` of its own, which may clamp the weights."""
+    return _has_users_hook(optimizer._optimizer_step_post_hooks)
+
+
+def _has_users_hook(table: dict[int, Any]) -> bool:
+    hooks = list(table.values())  # another thread may register one
+    return any(not f"{getattr(hook, '__module__', None)}.".startswith(OBSERVERS) for hook in hooks)
 
 
 def _has_replaced_step(optimizer: Optimizer) -> bool:

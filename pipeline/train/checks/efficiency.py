@@ -35,8 +35,12 @@ def _known_bound(settings: Settings, depths: Sequence[int]) -> float:
     return efficiency_of_milder(setting_of(strategy, depths, accumulate=settings.accumulate))
 
 
-def efficiency_warning(settings: Settings, *, stages: int, pipelines: int) -> str:
-    """Return a warning if gradients are too stale or the sample efficiency is low, else ""."""
+def efficiency_warning(settings: Settings, *, stages: int, pipelines: int, may_predict: bool = True) -> str:
+    """Return a warning if gradients are too stale or the sample efficiency is low, else "".
+
+    Args:
+        may_predict: False if start-up has turned --predict-weights off, so that the flag is no remedy.
+    """
     stale = staleness_warning(settings, settings, stages=stages)
     if stale:
         return stale
@@ -61,7 +65,8 @@ def efficiency_warning(settings: Settings, *, stages: int, pipelines: int) -> st
         remedies.append("--sync allreduce")
         if settings.synchroniser == "hetpipe" and settings.staleness != 0:
             remedies.insert(0, "--staleness 0")
-        if settings.synchroniser == "hetpipe" and settings.pipeline in STALE_SCHEDULES and not settings.predict_weights:
+        could_predict = may_predict and settings.pipeline in STALE_SCHEDULES and not settings.predict_weights
+        if settings.synchroniser == "hetpipe" and could_predict:
             remedies.insert(0, "--predict-weights")
     finding = f"a sample teaches about {efficiency:.2f} times as much as in synchronous training"
     if not efficiency_at_start(settings, [depth] * pipelines).is_measured:

@@ -1,6 +1,9 @@
-"""Whether the rounds of partial reduce overlap training or block it. A job, `simulate` and `plan` all decide it here.
+"""Whether partial reduce overlaps its rounds, and whether stages predict their weights.
 
-`Settings.overlap_sync` is False in a command that does not give it. The decided value is stored in its place.
+Both extrapolate, so they may leave a range that a step hook enforces. `decide_extrapolation` has the rules for a job,
+its start-up advice, `simulate` and `plan`.
+
+`Settings.overlap_sync` is False in a command that does not set it. The decided value is stored in its place.
 """
 
 from __future__ import annotations
@@ -8,13 +11,15 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any
+from functools import partial
+from typing import Any, NamedTuple
 
 from pipeline.checkpointing.resume import ResumeState, checkpoint_partition
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.planning.balance import MAX_LOAD
 from pipeline.replicas.collectives import Collectives
+from pipeline.schedules.config import STALE_SCHEDULES
 from pipeline.settings import Settings
 from pipeline.sync.registry import chosen
 from pipeline.train.choices.flushes import highest_load
@@ -25,18 +30,69 @@ logger = get_logger(__name__, rank_zero_only=True)
 
 Load = Callable[[Settings], float]  # the share of its memory that the fullest device needs under these settings
 AS_GIVEN = "as given"
+HOOKED = "the optimiser has a hook after its step, which may keep the weights in a range"
+NEED_BLOCKING = ("reset", "quasi-global")  # values of --sync-momentum
 
 
-def why_rounds_block(
-    settings: Settings, stored: Mapping[str, Any], load: Load | None = None, *, is_own_loop: bool = False
-) -> str:
-    """Return why the rounds of a run with partial reduce block; "" if they overlap.
+class Extrapolation(NamedTuple):
+    """A run's decisions on overlap and prediction.
+
+    Attributes:
+        why_block: why rounds of partial reduce would block; "" if they would overlap.
+        may_advise_overlap: whether --overlap-sync would be accepted, and would undo no step hook.
+        prediction_line: the log line if `predict_weights` differs from the settings; else "".
+    """
+
+    why_block: str
+    may_advise_overlap: bool
+    predict_weights: bool
+    prediction_line: str
+
+
+def decide_extrapolation(
+    settings: Settings,
+    stored: Mapping[str, Any],
+    load: Load | None = None,
+    *,
+    is_own_loop: bool = False,
+    has_post_hook: bool = False,
+) -> Extrapolation:
+    """Decide whether a run overlaps its rounds and predicts its weights.
 
     Args:
         stored: the settings of the run that is resumed; empty for a new run.
         load: None if memory is ample, or is not known yet.
         is_own_loop: the run is a `heturun.Pipeline`.
+        has_post_hook: the optimiser has a `register_step_post_hook` of its own.
     """
+    predict_weights, prediction_line = _prediction(settings, stored, has_post_hook=has_post_hook)
+    return Extrapolation(
+        why_block=_why_rounds_block(settings, stored, load, is_own_loop=is_own_loop, has_post_hook=has_post_hook),
+        may_advise_overlap=settings.sync_momentum not in NEED_BLOCKING and not has_post_hook,
+        predict_weights=predict_weights,
+        prediction_line=prediction_line,
+    )
+
+
+def _prediction(settings: Settings, stored: Mapping[str, Any], *, has_post_hook: bool) -> tuple[bool, str]:
+    predicts = settings.predict_weights
+    continues_hetpipe = settings.synchroniser == chosen(stored.get) == "hetpipe"
+    if continues_hetpipe and settings.pipeline in STALE_SCHEDULES and "predict_weights" not in settings.typed:
+        predicts = bool(stored.get("predict_weights"))  # the flag changes HetPipe's algorithm
+    if has_post_hook and (predicts or settings.predict_weights):
+        return False, f"--predict-weights: no stage predicts its weights, since {HOOKED}"
+    if predicts == settings.predict_weights:
+        return predicts, ""
+    kept, other = ("", "no-") if predicts else ("no-", "")
+    return (
+        predicts,
+        f"keeping --{kept}predict-weights from the checkpoint; pass --{other}predict-weights to change that",
+    )
+
+
+def _why_rounds_block(
+    settings: Settings, stored: Mapping[str, Any], load: Load | None, *, is_own_loop: bool, has_post_hook: bool
+) -> str:
     is_parsed = bool(settings.typed)  # `Settings` that a program builds itself are taken literally
     if "overlap_sync" in settings.typed or not is_parsed:
         return "" if settings.overlap_sync else AS_GIVEN
@@ -48,10 +104,12 @@ def why_rounds_block(
         return AS_GIVEN
     if settings.wait == "reference":
         return "since --wait reference is SDPipe's algorithm"
-    if settings.sync_momentum in ("reset", "quasi-global"):
+    if settings.sync_momentum in NEED_BLOCKING:
         return f"as --sync-momentum {settings.sync_momentum} needs"
     if settings.replica_transport == "nccl":
         return "as --replica-transport nccl needs"
+    if has_post_hook:
+        return f"since {HOOKED}; if it does not, --overlap-sync is faster"
     if is_own_loop:
         return "since your loop may change the weights between steps; if it does not, --overlap-sync is faster"
     if load is not None:
@@ -67,10 +125,21 @@ def with_overlap(settings: Settings, *, overlaps: bool) -> Settings:
 
 
 def describe_rounds(why_block: str) -> str:
-    """Return the log line for a result of `why_rounds_block`."""
+    """Return the log line for an `Extrapolation.why_block`."""
     if why_block:
         return f"partial reduce: each update waits for its round, {why_block}"
     return "partial reduce: rounds overlap training; with --no-overlap-sync, each update would wait for its round"
+
+
+def choose_prediction(settings: Settings, memory: MemoryModel, *, stored: Mapping[str, Any]) -> Decided:
+    """Return and log `predict_weights` if it differs from the settings; needs no other rank."""
+    if not settings.predict_weights and not stored.get("predict_weights"):
+        return Decided()
+    decided = decide_extrapolation(settings, stored, has_post_hook=memory.optimizer_has_post_hook(settings))
+    if not decided.prediction_line:
+        return Decided()
+    logger.info(decided.prediction_line)
+    return Decided(predict_weights=decided.predict_weights)
 
 
 def choose_overlap(
@@ -84,30 +153,36 @@ def choose_overlap(
     """Return and log the leader's choice of `overlap_sync`. All ranks call it; a dry run has no `collectives`."""
     if settings.synchroniser != "preduce":
         return Decided()
-    is_own_loop = memory.task.train is None
+    decide = partial(
+        decide_extrapolation,
+        settings,
+        stored,
+        is_own_loop=memory.task.train is None,
+        has_post_hook=memory.optimizer_has_post_hook(settings),
+    )
     if memory.world.num_pipelines == 1:  # one pipeline has no rounds, but a resumed run with replicas keeps this choice
-        return Decided(overlap_sync=not why_rounds_block(settings, stored, is_own_loop=is_own_loop))
+        return Decided(overlap_sync=not decide().why_block)
 
     def load(candidate: Settings) -> float:
         return 0.0 if memory.is_ample(candidate) else highest_load(candidate, memory, resume)
 
-    why_block = memory.ask_leader(
-        collectives, lambda: why_rounds_block(settings, stored, load, is_own_loop=is_own_loop)
-    )
+    why_block = memory.ask_leader(collectives, lambda: decide(load).why_block)
     logger.info(describe_rounds(why_block))
     return Decided(overlap_sync=not why_block)
 
 
 def predicted_rounds(settings: Settings, load: Load | None = None) -> tuple[Settings, str]:
-    """Return the settings as start-up would leave them, and the result of `why_rounds_block`."""
-    if settings.synchroniser != "preduce":
-        return settings, ""
+    """Return the settings as start-up would leave them, and why the rounds of partial reduce block, if they do."""
     stored: Mapping[str, Any] = {}
-    if settings.resume_directory is not None:
+    if settings.resume_directory is not None and settings.synchroniser in ("preduce", "hetpipe"):
         with suppress(UserError):  # the checkpoint may not exist yet, or be on another host
             _, stored = checkpoint_partition(settings.resume_directory)
-    why_block = why_rounds_block(settings, stored, load)
-    return with_overlap(settings, overlaps=not why_block), why_block
+    decided = decide_extrapolation(settings, stored, load if settings.synchroniser == "preduce" else None)
+    if decided.predict_weights != settings.predict_weights:
+        settings = replace(settings, predict_weights=decided.predict_weights)
+    if settings.synchroniser != "preduce":
+        return settings, ""
+    return with_overlap(settings, overlaps=not decided.why_block), decided.why_block
 
 
 def with_least_memory(settings: Settings) -> Settings:

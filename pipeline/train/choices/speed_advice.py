@@ -20,7 +20,7 @@ from pipeline.settings import Settings
 from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.train.checks.precision import AMP_SPELLINGS, compute_dtype, lacks_bfloat16
 from pipeline.train.choices.layout_costs import layout_costs
-from pipeline.train.choices.overlap import with_overlap
+from pipeline.train.choices.overlap import decide_extrapolation, with_overlap
 from pipeline.train.choices.partitioning import balance, costs_of_ranks, measured_profile
 from pipeline.train.plan import RunPlan
 from pipeline.train.profiling.benchmark import benchmark
@@ -96,6 +96,7 @@ def _gains_of_run(plan: RunPlan, memory: MemoryModel, profile: ProfileCache) -> 
         by_rank=costs_of_ranks(settings, measured, world, profile),
         mixed=_mixed_precision(settings, memory) if _repays_measuring(plan, world) else None,
         fits=fits,
+        has_post_hook=memory.optimizer_has_post_hook(settings),
     )
 
 
@@ -162,6 +163,7 @@ def predicted_gains(
     by_rank: Sequence[DeviceCosts],
     mixed: tuple[str, float] | None = None,
     fits: Callable[[Settings], bool] = lambda candidate: True,
+    has_post_hook: bool = False,
 ) -> Gains:
     """Return the speed-up of each option that the run could add, taken alone.
 
@@ -169,13 +171,14 @@ def predicted_gains(
         counts, best_counts: the run's partition, and the balanced partition.
         mixed: the option for mixed precision, and how many times as fast it multiplies matrices.
         fits: whether the run's memory suffices under other settings.
+        has_post_hook: as for `decide_extrapolation`.
     """
 
     def batch_s(candidate: Settings, partition: Sequence[int], devices: Sequence[DeviceCosts] = by_rank) -> float:
         return layout_costs(candidate, placement, profile, tied, devices).batch_s(partition)
 
     seconds = {}
-    may_overlap = settings.sync_momentum in ("keep", "average")
+    may_overlap = decide_extrapolation(settings, {}, has_post_hook=has_post_hook).may_advise_overlap
     if settings.synchroniser == "preduce" and not settings.overlap_sync and may_overlap:
         overlapped = with_overlap(settings, overlaps=True)
         if fits(overlapped):

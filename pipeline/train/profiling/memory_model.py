@@ -26,6 +26,7 @@ from pipeline.core.plugins import is_plugin
 from pipeline.core.sections import are_unequal
 from pipeline.core.startup import startup_phase
 from pipeline.errors import UserError, attempt
+from pipeline.models.global_rng import kept_generators
 from pipeline.models.gpu_kernels import SavingAsOnGpu
 from pipeline.models.layered import LayeredModel
 from pipeline.models.memory_terms import StepScratch
@@ -44,6 +45,7 @@ from pipeline.stage.memory_estimate import WorkerMemory, estimate_memory
 from pipeline.stage.optim.memory import Build, Named, OptimizerMemory, built_in, groups_of, measure_optimizer
 from pipeline.stage.optim.plugin import PluginOptimizer
 from pipeline.stage.optim.state import max_momenta
+from pipeline.stage.optim.trial_step import has_post_hook
 from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.sync.config import SyncConfig
 from pipeline.sync.factory import momentum_before_compression
@@ -238,6 +240,19 @@ class MemoryModel:
                 trained_bytes = _bytes(parameter for _, parameter in trained)
                 self._optimizer = measure_optimizer(groups, trained_bytes, self.world.device)
         return self._optimizer
+
+    def optimizer_has_post_hook(self, settings: Settings) -> bool:
+        """Return whether the run's optimiser has its own hook after the step; a plug-in is built on stand-ins."""
+        if self.task.optimizer is not None:
+            return has_post_hook(self.task.optimizer.optimizer)
+        if not is_plugin(settings.optimizer):
+            return False
+        with GENERATOR_LOCK, kept_generators(self.world.device):
+            stand_ins = []
+            for name, parameter in _trained_parameters(self.task.model):
+                stand_ins.append((name, nn.Parameter(torch.zeros([1] * parameter.dim(), dtype=parameter.dtype))))
+            optimizer = attempt(lambda: self._builder(settings)(stand_ins))
+        return not isinstance(optimizer, UserError) and has_post_hook(optimizer)
 
     def _builder(self, settings: Settings) -> Build:
         if is_plugin(settings.optimizer):

@@ -137,13 +137,12 @@ def bind_step(optimizer, hook):
     "register",
     [
         torch.optim.Optimizer.register_step_pre_hook,
-        torch.optim.Optimizer.register_step_post_hook,
         lambda _, hook: register_optimizer_step_pre_hook(hook),
         lambda _, hook: register_optimizer_step_post_hook(hook),
         wrap_step,
         bind_step,
     ],
-    ids=["pre", "post", "global_pre", "global_post", "wrapped", "bound"],
+    ids=["pre", "global_pre", "global_post", "wrapped", "bound"],
 )
 def test_an_optimiser_with_a_hook_repeats_its_last_step(request, register):
     model = layers()
@@ -153,6 +152,14 @@ def test_an_optimiser_with_a_hook_repeats_its_last_step(request, register):
         request.addfinalizer(handle.remove)
     assert_repeats_last_step(first_stage(model, UserOptimizer(model, optimizer)))
     assert calls == [1]
+
+
+def test_a_stage_predicts_nothing_while_its_optimiser_has_a_hook_after_the_step():
+    stage = first_stage(layers(), "adamw")
+    with stage.optimizer.register_step_post_hook(lambda *_: None):
+        predicted, result = prediction_and_result(stage)
+    assert not predicted.any() and result.any()
+    assert_predicts(stage)
 
 
 def test_the_rule_follows_a_hook_that_comes_and_goes():

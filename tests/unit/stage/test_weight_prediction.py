@@ -47,13 +47,14 @@ def clamp_gradients(optimizer, *_):
 class PlainPipeline:
     """A pipeline's own model and optimiser. `windows` has the batches in flight at each layer."""
 
-    def __init__(self, model, windows, *, accumulate, tied, hook):
+    def __init__(self, model, windows, *, accumulate, tied, hook, predicts):
         self.model = model
         self.optimizer = torch.optim.SGD(model.parameters(), lr=RATE, momentum=0.5)
         self.windows = windows
         self.accumulate = accumulate
         self.tied = tied
         self.hook = hook
+        self.predicts = predicts
         self.gradients = []
         self.versions = []  # of the weights, since the last sync point
         self.steps = []  # the optimiser's own, between those versions
@@ -65,7 +66,7 @@ class PlainPipeline:
             window = self.windows[int(name[0])]
             known = max(0, batch + 1 - window) // self.accumulate
             weight = self.versions[known][name].clone()
-            if 0 < known < batch // self.accumulate and not (self.tied and name == "0.0.weight"):
+            if self.predicts and 0 < known < batch // self.accumulate and not (self.tied and name == "0.0.weight"):
                 if window <= self.accumulate and self.hook is None:
                     weight = self.trials[window][name].clone()
                 else:
@@ -88,10 +89,11 @@ class PlainPipeline:
         self.steps.append({name: value - self.versions[-1][name] for name, value in self.model.state_dict().items()})
 
 
-def plain_loop(model, points, *, accumulate, tied=False, windows=(IN_FLIGHT,), hook=None):
+def plain_loop(model, points, *, accumulate, tied=False, windows=(IN_FLIGHT,), hook=None, predicts=True):
     """Train for two epochs, with drained pipelines between them; return their mean weights after each update."""
     pipelines = [
-        PlainPipeline(copy.deepcopy(model), own, accumulate=accumulate, tied=tied, hook=hook) for own in windows
+        PlainPipeline(copy.deepcopy(model), own, accumulate=accumulate, tied=tied, hook=hook, predicts=predicts)
+        for own in windows
     ]
     history = [model.state_dict()]
     for _ in range(2):
@@ -181,6 +183,23 @@ def test_a_step_hook_keeps_all_stages_on_the_last_step(tmp_path):
     torch.testing.assert_close(exported, expected, atol=1e-6, rtol=0)
     (line,) = lines
     assert line.endswith("replaces the trial step on stages 0, 1, since the optimiser has a step hook")
+
+
+def test_under_a_hook_after_the_step_a_job_trains_as_without_prediction(tmp_path):
+    plugin = tmp_path / "clamped.py"
+    plugin.write_text(
+        "import torch\n"
+        "def sgd(parameters, lr, momentum):\n"
+        "    optimizer = torch.optim.SGD(parameters, lr, momentum)\n"
+        "    optimizer.register_step_post_hook(lambda *_: None)\n"
+        "    return optimizer\n"
+    )
+    options = {"accumulate": 1, "partition": "1,1,1", "optimizer": f"{plugin}:sgd"}
+    model, points, exported, lines = train_three_layers(tmp_path, (3,), **options)
+    expected = plain_loop(model, points, accumulate=1, predicts=False)[-1]
+    torch.testing.assert_close(exported, expected, atol=1e-6, rtol=0)
+    (line,) = lines
+    assert "no stage predicts its weights, since the optimiser has a hook" in line
 
 
 def moving_average(history, *, global_batch):

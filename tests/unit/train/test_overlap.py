@@ -16,7 +16,7 @@ from pipeline.settings import Settings
 from pipeline.simulation.perf.network import LinkSpeed
 from pipeline.sync import make_synchroniser
 from pipeline.train.attempts.differences import options_difference
-from pipeline.train.choices.overlap import predicted_rounds, why_rounds_block
+from pipeline.train.choices.overlap import decide_extrapolation, predicted_rounds
 from pipeline.train.profiling import memory_model
 from tests.conftest import ROOT, thorough
 from tests.helpers.threaded_jobs import train_here
@@ -94,7 +94,25 @@ def test_a_loop_of_the_users_own_blocks_unless_it_asks_otherwise(call, more, fla
     ],
 )
 def test_a_resumed_run_that_blocked_blocks_unless_the_flag_is_typed(flags, stored, blocks):
-    assert bool(why_rounds_block(parse_resnet(["--preduce", *flags.split()]), stored)) == blocks
+    assert bool(decide_extrapolation(parse_resnet(["--preduce", *flags.split()]), stored).why_block) == blocks
+
+
+@pytest.mark.parametrize(
+    ("flags", "stored", "blocks"),
+    [("", {}, True), ("", OVERLAPPED, True), ("--overlap-sync", {}, False), ("--preset on.yml", {}, False)],
+)
+def test_a_hook_after_the_step_blocks_unless_overlap_is_requested(flags, stored, blocks):
+    decided = decide_extrapolation(parse_resnet(["--preduce", *flags.split()]), stored, has_post_hook=True)
+    assert ("hook" in decided.why_block, decided.may_advise_overlap) == (blocks, False)
+
+
+@pytest.mark.parametrize(("flags", "predicted"), [("--predict-weights", False), ("", True)])
+def test_a_hook_after_the_step_ends_the_prediction_of_a_resumed_hetpipe_job(flags, predicted):
+    stored = Settings(pipeline="hetpipe", predict_weights=predicted).to_values()
+    settings = parse_resnet(["--pipeline", "hetpipe", *flags.split()])
+    assert decide_extrapolation(settings, stored).predict_weights
+    hooked = decide_extrapolation(settings, stored, has_post_hook=True)
+    assert not hooked.predict_weights and "hook" in hooked.prediction_line
 
 
 @pytest.mark.parametrize(("sync", "differs"), [("preduce", False), ("hetpipe", True)])
@@ -129,6 +147,23 @@ def test_a_job_blocks_if_its_memory_is_short(tmp_path, monkeypatch, capsys):
     assert trained(tmp_path / "short") is False
     assert "overlapped ones would not fit in memory" in capsys.readouterr().out
     assert trained(tmp_path / "typed", overlap_sync=True) is True
+
+
+PLUGIN = """
+import torch
+
+def hooked(parameters, lr):
+    optimizer = torch.optim.SGD(parameters, lr)
+    optimizer.register_step_{when}_hook(lambda *_: None)
+    return optimizer
+"""
+
+
+@pytest.mark.parametrize(("when", "overlaps"), [("post", False), ("pre", True)])
+def test_a_job_finds_the_hook_of_a_plugin_and_says_so(tmp_path, capsys, when, overlaps):
+    Path(f"{when}.py").write_text(PLUGIN.format(when=when))
+    assert trained(tmp_path, optimizer=f"{tmp_path}/{when}.py:hooked") is overlaps
+    assert ("waits for its round, since the optimiser has a hook" in capsys.readouterr().out) is not overlaps
 
 
 PROFILE = Profile(

@@ -83,6 +83,7 @@ def test_start_up_names_the_options_that_gain_over_a_fifth():
     assert advice(README, BALANCED, mixed=("--amp bf16", 8.0)).endswith("faster with --amp bf16 (2.0 times)")
     assert advice(README, REFERENCE).endswith("faster with --partition 3,4,5,6 (1.4 times)")
     assert "faster with --overlap-sync (" in advice("--preduce", BALANCED)
+    assert advice("--preduce", BALANCED, has_post_hook=True) == ""
     assert advice("--preduce", BALANCED, fits=lambda settings: False) == ""
 
 
