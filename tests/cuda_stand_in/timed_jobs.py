@@ -38,6 +38,7 @@ class TimedJob:
         load_s: the time for which the host reads a batch.
         spread: each batch's passes and loading take up to this fraction more or less time, at random.
         megabytes: of weights per stage.
+        activations: the memory that a forward keeps for its backward, in copies of the stage's weights.
         is_tied: the first and the last stage share their matrix.
     """
 
@@ -51,6 +52,7 @@ class TimedJob:
     load_s: float = 0.0
     spread: float = 0.0
     megabytes: float = 0.0
+    activations: int = 0
     is_tied: bool = False
 
 
@@ -142,8 +144,9 @@ class _Timed(torch.autograd.Function):
     device: _Device
 
     @staticmethod
-    def forward(context: Any, x: Tensor, pass_s: float) -> Tensor:
-        context.pass_s = _Timed.device.vary(pass_s)
+    def forward(context: Any, x: Tensor, job: TimedJob) -> Tensor:
+        context.save_for_backward(*(x.new_empty(x.shape[1] ** 2) for _ in range(job.activations)))
+        context.pass_s = _Timed.device.vary(job.pass_s)
         _Timed.device.compute(context.pass_s / 3, is_backward=False)
         return x.clone()
 
@@ -154,12 +157,12 @@ class _Timed(torch.autograd.Function):
 
 
 class _Block(nn.Linear):
-    def __init__(self, width: int, pass_s: float) -> None:
+    def __init__(self, width: int, job: TimedJob) -> None:
         super().__init__(width, width)
-        self.pass_s = pass_s
+        self.job = job
 
     def forward(self, x: Tensor) -> Tensor:
-        return _Timed.apply(super().forward(x).tanh(), self.pass_s)
+        return _Timed.apply(super().forward(x).tanh(), self.job)
 
 
 def _train(job: TimedJob, folder: Path) -> RankResult:
@@ -167,7 +170,7 @@ def _train(job: TimedJob, folder: Path) -> RankResult:
     os.environ["HETURUN_EVENT_LOG"] = str(folder)
     device = _Timed.device = _Device(job, int(os.environ["RANK"]) // job.stages)
     width = max(MIN_WIDTH, round((job.megabytes * 1e6 / 4) ** 0.5))
-    model = nn.Sequential(*(_Block(width, job.pass_s) for _ in range(job.stages)))
+    model = nn.Sequential(*(_Block(width, job) for _ in range(job.stages)))
     if job.is_tied:
         model[-1].weight = model[0].weight
 

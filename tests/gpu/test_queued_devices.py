@@ -1,0 +1,33 @@
+"""Partial reduce and AD-PSGD on the stand-in, whose host can run several passes ahead of its device."""
+
+from statistics import median
+
+import pytest
+
+from tests.conftest import thorough
+from tests.cuda_stand_in import Hardware
+from tests.cuda_stand_in.timed_jobs import TimedJob, run_job
+
+pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("cuda_stand_in")]
+
+
+@pytest.mark.parametrize("flags", ["--preduce", "--adpsgd"])
+def test_a_slow_gpu_gets_its_share_of_the_batches_and_averages_are_fresh(tmp_path, flags):
+    # The passes are so long that a busy host still keeps up.
+    outcome = run_job(TimedJob(flags=f"{flags} --epochs 2", pass_s=0.4, batches=10, slowdown=3), tmp_path)
+    fast, slow = outcome.batches
+    assert fast + slow == 40
+    assert 7 <= slow <= 13  # a quarter suits it
+    assert median(outcome.ages) == 1
+    # The fast replica's round may wait for the slow one, which needs three times as long for an update.
+    assert outcome.rounds_per_update > (0.25 if flags == "--preduce" else 0.6)
+
+
+@thorough(except_cases=["*clip*ideal"])
+@pytest.mark.parametrize("hardware", [Hardware(link_bytes_per_s=1e6), Hardware(ideal_host=True)], ids=["real", "ideal"])
+@pytest.mark.parametrize("flags", ["--preduce", "--preduce --clip-grad-norm 1", "--adpsgd --pipeline 1f1b"])
+def test_four_stages_with_tied_weights_do_not_deadlock(tmp_path, flags, hardware):
+    job = TimedJob(flags=f"{flags} --timeout 100", stages=4, pass_s=0.06, batches=12, slowdown=2, is_tied=True)
+    outcome = run_job(job, tmp_path, hardware=hardware)
+    assert min(outcome.batches) > 0 and sum(outcome.batches) >= 24
+    assert outcome.ages
