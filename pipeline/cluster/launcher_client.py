@@ -46,6 +46,7 @@ COORDINATOR_ALIVE = "coordinator alive"  # key: the answer to the launcher's pro
 COORDINATOR_SERVING = "coordinator serving"  # key: a replacement has taken over the workers
 IDENTITY = "identity"  # key: the model, data and options that a joining host must have
 EARLIER_IDENTITY = "earlier identity"  # key: `IDENTITY`, as the launcher knows it from an earlier attempt
+SCALED_OPTIONS = "scaled options"  # key: rank 0's values of the options that may follow WORLD_SIZE in a relaunch
 DIFFERS = "differs"  # key: why this worker no longer matches the job's identity or its first start
 FIRST_START = "first start "  # key prefix, before a rank and a run number: what a restarted worker compares itself with
 EXPORT_WANTED = "export wanted"  # key: a host has joined with --export

@@ -71,6 +71,10 @@ class Decided(TypedDict, total=False):
     pooling: str
     shuffle: str
 
+    # Options that a job keeps although the script derives them from WORLD_SIZE, like `learning_rate`.
+    weight_decay: float
+    warmup_steps: int | None
+
     # Options that are accepted without having an effect.
     local_steps: None
     overlap_steps: None

@@ -44,7 +44,7 @@ from pipeline.report.summary import RankReport, write_reports
 from pipeline.report.training_log import TrainingLog
 from pipeline.settings import Settings
 from pipeline.train.attempts.attempt_settings import attempt_decisions
-from pipeline.train.attempts.job_identity import identify_task
+from pipeline.train.attempts.job_identity import identify_task, kept_options
 from pipeline.train.checks.preflight import check_weights
 from pipeline.train.choices.amp import choose_amp
 from pipeline.train.choices.microbatches import choose_preset_microbatches
@@ -89,6 +89,7 @@ def train(settings: Settings | Decisions, task: Task, world: World, *, hooks: Ru
     decisions = settings if isinstance(settings, Decisions) else attempt_decisions(settings, world)
     task = _with_own_splits_in_loaders(task, decisions.settings, world)
     identify_task(decisions.settings, partial(with_seeded_samples, task, decisions.settings.seed), world)
+    decisions = decisions.add(**kept_options(decisions.settings, world))
     if hooks.writes_export:
         decisions = decisions.add(export=None)
     decisions, task = prepare_run(decisions, task, world)

@@ -119,6 +119,31 @@ def test_an_edited_model_stops_the_job_with_its_work_saved_and_an_edited_comment
     assert_plain_weights(tmp_path / "tuned.safetensors")
 
 
+RATE = "1e-3 * int(os.environ['WORLD_SIZE'])"
+SCALED_SCRIPTS = {
+    "object": ("lr=1e-3", f"lr={RATE}", r"builds its optimiser with lr=0.002 \(the run began with 0.001\)"),
+    "keyword": (
+        "optimizer=optimizer",
+        f"optimizer='sgd', learning_rate={RATE}, momentum=0.5, weight_decay=0",
+        "the script sets learning_rate=0.002, but the job keeps its stored value, 0.001",
+    ),
+}
+
+
+@thorough
+@pytest.mark.parametrize(("fixed", "scaled", "warning"), SCALED_SCRIPTS.values(), ids=SCALED_SCRIPTS)
+def test_a_rate_that_follows_the_world_size_keeps_its_first_value(tmp_path, monkeypatch, fixed, scaled, warning):
+    script = tmp_path / "mine.py"
+    script.write_text(Path(pooled_script.__file__).read_text().replace(fixed, scaled))
+    with local_hosts(tmp_path, [str(script)]) as hosts:
+        launcher, friend = train_as_two_replicas(hosts, monkeypatch)
+        allow(hosts, sys.maxsize)
+        launcher.ends_with(0)
+        friend.ends_with(0)
+    assert re.search(warning, launcher.text() + friend.text()), launcher.text()
+    assert_plain_weights(tmp_path / "tuned.safetensors")
+
+
 @thorough
 def test_a_friend_with_a_full_card_is_left_out_and_sent_away_for_other_data_when_tried_again(tmp_path, monkeypatch):
     script = tmp_path / "theirs.py"

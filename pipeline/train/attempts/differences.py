@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+import re
 from itertools import zip_longest
 from typing import Any
 
+from pipeline.core.attempt import Attempt
 from pipeline.errors import UserError
 from pipeline.replan.computation import computation_difference
 from pipeline.replan.whole_data import same_values
 from pipeline.train.checks.data import same_samples
 
 Identity = dict[str, Any]  # JSON values
+# Scripts often scale these options by WORLD_SIZE. A resized job keeps its own values of them.
+SCALED_FLAGS = ("--learning-rate", "--weight-decay", "--warmup-steps")
+# These are part of the optimiser's stored state: Trainer's arguments, and the options of an optimiser object.
+_STORED_OPTION = re.compile(r"learning_rate|weight_decay|adam_\w+|.* of the optimiser's group \d+")
+_SCHEDULER = "the scheduler"
 
 
 def difference(job: Identity, own: Identity) -> str | None:
@@ -67,3 +74,31 @@ def options_difference(job: Identity, own: Identity) -> UserError | None:
             problem = f"the options differ: {name} is {ours} in its command, and {theirs} in the job"
             return UserError(problem, remedy="give the same")
     return None
+
+
+def is_resized(job: Identity, attempt: Attempt, world_size: int) -> bool:
+    """Return whether a launcher has given its job another WORLD_SIZE than the job's identity was published with.
+
+    A new launcher's first attempt does not count, since its command may really have changed.
+    """
+    follows_measurement = job.get("attempt") == attempt.number - 1
+    is_same_command = attempt.relaunches > 0 or follows_measurement
+    return is_same_command and job.get("world_size") != world_size
+
+
+def overruled_options(job: Identity, own: Identity) -> dict[str, Any]:
+    """Return those options of `own` that differ from a resized job's, whose stored values replace them."""
+    overruled = {}
+    for name in own["options"].keys() & job["options"].keys():
+        value = own["options"][name]
+        stored = job["options"][name]
+        is_scheduler = name == _SCHEDULER and _is_stored_scheduler(value, stored)
+        if value != stored and (is_scheduler or name in SCALED_FLAGS or _STORED_OPTION.fullmatch(name)):
+            overruled[name] = value
+    return overruled
+
+
+def _is_stored_scheduler(ours: str | None, theirs: str | None) -> bool:
+    """Return whether two schedulers have the same classes, and no function, which their state would lack."""
+    classes = str(ours).partition(" (")[0]
+    return classes == str(theirs).partition(" (")[0] and not re.search("LambdaLR|MultiplicativeLR", classes)

@@ -9,6 +9,8 @@ Paths, weights that a snapshot restores, and whatever depends on the layout are 
 identity. An identity from 0.3.0 has no "format", and lists the model by its blocks; 0.2.0 also stores no computation.
 
 An attempt compares in the worker that is about to train, so no edit can come between the check and the training.
+A script may derive its optimiser's options from WORLD_SIZE. If a relaunch changes that, the job's stored values win,
+and the hosts compare these options with rank 0's instead.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ import os
 from collections.abc import Callable, Mapping, Sequence, Sized
 from functools import cache, partial
 from pathlib import Path
-from typing import Any, NoReturn, Protocol
+from typing import Any, NoReturn, Protocol, cast
 
 import torch
 from torch import Tensor, nn
@@ -26,7 +28,7 @@ from torch import Tensor, nn
 from pipeline.checkpointing.frozen_weights import note_built_weights
 from pipeline.checkpointing.resume import resume_invariants
 from pipeline.checkpointing.weight_files import checkpoint_at, open_files
-from pipeline.cluster.launcher_client import DIFFERS, EARLIER_IDENTITY, IDENTITY
+from pipeline.cluster.launcher_client import DIFFERS, EARLIER_IDENTITY, IDENTITY, SCALED_OPTIONS
 from pipeline.cluster.relay.client import is_relayed
 from pipeline.cluster.relay.gloo import check_translation
 from pipeline.cluster.snapshots.store import FOLDER, SnapshotStore, local_store
@@ -34,7 +36,7 @@ from pipeline.cluster.standby.recorder import end_recording, is_recording
 from pipeline.cluster.tunnel import TUNNEL_VARIABLE
 from pipeline.cluster.version_check import version_string
 from pipeline.cluster.world import World
-from pipeline.core.attempt import OPTIONS_OF_HOST
+from pipeline.core.attempt import OPTIONS_OF_HOST, current_attempt
 from pipeline.core.config.base import FIT
 from pipeline.core.extra_arguments import COMPARES, HOST_DIRECTORY, PROBE
 from pipeline.core.log import get_logger
@@ -62,7 +64,7 @@ from pipeline.replan.whole_data import whole_fingerprints
 from pipeline.settings import FLAGS, Settings, option
 from pipeline.stage.optim.bound import KERNELS, MEMBER_LISTS
 from pipeline.torch_internals import import_dynamo
-from pipeline.train.attempts.differences import Identity, difference
+from pipeline.train.attempts.differences import SCALED_FLAGS, Identity, difference, is_resized, overruled_options
 from pipeline.train.attempts.first_start import compare_with_first_start
 from pipeline.train.attempts.model_identity import describe_model
 from pipeline.train.checks.data import (
@@ -72,6 +74,7 @@ from pipeline.train.checks.data import (
     summarise_samples,
     warn_of_unread_samples,
 )
+from pipeline.train.decisions import Decided
 from pipeline.train.lr.user_scheduler import describe_schedule
 from pipeline.train.plan import AMP, Task
 from pipeline.train.profiling.benchmark import measure_newcomer
@@ -277,6 +280,35 @@ def options_of_earlier_attempts(settings: Settings, world: World) -> Mapping[str
     return options
 
 
+def kept_options(settings: Settings, world: World) -> Decided:
+    """Return the job's values of those `SCALED_FLAGS` that the script has changed with WORLD_SIZE, and warn of them."""
+    if PROBE in os.environ or settings.attempt is None or world.control is None:
+        return Decided()
+    (text,) = world.control.peek([EARLIER_IDENTITY])
+    job = json.loads(text or "{}")
+    if not job or not _is_resized(job, world):
+        return Decided()
+    kept = {}
+    for flag in SCALED_FLAGS:
+        field = flag.removeprefix("--").replace("-", "_")
+        value = getattr(settings, field)
+        stored = job["options"].get(flag, value)
+        if stored == value:
+            continue
+        kept[field] = stored
+        if world.rank == 0:
+            logger.warning(
+                f"warning: with WORLD_SIZE={world.size} the script sets {field}={value}, but the job keeps its stored "
+                f"value, {stored}, since a relaunch keeps the global batch"
+            )
+    return cast(Decided, kept)
+
+
+def _is_resized(job: Identity, world: World) -> bool:
+    attempt = current_attempt(os.environ)
+    return attempt is not None and is_resized(job, attempt, world.size)
+
+
 def _job_identity() -> Identity:
     return json.loads(_probe_request()["identity"]) or {}
 
@@ -351,7 +383,8 @@ def _identify(
     (job_text,) = world.control.peek([EARLIER_IDENTITY])
     if not job_text and world.rank == 0:
         add_computation({})
-        job_text = json.dumps(identity)
+        attempt = current_attempt(os.environ)
+        job_text = json.dumps({**identity, "world_size": world.size, "attempt": attempt and attempt.number})
         if is_relayed():
             check_translation()  # fail now, not when the first host joins
         world.control.publish(IDENTITY, job_text)
@@ -360,16 +393,16 @@ def _identify(
         earlier = read_program(directory, job_text)
         if not program.computes_as(earlier):
             add_computation(json.loads(job_text or "{}"))
-        job_text = job_text or _first_identity(world)
+        job_text = job_text or _from_rank_zero(IDENTITY, world)
         _check_agreement(json.loads(job_text), identity, program.edited_since(earlier), world)
     write_program(directory, job_text, program)
 
 
-def _first_identity(world: World) -> str:
-    """Wait for the identity that rank 0 of this attempt publishes."""
+def _from_rank_zero(key: str, world: World) -> str:
+    """Wait for a value that rank 0 of this attempt publishes."""
     assert world.control is not None
     try:
-        return world.control.lookup(IDENTITY, timeout_s=world.timeout_s)
+        return world.control.lookup(key, timeout_s=world.timeout_s)
     except TimeoutError:
         raise PeerLost(f"rank 0 has not begun to train within {world.timeout_s:g} s; give a longer --timeout") from None
 
@@ -378,13 +411,24 @@ def _check_agreement(job: Identity, identity: Identity, edited: Sequence[str], w
     """Raise `UserError` if a worker differs from its job; warn if it agrees although the files `edited` changed."""
     assert world.control is not None
     identity["options"][TUNNEL_VARIABLE] = job["options"][TUNNEL_VARIABLE]  # a cluster file sets it per host
-    problem = difference(job, json.loads(json.dumps(identity)))
+    identity = json.loads(json.dumps(identity))
+    has_other_size = _is_resized(job, world)
+    scaled = {}
+    if has_other_size and not edited:
+        scaled = overruled_options(job, identity)
+    if scaled and world.rank != 0:  # if nothing is saved yet, the hosts train with the values that they have built
+        scaled = json.loads(_from_rank_zero(SCALED_OPTIONS, world))
+    problem = difference({**job, "options": job["options"] | scaled}, identity)
     changed = f"{', '.join(edited)} changed since the last attempt"
     if problem is not None:
         if edited:
             problem = f"{changed}, and {problem}"
+        elif has_other_size:
+            problem += f"; the script may depend on WORLD_SIZE, which this relaunch has changed to {world.size}"
         world.control.publish(DIFFERS, problem)
         raise UserError(problem)
+    if has_other_size and world.rank == 0:
+        world.control.publish(SCALED_OPTIONS, json.dumps(scaled))
     if edited:
         logger.warning(
             f"warning: {changed}; the model, data and options still agree, so the job goes on with the new code"

@@ -17,10 +17,11 @@ from torch import nn
 from torch.optim.lr_scheduler import LambdaLR, SequentialLR, StepLR
 
 import heturun
+from pipeline.core.attempt import Attempt
 from pipeline.core.extra_arguments import PROBE
 from pipeline.errors import DamagedSample
 from pipeline.train.attempts import job_identity
-from pipeline.train.attempts.differences import model_difference
+from pipeline.train.attempts.differences import is_resized, model_difference, overruled_options
 from pipeline.train.attempts.model_identity import describe_model
 from pipeline.train.checks.data import same_samples
 from tests.conftest import thorough
@@ -162,6 +163,36 @@ def with_own_objects(kind: Any = torch.optim.AdamW, *, warmup: int = 4, gamma: f
 )
 def test_another_optimiser_or_scheduler_is_named(compare: Compare, change: Any, expected: str) -> None:
     assert expected in compare(with_own_objects(), with_own_objects(**change))["problem"]
+
+
+@pytest.mark.parametrize(
+    ("number", "relaunches", "size", "expected"),
+    [(3, 2, 1, True), (3, 2, 2, False), (2, 0, 4, True), (5000, 0, 1, False)],
+    ids=["lost host", "same size", "after the measurement", "new launcher"],
+)
+def test_only_a_relaunch_on_another_number_of_workers_may_scale_options(number, relaunches, size, expected):
+    attempt = Attempt(number=number, job=1, relaunches=relaunches)
+    assert is_resized({"world_size": 2, "attempt": 1}, attempt, size) is expected
+
+
+def test_a_resized_job_overrules_only_the_options_that_it_stores():
+    def options(scale, scheduler=torch.optim.lr_scheduler.CosineAnnealingLR, kind=torch.optim.SGD):
+        optimizer = kind(nn.Linear(2, 2).parameters(), lr=0.1 * scale)
+        argument = (lambda step: step / scale) if scheduler is LambdaLR else 100 // scale
+        built = job_identity._optimizer_options(optimizer, scheduler(optimizer, argument))
+        others = dict.fromkeys(["--learning-rate", "--batch-size", "learning_rate", "warmup_steps"], scale)
+        return {"options": built | others}
+
+    rates = {
+        "--learning-rate",
+        "learning_rate",
+        *(f"{name} of the optimiser's group 0" for name in ("lr", "initial_lr")),
+    }
+    assert overruled_options(options(2), options(2)) == {}
+    assert overruled_options(options(2), options(1)).keys() == rates | {"the scheduler"}
+    assert overruled_options(options(2), options(1, StepLR)).keys() == rates
+    assert "the scheduler" not in overruled_options(options(2, LambdaLR), options(1, LambdaLR))
+    assert "the optimiser" not in overruled_options(options(2), options(1, kind=torch.optim.Adam))
 
 
 def test_the_same_optimiser_with_another_kernel_is_admitted(compare: Compare) -> None:
