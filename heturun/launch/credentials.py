@@ -3,7 +3,7 @@
     typed    python3 train.py --hub_token hf_abc wandb.api_key=123 --data https://me:pw@host/set
     shown    python3 train.py --hub_token *** wandb.api_key=*** --data https://***@host/set
 
-A secret is recognised by the name of its option, or by its form.
+A secret is recognised by its form, or by its name as an option, an HTTP header, a JSON key or a URL's parameter.
 """
 
 from __future__ import annotations
@@ -17,16 +17,31 @@ from contextlib import suppress
 
 MASK = "***"
 _VARIABLE_NAME = re.compile(r"TOKEN(?!IZER)|SECRET|PASS(WORD|WD|PHRASE)|CREDENTIAL|AUTH|KEY", re.IGNORECASE)
-_OPTION_NAME = re.compile(r"[-+\w.]*(token|key|secret|pass(word|wd|phrase)|credentials?|auth)", re.IGNORECASE)
+_NAME = r"[-+\w.]{,64}(token|key|secret|pass(word|wd|phrase)|credentials?|auth(orization)?|cookie)"
+_OPTION_NAME = re.compile(_NAME, re.IGNORECASE)
+_SCHEME = r"(Bearer|Basic|Token)\s+"  # precedes the secret in an Authorization header
 # A tokenizer's special token, as in --eos_token.
 _SPECIAL_TOKEN = re.compile(r"(^|[-_.])(bos|eos|pad|unk|sep|cls|mask)[-_]token$")
-_SECRET_FORM = re.compile(r"(?<=://)[^/\s]+(?=@)|\bhf_[A-Za-z0-9]{30,}")  # a URL's login, a token of Hugging Face
+_SECRET_FORMS = tuple(
+    re.compile(pattern, re.IGNORECASE)
+    for pattern in (
+        r"://(?P<secret>[^/\s]+)@",  # a URL's login
+        r"\b(?P<secret>hf_[a-z0-9]{30,})",  # a token of Hugging Face
+        rf"[?&;#](?P<name>{_NAME}|[-\w]*sig(nature)?)=(?P<secret>[^&;#\s\"']+)",  # a parameter of a URL
+        # A value in JSON or in a Python dict. In a shell's command line, its quotes may be escaped.
+        rf"(?P<name>{_NAME})\\*[\"']\s*:\s*(?P<quote>\\*[\"'])({_SCHEME})?(?P<secret>(\\.|[^\\])*?)(?P=quote)",
+        # A header, or a value in YAML's flow style.
+        rf"(^|[=,{{\"'])\s*(?P<name>{_NAME}):\s*({_SCHEME})?(?P<secret>[^\s,}}\"'\\]+)",
+        r"\bBearer\s+(?P<secret>[-\w.~+/=]{8,})",
+    )
+)
+_SWITCH_VALUES = ("", "true", "false")  # as in --use_auth_token True
 _ORDINARY_WORD = re.compile(r".{,7}|[A-Za-z]{,15}")  # may appear in a message by coincidence, like --text_key's value
 
 
 def is_credential(name: str, value: str) -> bool:
     """Return whether an environment variable seems to hold a secret."""
-    return bool(_VARIABLE_NAME.search(name) or _SECRET_FORM.search(value))
+    return bool(_VARIABLE_NAME.search(name) or secrets_in([value]))
 
 
 def without_secrets(command: Sequence[str]) -> list[str]:
@@ -35,7 +50,7 @@ def without_secrets(command: Sequence[str]) -> list[str]:
     >>> without_secrets(["train.py", "--hub_token", "hf_abc", "--api-key=123", "--max_new_tokens", "8"])
     ['train.py', '--hub_token', '***', '--api-key=***', '--max_new_tokens', '8']
     """
-    return _replace_secrets(command, lambda secret: MASK)
+    return _replace_all(command, lambda secret: MASK)
 
 
 def secrets_in(command: Sequence[str]) -> list[str]:
@@ -46,7 +61,7 @@ def secrets_in(command: Sequence[str]) -> list[str]:
         found.append(secret.strip("'\""))
         return secret
 
-    _replace_secrets(command, note)
+    _replace_all(command, note)
     return found
 
 
@@ -68,6 +83,10 @@ def protect_printed_job(command: Sequence[str], variables: Mapping[str, str]) ->
             os.fchmod(sys.stdout.fileno(), mode & stat.S_IRWXU)
 
 
+def _replace_all(words: Sequence[str], replace: Callable[[str], str]) -> list[str]:
+    return _replace_secrets([_replace_forms(word, replace) for word in words], replace)
+
+
 def _replace_secrets(words: Sequence[str], replace: Callable[[str], str]) -> list[str]:
     result = []
     for previous, word in zip(["", *words], words, strict=False):
@@ -80,13 +99,26 @@ def _replace_secrets(words: Sequence[str], replace: Callable[[str], str]) -> lis
             word = " ".join(_replace_secrets(word.split(" "), replace))
         elif "=" in value:  # as in --env=HF_TOKEN=abc
             word = f"{name}={_replace_secrets([value], replace)[0]}"
-        else:
-            word = _SECRET_FORM.sub(lambda match: replace(match[0]), word)
         result.append(word)
     return result
 
 
+def _replace_forms(word: str, replace: Callable[[str], str]) -> str:
+    """Replace the secrets inside a word, such as a URL, a header or a text in JSON."""
+
+    def replaced(match: re.Match[str]) -> str:
+        name = match.groupdict().get("name") or ""
+        if _SPECIAL_TOKEN.search(name) or match["secret"].lower() in _SWITCH_VALUES:
+            return match[0]
+        start, end = match.span("secret")
+        return f"{match.string[match.start() : start]}{replace(match['secret'])}{match.string[end : match.end()]}"
+
+    for form in _SECRET_FORMS:
+        word = form.sub(replaced, word)
+    return word
+
+
 def _is_secret(name: str, value: str) -> bool:
     name = name.lstrip("'\"")
-    is_switch = value.lower() in ("", "true", "false")  # as in --use_auth_token True
+    is_switch = value.lower() in _SWITCH_VALUES
     return bool(_OPTION_NAME.fullmatch(name)) and not _SPECIAL_TOKEN.search(name) and not is_switch

@@ -21,6 +21,13 @@ from heturun.launch.supervisor.status_server import FILE, serve_status
         "heturun --env=HF_TOKEN={} train.py",
         "bash -c 'python3 train.py --token {} --lr 1'",
         "train.py --data=https://{}@host/set",
+        "train.py --header 'Authorization: Bearer {}' -H 'authorization: Basic {}'",
+        "train.py '--header=X-Api-Key: {}' --header PRIVATE-TOKEN:{}",
+        """train.py --hub '{"user": "me", "token": "{}", "more": {"api_key":"{}"}, "eos_token": "</s>"}'""",
+        """train.py --headers "{'Authorization': 'Bearer {}'}" 'wandb={project: a, api_key: {}}'""",
+        r"""bash -c 'train.py --hub "{\"token\": \"{}\"}" --lr 1'""",
+        "train.py --data 'https://host/set?token={}&split=train' --val=https://host/v?a=1&access_token={}",
+        "train.py --data 'https://host/set?sv=2022&sig={}' --val 's3://b/v?X-Amz-Signature={}#part'",
     ],
 )
 def test_a_secret_is_found_however_it_is_typed(pattern):
@@ -36,6 +43,19 @@ def test_a_token_of_hugging_face_is_known_by_its_form():
 def test_other_options_stay_as_typed():
     typed = "--tokenizer gpt2 --max_new_tokens 8 --eos_token </s> --key-file k --use_auth_token True --token --lr 1"
     assert without_secrets(typed.split()) == typed.split()
+
+
+@pytest.mark.parametrize(
+    "word",
+    [
+        '{"max_new_tokens": 8, "pad_token": "<pad>", "use_auth_token": true, "tokenizer": "gpt2"}',
+        "https://host/set?split=train&tokenizer=gpt2&user=me@home",
+        "Explain the key: a bearer of news",
+        "layouts.py:monkey",
+    ],
+)
+def test_other_json_urls_and_text_stay_as_typed(word):
+    assert without_secrets(["--value", word]) == ["--value", word]
 
 
 def test_a_message_keeps_the_ordinary_words_that_happen_to_be_a_keys_value():
