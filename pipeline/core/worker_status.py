@@ -16,6 +16,7 @@ class Activity(str, Enum):
     UNKNOWN = ""
     WAITS = "waits for other ranks"
     COMPUTES = "computes"
+    COMPILES = "compiles"
     LOADS = "waits for data"
     SAVES = "saves"
     LOGS = "writes its logs"

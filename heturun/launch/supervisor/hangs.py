@@ -6,11 +6,12 @@
     has a busy GPU otherwise: it waits in NCCL, whatever its host does no
     computes                                                           yes        yes
     does not reply                                                     yes        yes
-    waits for data, saves, or runs a callback or other code            yes        no
+    compiles, waits for data, saves, or runs a callback or other code  yes        no
     waits for other ranks                                              no
 
 A rank is named only if it has been still about as long as the rank that timed out, since a shorter pass may yet end.
-Ranks that compute or whose GPU is at fault are named in preference to all others. If all ranks would be named, none is.
+Ranks that compute or whose GPU is at fault are named in preference to all others. If all ranks would be named, none is,
+unless they all compile.
 """
 
 from __future__ import annotations
@@ -89,6 +90,8 @@ def diagnose(
             continue
         elif status.activity is Activity.COMPUTES:
             hung.append(Suspect(rank, f"hangs in {status.doing}, at {status.line}", True))
+        elif status.activity is Activity.COMPILES:
+            delayed.append(Suspect(rank, "still compiles its stage, which may need a longer --timeout", False))
         else:
             delayed.append(Suspect(rank, f"is stuck while it {status.activity.value}, at {status.line}", False))
             if status.activity is Activity.CALLS_BACK:
@@ -97,7 +100,8 @@ def diagnose(
     if hung:
         users_code = []
     suspects = hung or sorted(delayed)
-    if len(suspects) == len(statuses) > 1:
+    all_compile = all(status is not None and status.activity is Activity.COMPILES for status in statuses.values())
+    if len(suspects) == len(statuses) > 1 and not all_compile:
         suspects = []
     return Hang(tuple(suspects), tuple(users_code))
 

@@ -43,6 +43,11 @@ ACTIVITIES = {
     "torch.utils.data": Activity.LOADS,
     "transformers.trainer_callback": Activity.CALLS_BACK,
 }
+# A frame in one of these modules, at any depth, belongs to a compilation. Compiled code runs without them.
+COMPILERS = (
+    *("torch._dynamo.convert_frame", "torch._inductor.async_compile", "torch._inductor.codecache"),
+    *("torch._inductor.graph", "torch.utils.cpp_extension", "triton.compiler.compiler"),
+)
 
 
 def with_activity(status: WorkerStatus, thread: int, gpu: GpuProgress | None) -> WorkerStatus:
@@ -55,6 +60,8 @@ def with_activity(status: WorkerStatus, thread: int, gpu: GpuProgress | None) ->
     activity = Activity.WAITS if _has_lost_a_peer(thread) else activity_of(frame)
     if activity is not Activity.WAITS and is_in_users_code(thread):  # the user's code may itself save or load data
         activity = Activity.CALLS_BACK
+    if activity is Activity.COMPUTES and any(map(_compiles, sys._current_frames().values())):
+        activity = Activity.COMPILES  # on a GPU, a thread of autograd compiles the backward pass
     status = status._replace(activity=activity, line=f"{frame.f_code.co_filename}:{frame.f_lineno}")
     if gpu is not None:
         with suppress(RuntimeError):  # a GPU error, which the training thread gets too
@@ -65,6 +72,8 @@ def with_activity(status: WorkerStatus, thread: int, gpu: GpuProgress | None) ->
 
 def activity_of(innermost: FrameType) -> Activity:
     """Return the activity of a stack."""
+    if _compiles(innermost):
+        return Activity.COMPILES
     frames = [frame for frame, _ in traceback.walk_stack(innermost)]
     if any(map(_imports_torch, frames)):  # a frame that imports `torch.distributed`, say, waits for nobody
         return Activity.OTHER
@@ -79,6 +88,11 @@ def activity_of(innermost: FrameType) -> Activity:
 
 def _module_of(frame: FrameType) -> str:
     return frame.f_globals.get("__name__") or ""
+
+
+def _compiles(innermost: FrameType) -> bool:
+    frames = (frame for frame, _ in traceback.walk_stack(innermost))
+    return any(_module_of(frame) in COMPILERS and not _imports_torch(frame) for frame in frames)
 
 
 def _imports_torch(frame: FrameType) -> bool:

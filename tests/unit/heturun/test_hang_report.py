@@ -171,6 +171,15 @@ def test_a_healthy_rank_that_gives_up_is_not_blamed(events, output, ranks) -> No
     assert state.fault(verdict, lambda rank: output).cause is Cause.WORKER_LOST
 
 
+@pytest.mark.parametrize(("other", "ranks"), [(Activity.WAITS, [0]), (Activity.COMPILES, [0, 1])])
+def test_a_rank_that_compiles_is_named_with_the_option_and_its_device_is_not_at_fault(other, ranks):
+    compiling = WorkerStatus("F0", 60.0, "", (), Activity.COMPILES, "subprocess.py:1196")
+    hang = diagnose({0: compiling, 1: compiling._replace(activity=other)}, timed_out=1)
+    assert hang.ranks == ranks
+    for suspect in hang.suspects:
+        assert "compiles" in suspect.finding and "--timeout" in suspect.finding and not suspect.is_device_at_fault
+
+
 def test_a_rank_that_is_killed_or_raises_during_a_standstill_is_still_the_cause() -> None:
     error = Failed(0, "...", secondary=False, status=1, error=ErrorReport("Read timed out", ("TimeoutError",)))
     for failure in (Exited(0, 137, killed=False), error):

@@ -3,9 +3,11 @@
 import sys
 
 import pytest
+import torch
 
 from pipeline.core.worker_status import Activity
 from pipeline.train.loop.activity import activity_of
+from tests.conftest import thorough
 
 SOURCE = """
 def look():
@@ -23,3 +25,20 @@ def test_a_worker_that_imports_a_part_of_torch_is_not_taken_to_use_it(module, in
     exec(SOURCE, names)
     assert names["at_import"] is Activity.OTHER
     assert names["look"]() is in_a_call
+
+
+@thorough
+def test_a_worker_compiles_while_torch_compiles_and_not_while_the_compiled_code_runs():
+    seen = []
+
+    def backend(graph, inputs):
+        seen.append(activity_of(sys._getframe()))
+
+        def run(*inputs):
+            seen.append(activity_of(sys._getframe()))
+            return graph(*inputs)
+
+        return run
+
+    torch.compile(lambda x: x + 1, backend=backend)(torch.ones(1))
+    assert seen == [Activity.COMPILES, Activity.OTHER]
