@@ -111,6 +111,22 @@ def test_a_requeued_job_resumes_where_the_signal_stopped_it(slurm: Slurm, tmp_pa
 
 
 @thorough
+def test_a_job_that_is_preempted_with_a_grace_time_is_requeued_and_scancel_still_ends_it(slurm, tmp_path):
+    job = submit(slurm, tmp_path, "--grace", "80", *ENDLESS, "--placement", "1x2", "--checkpoint", "ck")
+    slurm.wait_for(job, lambda _: logged_steps(tmp_path))
+    urgent = slurm.submit("--partition=urgent", "--exclusive", "-N2", "--wrap", "true", cwd=tmp_path)
+    slurm.start_again(job)
+    saved = saved_step(tmp_path)
+    assert saved >= max(logged_steps(tmp_path)) > 0, slurm.log(job)
+    assert slurm.wait_for_end(urgent)["JobState"] == "COMPLETED"
+    slurm.wait_for(job, lambda _: max(logged_steps(tmp_path), default=0) > saved)
+    assert f"step-{saved:08d} after {saved} updates" in slurm.log(job)
+    slurm.output_of("scancel", job)
+    fields = slurm.wait_for_end(job)
+    assert (fields["JobState"], fields["Restarts"]) == ("CANCELLED", "1")
+
+
+@thorough
 def test_the_warning_signal_saves_and_requeues(slurm: Slurm, tmp_path: Path) -> None:
     job = submit(slurm, tmp_path, "--grace", "80", *ENDLESS, "--placement", "1x2", "--checkpoint", "ck")
     slurm.wait_for(job, lambda _: logged_steps(tmp_path))

@@ -1,6 +1,7 @@
 """The batch script of `--print slurm`: it asks for the plan's nodes and GPUs, and runs heturun in the allocation.
 
 pre-emption, node failure     Slurm requeues the job, which resumes from its checkpoint
+pre-emption with a GraceTime  Slurm signals only the steps, and would not requeue a job that then exits; the script does
 time limit                    Slurm warns the script with SIGUSR1; heturun saves, and the script requeues the job
 
 A job that has saved nothing would reach its time limit for ever, so it is not requeued. Only the workers know where
@@ -32,7 +33,7 @@ SAVED_MARK = "HETURUN_SAVED_MARK"  # names the file that heturun creates if the 
 # These variables would change how heturun itself, srun or the shell runs, so they are not exported. None is a secret.
 LAUNCHERS_VARIABLES = re.compile(
     r"PATH|HOME|TMPDIR|XDG_.*|IFS|E?UID|PPID|BASH.*|SHELLOPTS|PYTHON.*|LD_.*|SLURM_.*|SRUN_.*|.*_VISIBLE_DEVICES"
-    r"|HETURUN_.*|marks|pid|status|task"
+    r"|HETURUN_.*|marks|pid|preempted|record|started|status|task"
 )
 BODY = """\
 # Add or change options above, or give them to sbatch: --partition, --time, --mem, --cpus-per-task, --gpus-per-node.
@@ -47,6 +48,23 @@ trap 'kill -TERM $pid' TERM
 while kill -0 $pid 2>/dev/null; do wait $pid; done  # a signal interrupts wait
 wait $pid
 status=$?
+
+# One task of an array has the array's own id, which stands for all its tasks.
+task=$SLURM_JOB_ID
+if [ "$SLURM_JOB_ID" = "$SLURM_ARRAY_JOB_ID" ]; then
+    task=${{SLURM_ARRAY_JOB_ID}}_$SLURM_ARRAY_TASK_ID
+fi
+
+# Slurm does not requeue a pre-empted job that exits within its GraceTime. A cancelled job is no longer RUNNING.
+if [ $status != 0 ]; then
+    record=$(SLURM_TIME_FORMAT=standard scontrol show job "$task")
+    [[ $record =~ [[:space:]]StartTime=([0-9T:-]+) ]]; started=${{BASH_REMATCH[1]}}
+    [[ $record =~ [[:space:]]PreemptTime=([0-9T:-]+) ]]; preempted=${{BASH_REMATCH[1]}}
+    if [[ $record == *JobState=RUNNING* && $preempted && ! $preempted < $started ]]; then
+        scontrol requeue "$task"
+        exit $status
+    fi
+fi
 {requeue}exit $status
 """
 PREPARE = """\
@@ -54,12 +72,6 @@ marks=$(mktemp -d) || exit
 trap 'rm -rf "$marks"' EXIT
 """
 REQUEUE = """
-# One task of an array has the array's own id, which stands for all its tasks.
-task=$SLURM_JOB_ID
-if [ "$SLURM_JOB_ID" = "$SLURM_ARRAY_JOB_ID" ]; then
-    task=${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID
-fi
-
 # After the warning signal, continue in a new allocation, unless this one saved nothing.
 if [ $status = $((128 + $(kill -l USR1))) ]; then
     if [ -e "$marks/saved" ]; then

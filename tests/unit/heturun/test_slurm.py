@@ -160,7 +160,7 @@ def test_the_batch_script_requeues_only_its_own_task_and_only_if_the_job_has_sav
 ) -> None:
     text = printed(capsys, "-w", "1", *TRAIN, "--placement", "1x1", "--checkpoint", "ck/$SLURM_JOB_ID")
     mark = 'touch "$HETURUN_SAVED_MARK"' if saves else ":"
-    for name, code in {"job": f"{mark}; exit {status}", "scontrol": 'echo "$@"'}.items():
+    for name, code in {"job": f"{mark}; exit {status}", "scontrol": '[ $1 = show ] || echo "$@"'}.items():
         (tmp_path / name).write_text(f"#!/bin/sh\n{code}\n")
         (tmp_path / name).chmod(0o755)
     (tmp_path / "tmp").mkdir()
@@ -170,6 +170,34 @@ def test_the_batch_script_requeues_only_its_own_task_and_only_if_the_job_has_sav
     assert (done.returncode, done.stdout.removeprefix("requeue ").strip()) == (status, requeued)
     assert ("is not requeued" in done.stderr) == (not saves)
     assert not list((tmp_path / "tmp").iterdir())
+
+
+@pytest.mark.parametrize("command", [(*TRAIN, "--placement", "1x1"), ("--ddp", "true")], ids=["script", "ddp"])
+@pytest.mark.parametrize(
+    ("status", "state", "preempted", "is_requeued"),
+    [
+        (143, "RUNNING", "2026-05-04T10:30:00", True),
+        (138, "RUNNING", "2026-05-04T10:30:00", True),  # with preempt_send_user_signal
+        (1, "RUNNING", "2026-05-04T10:00:00", True),  # the signal has killed workers that were still starting
+        (0, "RUNNING", "2026-05-04T10:30:00", False),
+        (143, "COMPLETING", "2026-05-04T10:30:00", False),  # scancel within the grace time
+        (143, "RUNNING", "None", False),
+        (1, "RUNNING", "2026-05-04T09:00:00", False),  # an earlier allocation was pre-empted
+    ],
+)
+def test_the_batch_script_requeues_a_preempted_job_even_if_it_has_saved_nothing(
+    command, status, state, preempted, is_requeued, tmp_path, capsys
+):
+    text = printed(capsys, "-w", "1", *command)
+    record = f"JobId=7\n JobState={state}\n StartTime=2026-05-04T10:00:00 EndTime=Unknown\n PreemptTime={preempted}"
+    scontrol = f'if [ $1 = show ]; then echo "{record}"; else echo "$@"; fi'
+    for name, code in {"job": f"exit {status}", "scontrol": scontrol}.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{code}\n")
+        (tmp_path / name).chmod(0o755)
+    env = {"PATH": f"{tmp_path}:/usr/bin:/bin", "SLURM_JOB_ID": "7"}
+    script = re.sub(r"\S+ -m heturun ", "job ", text)
+    done = subprocess.run(["bash"], input=script, env=env, capture_output=True, text=True, timeout=60)
+    assert (done.returncode, done.stdout) == (status, "requeue 7\n" if is_requeued else "")
 
 
 def test_the_batch_script_keeps_the_values_of_variables_off_the_command_line(tmp_path, capsys, monkeypatch) -> None:
@@ -203,11 +231,11 @@ def test_a_script_that_calls_fit_keeps_its_command_line(tmp_path: Path, capsys: 
     script = tmp_path / "own.py"
     script.write_text("import heturun\nheturun.fit(model, data, checkpoint='ck', argv=[])")
     text = printed(capsys, "-w", "2", "python3", str(script), "--own-flag")
-    assert f"--env HETURUN_ADDED_ARGS=--resume python3 {script} --own-flag &" in text and "scontrol requeue" in text
+    assert f"--env HETURUN_ADDED_ARGS=--resume python3 {script} --own-flag &" in text and "$marks/saved" in text
     script.write_text("import heturun\nheturun.Pipeline(model, optimizer)")
     assert main(["--print", "slurm", "python3", str(script)]) == 0
     text, warning = capsys.readouterr()
-    assert "--resume" not in text and "scontrol requeue" not in text and "the job saves nothing" in warning
+    assert "--resume" not in text and "$marks/saved" not in text and "the job saves nothing" in warning
 
 
 @pytest.mark.parametrize(
