@@ -257,8 +257,7 @@ def _argv(config: Path | None, node: Node) -> list[str]:
     python = isolated_command("heturun.doctor.probe")
     if config is None:
         return python
-    program, *rest = ssh.command(config, node, shlex.join(["exec", *python]))
-    return [program, "-o", f"ConnectTimeout={CONNECT_S}", *rest]
+    return ssh.command(config, node, shlex.join(["exec", *python]), options=["-o", f"ConnectTimeout={CONNECT_S}"])
 
 
 def _own_address(node: Node, config: Path, remote: Sequence[Node]) -> str:

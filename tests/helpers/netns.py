@@ -44,7 +44,7 @@ StrictModes no
 UsePAM no
 PermitRootLogin yes
 PasswordAuthentication no
-MaxStartups 100:30:200
+MaxStartups {max_startups}
 {more}
 """
 SSH_CLIENT_CONFIG = "Host *\n  StrictHostKeyChecking no\n  UserKnownHostsFile /dev/null\n  LogLevel ERROR\n"
@@ -167,6 +167,24 @@ class TwoHosts:
             yield
         finally:
             authorised.write_text(key)
+
+    @contextlib.contextmanager
+    def one_login_at_a_time(self, host: str) -> Iterator[None]:
+        """Have a host's sshd drop every connection that comes while another is logging in, and also the first."""
+        self.kill(host)
+        (self.folder / f"sshd.{host}.pid").unlink()
+        start_sshd(self, host, max_startups="1")
+        log = self.folder / f"sshd.{host}.log"
+        hold = f"exec 3<>/dev/tcp/{self.addresses[host]}/22; head -1 <&3; "
+        hold += f"until grep -q MaxStartups {log}; do sleep 0.1; done"
+        holder = self.run_in(host, ["bash", "-c", hold], stdout=subprocess.PIPE)
+        try:
+            assert holder.stdout is not None and holder.stdout.readline().startswith(b"SSH-")
+            yield
+        finally:
+            self.kill(host)
+            holder.communicate()
+            self.switch_on(host)
 
     def lower_switch_mtu(self) -> None:
         """Give the hosts jumbo frames, which the switch silently drops; those of a login still pass."""
@@ -302,11 +320,11 @@ def write_etc(net: TwoHosts, host: str) -> None:
     (etc / "ssh" / "ssh_config").write_text(SSH_CLIENT_CONFIG)
 
 
-def start_sshd(net: TwoHosts, host: str) -> None:
+def start_sshd(net: TwoHosts, host: str, *, max_startups: str = "100:30:200") -> None:
     config = net.folder / f"sshd.{host}.conf"
     log = net.folder / f"sshd.{host}.log"
     more = f"SetEnv TMPDIR={net.local}" if net.has_private_disks else f"SetEnv XDG_STATE_HOME={net.folder}"
-    config.write_text(SSHD_CONFIG.format(folder=net.folder, name=host, more=more))
+    config.write_text(SSHD_CONFIG.format(folder=net.folder, name=host, more=more, max_startups=max_startups))
     argv = [str(find("sshd")), "-D", "-e", "-f", str(config)]
     with log.open("wb") as out:
         net.sshds.append(net.run_in(host, argv, stdin=subprocess.DEVNULL, stdout=out, stderr=out))

@@ -17,6 +17,7 @@ import sys
 from typing import NamedTuple
 
 from heturun.agent.main import die_with_parent
+from heturun.launch.backends.ssh_retry import PROGRAM
 
 READY = "heturun-key-delivered"
 SHELL = (
@@ -97,7 +98,7 @@ def main(argv: list[str] | None = None) -> int:
     options = parser.parse_args(argv)
     key = sys.stdin.readline().strip()
     nothing = os.open(os.devnull, os.O_RDONLY)
-    descriptors = deliver(key, ["ssh", "-T", "-F", options.ssh_config], options.folder, options.to)
+    descriptors = deliver(key, [*PROGRAM, "-T", "-F", options.ssh_config], options.folder, options.to)
     os.dup2(nothing, sys.stdin.fileno())
     for descriptor in descriptors:
         os.set_inheritable(descriptor, True)

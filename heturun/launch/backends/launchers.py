@@ -250,6 +250,8 @@ def tied(argv: Sequence[str], number: int = signal.SIGTERM) -> list[str]:
 def environment(environ: Mapping[str, str], key: str) -> dict[str, str]:
     """Return the environment of launch commands: `environ` plus the key, minus the variables of an enclosing job."""
     clean = {name: value for name, value in environ.items() if not is_outer_job_variable(name)}
+    for name in mpi.SESSION_VARIABLES:
+        clean.pop(name, None)
     return {**clean, "HETURUN_KEY": key}
 
 
@@ -270,6 +272,8 @@ def _interfaces(plan: ProcessPlan, routes: Routes) -> tuple[str | None, str | No
     if names and all(node.interface is not None for node in plan.nodes):
         listed = ",".join(sorted(names))
         return listed, listed if len(names) == 1 else routes.subnet  # Open MPI 5's mpirun crashes at random on a list
+    if any(env.get(mpi.EXCLUDED_NETWORKS) for env in (plan.env, *(node.env for node in plan.nodes))):
+        return None, None  # the user has chosen the networks
     return routes.subnet, None
 
 

@@ -27,6 +27,9 @@ from pipeline.errors import UserError
 
 VERSION_S = 20.0
 KEEPALIVE_EVERY_S = 3  # the agents probe every second, so they detect a dead host well before mpirun's daemons do
+# mpirun refuses these variables beside the session directories that it is given.
+SESSION_VARIABLES = ("PRTE_MCA_prte_tmpdir_base", "OMPI_MCA_orte_tmpdir_base")
+EXCLUDED_NETWORKS = "OMPI_MCA_btl_tcp_if_exclude"  # if btl_tcp_if_include is set too, Open MPI disables TCP
 
 
 class Mpirun(NamedTuple):

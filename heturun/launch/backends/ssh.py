@@ -5,11 +5,13 @@
 
 from __future__ import annotations
 
+import shlex
 import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
 from heturun.launch import hosts
+from heturun.launch.backends.ssh_retry import PROGRAM
 from heturun.launch.cluster_config import Node
 from pipeline.errors import UserError
 
@@ -25,7 +27,7 @@ if [ "$*" = 'echo $SHELL' ]; then
     exit
 fi
 quoted=$(printf '%s\n' "$*" | sed "s/['!]/'\\\\&'/g")
-exec ssh -x -F "${0%.sh}" "$host" "exec /bin/sh -c '$quoted'"
+exec SSH -x -F "${0%.sh}" "$host" "exec /bin/sh -c '$quoted'"
 """
 
 
@@ -54,7 +56,7 @@ def write_config(path: Path, nodes: Sequence[Node], *, identity: Path | None, lo
     lines += ["Match all", f"  UserKnownHostsFile {known}", "  StrictHostKeyChecking accept-new", "  ConnectTimeout 20"]
     path.write_text("\n".join(lines) + "\n")
     path.chmod(0o600)
-    mpirun_agent(path).write_text(MPIRUN_AGENT)
+    mpirun_agent(path).write_text(MPIRUN_AGENT.replace("SSH", shlex.join(PROGRAM)))
 
 
 def mpirun_agent(config: Path) -> Path:
@@ -91,9 +93,9 @@ def real_name(config: Path, node: Node) -> str:
     return host_names[0]
 
 
-def command(config: Path, node: Node, remote: str) -> list[str]:
-    """Return the ssh command that runs the shell line `remote` on `node`."""
-    return ["ssh", "-T", "-F", str(config), alias(node), remote]
+def command(config: Path, node: Node, remote: str, *, options: Sequence[str] = ()) -> list[str]:
+    """Return the ssh command, with further `options`, that runs the shell line `remote` on `node`."""
+    return [*PROGRAM, *options, "-T", "-F", str(config), alias(node), remote]
 
 
 def _quoted(path: Path) -> str:

@@ -32,8 +32,7 @@ def warn_if_logins_need_agent(config: Path | None, nodes: Sequence[Node], warn: 
 
 
 def _refuses_login_without_agent(config: Path, node: Node) -> bool:
-    program, *arguments = ssh.command(config, node, "true")
-    argv = [program, "-o", "IdentityAgent=none", "-o", "ControlPath=none", *arguments]
+    argv = ssh.command(config, node, "true", options=["-o", "IdentityAgent=none", "-o", "ControlPath=none"])
     # A jump host's ssh does not get the options above, so the agent is also hidden in the environment.
     environment = {name: value for name, value in os.environ.items() if name != "SSH_AUTH_SOCK"}
     with suppress(OSError, subprocess.TimeoutExpired):  # the job's own login reports these errors

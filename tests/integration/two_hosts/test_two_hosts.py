@@ -137,6 +137,24 @@ def test_every_rank_runs_on_the_host_that_the_layout_names(launch: Launch, launc
     assert places == ["[w0/0/0]", "[w0/0/1]", "[w1/1/0]", "[w1/1/1]"]
 
 
+@thorough
+def test_a_sites_variables_for_open_mpi_do_not_clash_with_the_launchers_options(launch: Launch) -> None:
+    code = "from mpi4py import MPI; print('sum', MPI.COMM_WORLD.allreduce(1))"
+    site = {"OMPI_MCA_btl_tcp_if_exclude": "lo", "OMPI_MCA_pml": "ob1", "PRTE_MCA_prte_tmpdir_base": "/tmp"}
+    status, lines = launch.run("mpi", code, layout="pair", **site)
+    assert (status, sum(line.endswith("sum 2") for line in lines)) == (0, 2), lines
+
+
+@thorough
+def test_all_ranks_start_although_sshd_drops_simultaneous_logins(launch: Launch, launcher: str) -> None:
+    with launch.net.one_login_at_a_time("w1"):
+        status, lines = launch.run(launcher, TELL, options=("--max-restarts", "1"), arguments=("--preduce",))
+        log = (launch.net.folder / "sshd.w1.log").read_text()
+    assert (status, sorted(told(lines))) == (0, [0, 1, 2, 3]), lines
+    assert not any("starts again" in line or "is lost" in line for line in lines), lines
+    assert "MaxStartups" in log
+
+
 @thorough(except_cases=["ssh"])
 def test_the_users_paths_directory_and_variables_reach_the_other_host(launch: Launch, launcher: str) -> None:
     launch.cluster("{host: w0, workers: 4, chief: true}", "{host: w1, workers: 4}", more="env: {FROM_FILE: a b}\n")
