@@ -25,7 +25,7 @@ from pipeline.cluster.exit_handler import USER_STATUS, report_user_error
 from pipeline.core.config.base import FIT
 from pipeline.core.extra_arguments import USER_ARGS, arguments_in
 from pipeline.core.log import get_logger, muted, set_log_level
-from pipeline.core.options.argparser import Parser
+from pipeline.core.options.argparser import Parser, launcher_option_error
 from pipeline.core.options.flags import NAMES, Convert, Flag, option
 from pipeline.core.options.presets import read_preset
 from pipeline.core.options.value_parsers import InvalidValue
@@ -208,7 +208,13 @@ def _markdown_description(flag: Flag, names: Collection[str], page: str | None) 
     return _description(flag, [f"`{name}`" for name in names])
 
 
-class OneLineParser(Parser):
+class _ScriptParser(Parser):
+    @override
+    def _misplaced(self, arguments: Sequence[str]) -> str | None:
+        return launcher_option_error(arguments)
+
+
+class OneLineParser(_ScriptParser):
     """Parser of a training script. Under heturun it reports errors to the launcher, which prints each only once."""
 
     @override
@@ -222,7 +228,7 @@ class OneLineParser(Parser):
         return super().parse_args(args, namespace)
 
 
-class GivenOptionsParser(Parser):
+class GivenOptionsParser(_ScriptParser):
     """Parser of the options of `heturun.fit`. It raises `UserError` instead of exiting."""
 
     def __init__(self) -> None:

@@ -40,6 +40,7 @@ DEFAULT_FILE = "device_list.py"
 DEFAULT_NAME = "my_device"
 _SHAPE = re.compile(r"([1-9][0-9]*)x([1-9][0-9]*)")  # stages x pipelines
 _DEPTHS = re.compile(r"[1-9][0-9]*(\+[1-9][0-9]*)+")  # the number of stages in each pipeline
+_MISSPELT_SHAPE = re.compile(r"[(\[]?[1-9][0-9]*(( *[,xX*\u00d7] *| +)[1-9][0-9]*)+[)\]]?")  # such as 2,1
 
 
 class Place(NamedTuple):
@@ -301,6 +302,10 @@ def load_placement(spec: str | None, *, directory: Path) -> Placement:
     if spec is not None and _DEPTHS.fullmatch(spec):
         _check_size(f"--placement {shorten(spec)}", sum(map(float, spec.split("+"))))
         return of_depths([int(depth) for depth in spec.split("+")])
+    if spec is not None and _MISSPELT_SHAPE.fullmatch(spec):
+        numbers = re.findall("[0-9]+", spec)
+        as_shape = f"{'x'.join(numbers)} for stages x pipelines, or " if len(numbers) == 2 else ""
+        raise UserError(f"--placement {spec}: write {as_shape}{'+'.join(numbers)} for the stages of each pipeline")
     path, name = _locate(spec, directory)
     tables = _run_device_list(path)
     source = f"--placement {spec}" if spec else f"layout {name}"

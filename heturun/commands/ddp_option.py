@@ -85,8 +85,8 @@ def _check_command(command: Sequence[str]) -> None:
             f"--ddp: the command starts a launcher of its own ({launcher}), but heturun starts the ranks; give it the "
             f"program, as in heturun -w 2 --ddp python3 train.py{settings}"
         )
-    if command[0].endswith(".py") and shutil.which(command[0]) is None:  # torchrun would accept a bare script
-        raise UserError(f"--ddp: {command[0]} is not an executable on PATH; write python3 {command[0]}")
+    if command[0].endswith(".py") and shutil.which(command[0]) is None:
+        raise UserError(f"--ddp: {command[0]} is not here; if only the workers have it, write python3 {command[0]}")
 
 
 def as_ddp_job(plan: ProcessPlan) -> ProcessPlan:

@@ -15,7 +15,7 @@ from functools import partial
 from math import inf
 from pathlib import Path
 
-from heturun.commands.parser import add_trainer_option, subcommand_parser, worker_command
+from heturun.commands.parser import add_trainer_option, subcommand_parser, with_python, worker_command
 from heturun.commands.run import working_directory
 from heturun.launch.cluster_config import this_machine
 from heturun.launch.hosts import num_gpus
@@ -151,6 +151,7 @@ def _check(options: Namespace, unknown: Sequence[str], command: Sequence[str]) -
 
 def _config(options: Namespace, given: Sequence[str]) -> HostConfig:
     """Return this host's config: its command, the variables that a launcher would set, and the workers it offers."""
+    given = with_python(options, given)
     command = worker_command(options, [word for word in given if word != "--replan"])
     command, moved = without_layout_flags(with_early_import(command))
     moved_arguments = {USER_ARGS: shlex.join([*arguments_in(os.environ, USER_ARGS), *moved])} if moved else {}

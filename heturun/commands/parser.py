@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import os
 import sys
-from argparse import Namespace, RawDescriptionHelpFormatter
+from argparse import REMAINDER, Namespace, RawDescriptionHelpFormatter
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from typing_extensions import override
+
 from pipeline.core.limits import MAX_PROCESSES_PER_HOST, check_limit
-from pipeline.core.options.argparser import Parser
-from pipeline.core.python_command import with_split_entry, with_trainer_entry
+from pipeline.core.options.argparser import Parser, torchrun_option_error
+from pipeline.core.python_command import with_interpreter, with_split_entry, with_trainer_entry
 from pipeline.core.training_script import TrainingScript, explain_unrecognised, find_training_script
 from pipeline.errors import UserError
 
@@ -18,9 +21,28 @@ if TYPE_CHECKING:
     from heturun.launch.cluster_config import Cluster
 
 
+class CommandParser(Parser):
+    """Parser of heturun's own options. If a command follows them, it says where the command's options belong."""
+
+    @override
+    def _misplaced(self, arguments: Sequence[str]) -> str | None:
+        if not any(action.nargs == REMAINDER for action in self._actions):
+            return None
+        from pipeline.settings import FLAGS
+
+        of_scripts = {spelling for flag in FLAGS for spelling in (*flag.spellings, *flag.negations)}
+        for argument in arguments:
+            name = argument.partition("=")[0]
+            if name in of_scripts:
+                return f"{name} is a training option; pass it after the script: heturun ... python3 SCRIPT {name} ..."
+            if name == "-m":
+                return "-m is an option of Python; write heturun ... python3 -m MODULE"
+        return torchrun_option_error(arguments)
+
+
 def subcommand_parser(name: str, *, usage: str, about: str | None, epilog: str) -> Parser:
     """Return the parser for `heturun NAME`. Errors are one line with status 2; options cannot be abbreviated."""
-    return Parser(
+    return CommandParser(
         prog=f"heturun {name}", usage=usage, description=about, epilog=epilog, allow_abbrev=False,
         formatter_class=RawDescriptionHelpFormatter,
     )  # fmt: skip
@@ -32,8 +54,16 @@ def add_trainer_option(parser: Parser) -> None:
     )
 
 
+def with_python(options: Namespace, command: Sequence[str]) -> list[str]:
+    """Return a command in which python3 runs a bare script, as under torchrun."""
+    given = [text.removeprefix("PATH=") for text in getattr(options, "env", ()) if text.startswith("PATH=")]
+    directories = [os.path.dirname(sys.executable), os.environ.get("PATH", os.defpath), *given]
+    return with_interpreter(command, path=os.pathsep.join(directories))
+
+
 def worker_command(options: Namespace, command: Sequence[str]) -> list[str]:
-    """Return the command that a worker runs; it differs from the typed command under --trainer and --split."""
+    """Return the command that a worker runs: the typed one with its interpreter, adapted for --trainer or --split."""
+    command = with_python(options, command)
     is_split = getattr(options, "split", False)
     if not (options.trainer or is_split):
         return list(command)

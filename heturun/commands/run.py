@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 
 from heturun.commands import COMMANDS
 from heturun.commands.ddp_option import apply_ddp, as_ddp_job, with_note_on_variables, with_terminals
-from heturun.commands.parser import add_trainer_option, without_dashes, worker_command
+from heturun.commands.parser import CommandParser, add_trainer_option, with_python, without_dashes, worker_command
 from heturun.commands.split_option import apply_split, with_program_on_first_host
 from heturun.launch.credentials import protect_printed_job
 from pipeline.cluster.slurm_env import in_job, step_tasks
@@ -72,7 +72,7 @@ device_list.py next to its script. Without a layout, every host runs one process
 def parser() -> Parser:
     """Return the parser for `heturun run`."""
     subcommands = "\n".join(f"  {name:15} {entry.help}" for name, entry in COMMANDS.items())
-    result = Parser(
+    result = CommandParser(
         prog="heturun",
         usage="heturun [-c FILE.yml | -w N] [options] COMMAND...",
         description=f"{__doc__}{FIRST_EXAMPLES}{subcommands}",
@@ -272,7 +272,7 @@ def _launcher_options(argv: Sequence[str]) -> argparse.Namespace:
     """Parse and check the launcher's options, then add the implied options and the command that a worker runs."""
     options: argparse.Namespace = parser().parse_args(argv)
     if options.ddp:
-        options.command = list(without_dashes(options.command))
+        options.command = with_python(options, without_dashes(options.command))
         apply_ddp(options)
     elif options.compressor is not None:
         raise UserError("--compressor before the command needs --ddp; for any other job, put it after the script")
@@ -616,7 +616,9 @@ def _check(options: argparse.Namespace) -> None:
     slurm_gives_hosts = options.print == "slurm" or (in_job(os.environ) and not options.print)
     if options.config is None and options.workers is None and not slurm_gives_hosts:
         near = did_you_mean(next(iter(options.command), ""), COMMANDS)
-        raise UserError(f"no hosts given; use -c FILE.yml, or -w N for N workers on this machine{near}")
+        raise UserError(
+            f"no hosts given; before the command, pass -c FILE.yml, or -w N for N workers on this machine{near}"
+        )
     if options.workers == 0 and options.listen is None:
         raise UserError("-w 0: expected at least one worker, unless hosts join with --invite FILE; give e.g. -w 4")
     if options.workers is not None and options.workers < 0:

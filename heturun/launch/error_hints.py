@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 
 from heturun.launch.cluster_config import Node
+from pipeline.core.options.argparser import launcher_option_error
 
 REMEDIES = (  # (pattern in the error message, remedy)
     (
@@ -14,6 +16,10 @@ REMEDIES = (  # (pattern in the error message, remedy)
     (r"could not resolve|name or service", "correct its name, or give it `address:` in the cluster file"),
     (r"host key verification|identification has changed", "if the host was reinstalled: ssh-keygen -R {host}"),
     (r"connection refused", "start its ssh server, or give its `port:` in the cluster file"),
+    (
+        r"exchange_identification|connection (closed|reset) by (?!unknown)\S+ port",
+        "its ssh server drops logins; check its log, and MaxStartups in its sshd_config",
+    ),
     (r"timed out|no route|unreachable|no answer", "is it switched on, and are its `address:` and `port:` right?"),
     (r"no module named|no such file|not found", "install heturun and its dependencies there, at the same path as here"),
     (r"install openssh", "then try again"),
@@ -24,6 +30,14 @@ NO_RENDEZVOUS_REMEDY = (
     "the program expects torchrun's variables; give heturun --ddp before the command, or --trainer to let heturun "
     "train the model of a transformers Trainer"
 )
+# The error of a script's own parser: argparse's, and that of transformers' HfArgumentParser.
+_UNKNOWN_ARGUMENTS = re.compile(r"(?:unrecognized arguments|not used by the HfArgumentParser): (.*)")
+
+
+def misplaced_option(lines: Sequence[str]) -> str | None:
+    """Return the remedy if a script's own parser has rejected an option of the launcher."""
+    rejected = " ".join(_UNKNOWN_ARGUMENTS.findall("\n".join(lines)))
+    return launcher_option_error(re.findall(r"[-\w]+", rejected))
 
 
 def hint_for(message: str, node: Node) -> str | None:

@@ -12,8 +12,10 @@ from __future__ import annotations
 import os
 import re
 import shlex
+import shutil
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path, PurePath
 
 from pipeline.errors import UserError
@@ -63,6 +65,18 @@ def interpreter_of(path: str) -> list[str]:
         if is_python(word):
             return words[position:]
     return []
+
+
+def with_interpreter(command: Sequence[str], *, path: str) -> list[str]:
+    """Put python3 before a command that starts with a Python file, unless that runs by itself with this PATH."""
+    if not command or not command[0].endswith(".py") or not os.path.isfile(command[0]):
+        return list(command)
+    executable = shutil.which(command[0], path=path)
+    if executable is not None:
+        with suppress(OSError), open(executable, "rb") as file:
+            if file.read(2) == b"#!":
+                return list(command)
+    return ["python3", *command]
 
 
 def program_start(command: Sequence[str]) -> int | None:

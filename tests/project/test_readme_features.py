@@ -33,6 +33,7 @@ FEATURES = {
     "test_the_readme_trains_resnet_50_on_photographs": [
         "ResNet-50 on [ImageNet]",
         "--preset --dataset --data",
+        "--log-style",  # a preset logs in the style "steps"
     ],
     "test_two_stages_follow_the_recipe": ["--model --image-size --batch-size --epochs --lr-schedule"],
     "test_the_readme_trains_bert_base_on_wikipedia": ["train_bert.py"],

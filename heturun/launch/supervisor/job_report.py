@@ -7,7 +7,7 @@ import signal
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from heturun.launch.error_hints import NO_RENDEZVOUS, NO_RENDEZVOUS_REMEDY
+from heturun.launch.error_hints import NO_RENDEZVOUS, NO_RENDEZVOUS_REMEDY, misplaced_option
 from heturun.launch.journal import Entry, Topic
 from heturun.launch.process_plan import ProcessPlan
 from heturun.launch.roles import Helper
@@ -71,6 +71,8 @@ class JobReport:
             return [f"heturun: {self._headline(verdict)}"]
         if not self.plan.is_ddp and any(map(NO_RENDEZVOUS.search, lines)):
             return [f"heturun: {self._headline(verdict)}:", *lines, f"heturun: {NO_RENDEZVOUS_REMEDY}"]
+        if misplaced := misplaced_option(lines):
+            return [f"heturun: {self._headline(verdict)}:", *lines, f"heturun: {misplaced}"]
         if verdict.hang is not None:
             timeout = f"heturun: {self._name(verdict.rank)} has given up waiting:"
             is_healthy = bool(verdict.hang.suspects) and verdict.rank not in verdict.hang.ranks

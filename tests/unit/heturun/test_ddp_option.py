@@ -115,7 +115,7 @@ def test_a_batch_script_and_a_manifest_start_the_program_as_it_was_typed(capsys)
         ("accelerate launch train.py", "--env ACCELERATE_MIXED_PRECISION=bf16"),
         ("--compressor bf16 python3 train.py", "has only int8"),
         ("--compressor int8 python3 -c pass", "--compressor: python3 is given no script or module"),
-        ("train.py", "write python3 train.py"),
+        ("elsewhere.py", "write python3 elsewhere.py"),
         ("", "nothing to run"),
     ],
 )
