@@ -167,6 +167,7 @@ def test_the_results_of_a_comparison_are_read_and_written_again_whole(tmp_path):
         ("b7731d82", ("1.25", "2")),
         ("be493c85", ("1.04", "1")),
         ("da5cbc89", ("0.402", "0.398")),
+        ("e078bc71", ("1.06", "0.682")),
     ],
 )
 def test_a_comparison_with_a_target_is_continued_without_repeating_a_run(

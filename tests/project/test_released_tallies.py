@@ -1,4 +1,4 @@
-"""Jobs that 0.7.0 to 0.9.0 have stopped in mid-epoch continue at the right sample, and so does half a comparison.
+"""Jobs that 0.7.0 to 0.10.0 have stopped in mid-epoch continue at the right sample, and so does half a comparison.
 
 tests/releases/make_fixtures.py made their files.
 """
@@ -34,6 +34,7 @@ from tests.releases.stopped_jobs import killed_tally
 RELEASE = ROOT / "tests/releases/adca23ca"
 RELEASE_0_8 = ROOT / "tests/releases/be493c85"
 RELEASE_0_9 = ROOT / "tests/releases/da5cbc89"
+RELEASE_0_10 = ROOT / "tests/releases/e078bc71"
 
 
 def resume(kind, release=RELEASE):
@@ -90,8 +91,14 @@ def test_a_job_that_predicts_its_weights_trains_the_samples_of_its_release_and_e
 @pytest.mark.forkable
 @pytest.mark.parametrize(
     ("release", "kind", "step"),
-    [(RELEASE_0_8, "overlap", 18), (RELEASE_0_9, "preduce", 17), (RELEASE_0_9, "hetpipe", 15)],
-    ids=["overlap", "preduce", "hetpipe"],
+    [
+        (RELEASE_0_8, "overlap", 18),
+        (RELEASE_0_9, "preduce", 17),
+        (RELEASE_0_9, "hetpipe", 15),
+        (RELEASE_0_10, "preduce", 20),
+        (RELEASE_0_10, "hetpipe_predict", 21),
+    ],
+    ids=["overlap", "preduce", "hetpipe", "preduce of 0.10.0", "hetpipe with prediction"],
 )
 def test_a_job_whose_pipelines_take_batches_as_they_come_trains_each_remaining_sample_once(
     release, kind, step, tmp_path
@@ -103,6 +110,7 @@ def test_a_job_whose_pipelines_take_batches_as_they_come_trains_each_remaining_s
         launcher = hosts.start("home", *tally_command(kind, sys.executable))
         launcher.ends_with(0)
     launcher.wait_for(rf"resumed from mid_epoch/\S+ after {step} updates")
+    assert ("with a look-ahead" in launcher.text()) == (kind == "hetpipe_predict")
     assert_same_samples(tmp_path, job)
 
 
@@ -175,6 +183,28 @@ def test_the_same_command_continues_a_replanned_job_of_0_9_0_from_its_newest_sna
     else:
         weights, released = (load_file(folder / "finished.safetensors") for folder in (tmp_path, job))
         torch.testing.assert_close(weights, released, rtol=0, atol=1e-6)
+
+
+@thorough
+@pytest.mark.integration
+@pytest.mark.forkable
+@pytest.mark.parametrize(
+    ("kind", "origin", "step"),
+    [
+        ("replan", "mid_epoch/step-00000012", 12),  # the checkpoint is newer than the snapshots
+        ("replan_key", "mid_epoch/step-00000012", 12),
+        ("replan_computed", "mid_epoch/step-00000012", 12),  # nothing ties the newer snapshots to the directory
+        ("replan_computed_key", "a snapshot", 15),
+    ],
+)
+def test_the_same_command_continues_a_replanned_job_of_0_10_0_as_that_release_did(kind, origin, step, tmp_path):
+    job = RELEASE_0_10 / f"tally_{kind}"
+    with killed_tally(job, tmp_path), local_hosts(tmp_path, [], **tally_variables(kind)) as hosts:
+        launcher = hosts.start("home", *tally_command(kind, sys.executable, hosts.port))
+        launcher.ends_with(0)
+    launcher.wait_for(f"resumed from {origin} after {step} updates")
+    weights, released = (load_file(folder / "finished.safetensors") for folder in (tmp_path, job))
+    torch.testing.assert_close(weights, released, rtol=0, atol=1e-6)
 
 
 def snapshot_step(part):

@@ -32,7 +32,9 @@ b7731d82/torch_2_16 holds the last checkpoint of `stopped_zb_h1` and its export,
 The runs `tally_KIND` of tally_script.py get SIGTERM too. They leave mid_epoch/, and finished.safetensors from the
 release's own resume. The runs `tally_replan*` are killed instead, so the snapshots in state/ are newer than the
 checkpoint in mid_epoch/. Those whose name ends in `_key` also leave job.key and job.key.unfinished; in the others,
-mid_epoch/replan-job.json names the job. `killed_tally` in stopped_jobs.py restores such a job.
+mid_epoch/replan-job.json names the job. The commands of `tally_replan_computed*` do not show their directory, so no
+record names it, and it names no job. In e078bc71's `tally_replan` and `tally_replan_key`, the kill came before a
+snapshot had followed the checkpoint. `killed_tally` in stopped_jobs.py restores such a job.
 
 `half_compare` is the output directory of a comparison that got SIGTERM in the second of its two trials, which runs
 local SGD. In `half_compare_preduce`, that trial runs partial reduce.
@@ -115,15 +117,19 @@ PRESET_JOBS = {
 TALLY_SCRIPT = "tally_script.py"
 TALLY_VARIABLES = {"HETURUN_ARGS": "--placement 1x2", "HETURUN_PRETEND_HOSTS": "2"}
 TALLY_REPLAN_FLAGS = "--placement 1x2 --checkpoint mid_epoch --resume --snapshot-every 1s"
+TALLY_COMPUTED_FLAGS = "--placement 1x2 --snapshot-every 1s"  # only the script knows its directory, and that it resumes
 TALLY_FLAGS = {
     "predict": "--placement 2x1",
     "overlap": "--placement 1x2 --preduce",
     "preduce": "--placement 1x2 --preduce",
     "hetpipe": "--placement 2x2 --pipeline hetpipe",
+    "hetpipe_predict": "--placement 2x2 --pipeline hetpipe --predict-weights",
     "replan": TALLY_REPLAN_FLAGS,
     "replan_key": TALLY_REPLAN_FLAGS,
     "replan_preduce": f"{TALLY_REPLAN_FLAGS} --preduce",
     "replan_preduce_key": f"{TALLY_REPLAN_FLAGS} --preduce",
+    "replan_computed": TALLY_COMPUTED_FLAGS,
+    "replan_computed_key": TALLY_COMPUTED_FLAGS,
 }
 SGD = "--optimizer sgd --learning-rate 0.05 --momentum 0.9"
 TWO_STAGES, TWO_REPLICAS = "--placement local_2x1 --partition 1,2", "--placement local_1x2 --pipeline gpipe"
@@ -180,6 +186,7 @@ TRAININGS = {
     "adca23ca": {},
     "be493c85": {},
     "da5cbc89": {},
+    "e078bc71": {},
 }
 LORA_RUNS = dict.fromkeys(("7a7ab9a0", "7ddd3acf"), ("trainer_with_dropout", "stopped_fit", "stopped_trainer"))
 LORA_RUNS["4f0b6f8c"] = ("stopped_fit",)
@@ -198,6 +205,14 @@ OTHER_STOPPED_RUNS = {
         "tally_replan_preduce",
         "tally_replan_preduce_key",
         "half_compare_preduce",
+    ),
+    "e078bc71": (
+        "tally_preduce",
+        "tally_hetpipe_predict",
+        "tally_replan",
+        "tally_replan_key",
+        "tally_replan_computed",
+        "tally_replan_computed_key",
     ),
 }
 STOPPED_FLAGS = {
@@ -243,6 +258,7 @@ OTHERS = {
     "adca23ca": {},
     "be493c85": {"compare": ("compared/results.json", COMPARED_TO_A_TARGET.split())},
     "da5cbc89": {"compare": ("compared/results.json", COMPARED_TO_A_TARGET.split())},
+    "e078bc71": {"compare": ("compared/results.json", COMPARED_TO_A_TARGET.split())},
 }
 KEPT = ("checkpoint", "result.safetensors", "metrics.jsonl", "out/summary.json", "out/trace.json", "trace")
 
@@ -260,7 +276,7 @@ def tally_command(kind: str, python: str = "python3", port: int = 0) -> list[str
 
     A job with a key file listens at `port`.
     """
-    options = ["-w", "4" if kind == "hetpipe" else "2", "--launcher", "local"]
+    options = ["-w", "4" if kind.startswith("hetpipe") else "2", "--launcher", "local"]
     if kind.startswith("replan"):
         options.append("--replan")
     if kind.endswith("_key"):

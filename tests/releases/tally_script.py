@@ -23,12 +23,13 @@ SAMPLES = 96
 BATCH_SIZE = 4  # of each of two pipelines
 END = 36  # updates; three epochs
 HELD_AT = 16
-PREDUCE_HELD_AT = 22  # under --replan and --preduce, the first snapshot after the first checkpoint comes later
+HELD_AFTER_CHECKPOINT = 7  # passes; enough for a snapshot, and too few to end the second epoch
 FEATURES = torch.randint(-8, 9, (SAMPLES, 8), generator=torch.Generator().manual_seed(1)) / 8
 ROWS = [{"number": number, "features": features} for number, features in enumerate(FEATURES)]
 
 forward_passes = 0
 held_at = HELD_AT
+waits_for_checkpoint = False  # whether `held_at` counts from the first checkpoint, since start-up makes passes too
 
 
 class Tallying(nn.Module):
@@ -47,8 +48,12 @@ class Tallying(nn.Module):
 
 
 def wait_if_held():
-    global forward_passes
+    global forward_passes, held_at
     forward_passes += 1
+    if waits_for_checkpoint and Path("hold").exists():
+        time.sleep(0.1)  # for the checkpoint's write to keep up
+        if not Path("mid_epoch/latest").exists():
+            held_at = forward_passes + HELD_AFTER_CHECKPOINT
     while forward_passes >= held_at and Path("hold").exists():
         Path("held").touch()
         time.sleep(0.05)
@@ -101,8 +106,8 @@ def train_with_trainer():
 
 
 def main(kind):
-    global held_at
-    held_at = PREDUCE_HELD_AT if kind.startswith("replan_preduce") else HELD_AT
+    global waits_for_checkpoint
+    waits_for_checkpoint = kind.startswith(("preduce", "hetpipe", "replan"))
     if kind == "stream":
         fit(Tallying(8), DataLoader(Stream(), BATCH_SIZE, num_workers=2, collate_fn=add_noise))
     elif kind == "int8":
@@ -112,7 +117,7 @@ def main(kind):
         fit(Tallying(8), ROWS, batch_size=BATCH_SIZE, **options)
     elif kind == "overlap":
         fit(Tallying(8), ROWS, batch_size=BATCH_SIZE, overlap_sync=True)
-    elif kind in ("preduce", "hetpipe"):
+    elif kind in ("preduce", "hetpipe", "hetpipe_predict"):
         fit(Tallying(8), ROWS, batch_size=BATCH_SIZE)
     elif kind.startswith("replan"):
         fit_slowly(Tallying(8), ROWS, batch_size=BATCH_SIZE)
