@@ -82,6 +82,7 @@ class ElasticGroup:
     """
 
     client: ClientApi
+    min_slice_bytes = MIN_SLICE_BYTES  # `doctor --train` and the simulator lower it, to slice their tiny weights
 
     def __init__(self, p2p: TcpCommunicator, *, stage: int, pipeline: int, stages: int, event_log: EventLog) -> None:
         self.stage = stage
@@ -92,7 +93,6 @@ class ElasticGroup:
         self.sections = Sections()
         self.servers: Mapping[Peer, str] = {}
         self.copies = 1
-        self.min_slice_bytes = MIN_SLICE_BYTES
         self.sought: dict[int, str] = {}
         self.restore_servers: Callable[[Endpoint, Sequence[Slice]], object] = lambda endpoint, slices: None
         self._peers_lock = threading.RLock()  # ensures that the transport gets the newest peers last

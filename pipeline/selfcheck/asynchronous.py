@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import copy
 import os
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from math import ceil
 from pathlib import Path
+from statistics import median
 from typing import Any
 
 import torch
@@ -15,6 +19,8 @@ from typing_extensions import override
 
 from pipeline.api.fit import fit
 from pipeline.core.all_reduce_codecs import PRETEND_HOSTS
+from pipeline.replicas.elastic_group import ElasticGroup
+from pipeline.replicas.p2p.slices import MIN_SLICE_BYTES
 from pipeline.report import event_log
 from pipeline.selfcheck.experiment import (
     BATCH_SIZE,
@@ -26,6 +32,7 @@ from pipeline.selfcheck.experiment import (
     updates_between,
 )
 from pipeline.selfcheck.replay import History, Replay, fault_in
+from pipeline.train.profiling.benchmark import LARGEST_SIDE, benchmark
 
 WIDTH = 32
 ROUNDED_WIDTH = 128  # int8 does not round smaller matrices
@@ -37,6 +44,9 @@ ADAMW_EPS = 0.01  # near a gradient's magnitude, so that a step depends on the g
 ELASTIC = "--pipeline pipedream --heartbeat-timeout 30"
 PARTIAL_REDUCE = f"{ELASTIC} --preduce --connect-within 3"
 PAUSES = "--hetero random:probability=1,seconds=0.02"  # no update waits for a background round, so pauses give it time
+BUSY_S = 0.1  # the device's work per batch, far longer than its launch and than a round
+PRODUCTS = 20  # per batch; many more would fill CUDA's launch queue, which blocks the host
+SMALL_SLICE_BYTES = 2048  # cuts a stage's 8 kB into at least five parts
 
 
 class ResidualNetwork(nn.Module):
@@ -81,10 +91,13 @@ class PipeDream(Experiment):
 
     @override
     def run(self) -> Outcome:
-        model = ResidualNetwork(self.num_stages, self.width)
+        model = self._model_to_train()
         initial = trained_weights(model)
         result = fit_with_sgd(model, self._rows(), partition=[LAYERS_PER_STAGE] * self.num_stages)
         return Outcome(updates_between(initial, result.weights), {})
+
+    def _model_to_train(self) -> ResidualNetwork:
+        return ResidualNetwork(self.num_stages, self.width)
 
     def _num_rows(self) -> int:
         return self.steps * self.global_batch_size
@@ -217,6 +230,47 @@ class OverlappedPartialReduce(Averaging):
     """Rounds run on a thread, part by part."""
 
     flags = f"{PARTIAL_REDUCE} --overlap-sync {PAUSES}"
+
+
+class BusyPartialReduce(Averaging):
+    """Rounds have several parts, and a GPU lags behind its host, as in a real job. No pause empties its queue."""
+
+    flags = f"{PARTIAL_REDUCE} --overlap-sync"
+
+    @override
+    def run(self) -> Outcome:
+        ElasticGroup.min_slice_bytes = SMALL_SLICE_BYTES
+        try:
+            return super().run()
+        finally:
+            ElasticGroup.min_slice_bytes = MIN_SLICE_BYTES
+
+    @override
+    def _model_to_train(self) -> ResidualNetwork:
+        model = super()._model_to_train()
+        work = _busy_work(self.device)
+        model.layers[0].register_forward_pre_hook(lambda *_: work())
+        return model
+
+    @override
+    def median_age(self, records: Sequence[str]) -> float:
+        rounds = [each for record in records for each in History.parse(record).rounds]
+        return median(each.applied - each.step for each in rounds)
+
+
+def _busy_work(device: torch.device) -> Callable[[], None]:
+    """Return a function that queues `BUSY_S` of matrix products on a GPU. On a CPU, it sleeps."""
+    if device.type != "cuda":
+        return partial(time.sleep, BUSY_S)
+    multiply_adds = BUSY_S * benchmark(device, torch.float32) / 2
+    side = min(LARGEST_SIDE, ceil((multiply_adds / PRODUCTS) ** (1 / 3)))
+    matrix = torch.ones(side, side, device=device)
+
+    def multiply() -> None:
+        for _ in range(ceil(multiply_adds / side**3)):
+            matrix @ matrix
+
+    return multiply
 
 
 class AdPsgd(Averaging):

@@ -66,6 +66,10 @@ class Experiment(ABC):
         """Like `reference`, but follow every rank's `record`."""
         return self.reference()
 
+    def median_age(self, records: Sequence[str]) -> float | None:
+        """Return the median age of the averages in updates, if the report shows it. Only rank 0 calls it."""
+        return None
+
     def measure(self) -> str:
         """Return a line on speed for the report, or "". All ranks call it after `run`, and rank 0's line counts."""
         return ""

@@ -71,6 +71,11 @@ SCENARIOS = {
     "adpsgd": Scenario(
         entry_point="pipeline.selfcheck.asynchronous:AdPsgd", help="PipeDream with AD-PSGD", spreads_over="both"
     ),
+    "preduce-busy": Scenario(
+        entry_point="pipeline.selfcheck.asynchronous:BusyPartialReduce",
+        help="partial reduce in parts, on busy devices",
+        spreads_over="replicas",
+    ),
     "preduce-int8": Scenario(
         entry_point="pipeline.selfcheck.asynchronous:Int8PartialReduce",
         help="partial reduce in int8",

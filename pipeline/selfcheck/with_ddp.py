@@ -1,4 +1,4 @@
-"""Stock DDP with heturun's hook and sampler, against a plain PyTorch loop."""
+"""Stock DDP with heturun's sampler, and the hook as `--ddp --compressor int8` registers it, against a plain loop."""
 
 from __future__ import annotations
 
@@ -14,8 +14,9 @@ from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 from torch.utils.data import DataLoader, TensorDataset
 from typing_extensions import override
 
-from pipeline.api.ddp_hook import HookState, comm_hook
+from pipeline.api.ddp_automatic import AutomaticHooks
 from pipeline.api.ddp_sampler import ShareSampler
+from pipeline.api.ddp_wrappers import when_wrapping
 from pipeline.core.all_reduce_codecs import PRETEND_HOSTS
 from pipeline.frontend.job import join_job
 from pipeline.frontend.options import resolve_options
@@ -28,6 +29,7 @@ from pipeline.selfcheck.experiment import (
     trained_weights,
     updates_between,
 )
+from pipeline.torch_internals import private
 
 WIDTH = 192  # large enough that the square matrices are sent as int8, while the small head is sent exactly
 CLASSES = 4
@@ -50,13 +52,13 @@ class DdpHook(Experiment):
             model = self._build()
             data = self._data()
             sampler = ShareSampler(data, self._shares, shuffle=False)
-            state = HookState(model)
-            ddp = nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True)
-            ddp.register_comm_hook(state, comm_hook)
+            with when_wrapping(AutomaticHooks().watch):  # the ranks connect in DDP's constructor
+                ddp = nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True)
             updates = self._train(model, ddp, DataLoader(data, sampler.batch_size, sampler=sampler), sampler)
         # PRETEND_HOSTS splits at most one real host in two, so at most `hosts` + 1 hosts exchange gradients.
         exact_bytes = STEPS * 2 * hosts * sum(parameter.nbytes for parameter in model.parameters())
-        is_compressed = 0 < state.bytes_between_hosts <= LARGEST_SHARE * exact_bytes
+        sent_bytes = sum(state.bytes_between_hosts for _, state in private(ddp, "_comm_hooks"))
+        is_compressed = 0 < sent_bytes <= LARGEST_SHARE * exact_bytes
         return Outcome(updates, {SAVING: torch.tensor(float(is_compressed))})
 
     @property

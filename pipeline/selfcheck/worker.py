@@ -96,6 +96,7 @@ class CheckWorker:
         if not self._wait_for_all(f"{name} begins", layout.size, agrees=is_ready):
             return
         actual = experiment.run()
+        records: list[str] = []
         if experiment.replays:
             records = self._gather(f"{name} is recorded", layout.size, experiment.record())
             if self._rank == 0:
@@ -113,6 +114,7 @@ class CheckWorker:
                 tensor=tensor_name,
                 measurement=measurement,
                 batch_s=experiment.batch_s(),
+                age=experiment.median_age(records),
             )
         self._wait_for_all(f"{name} is reported", layout.size)
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import TypeVar
 
 import torch
+import torch.distributed as dist
 from torch import nn
 
 from tests.simulated_gpu import streams
@@ -47,31 +49,44 @@ class Bucket:
         self.is_last = lambda: is_last
 
 
-class DistributedDataParallel(nn.Module):
-    """Gives its hook one bucket, once all parameters have a gradient."""
+class DistributedDataParallel(nn.parallel.DistributedDataParallel):
+    """Gives its hook one bucket, once all parameters have a gradient. It sets its attributes in DDP's order."""
 
-    def __init__(self, module, **_) -> None:
-        super().__init__()
+    def __init__(self, module, *, init_sync=True, **_) -> None:
+        nn.Module.__init__(self)
+        self._join_config = SimpleNamespace(enable=False)
+        self._use_python_reducer = False
+        self.require_forward_param_sync = False
+        self.dim = 0
+        self.process_group = dist.group.WORLD
+        self._module_parameters = list(module.parameters())
+        self.device = self._module_parameters[0].device
+        self.device_type = self.device.type
         self.module = module
+        self.reducer = None
+        self._comm_hooks = []
+        self._ready = 0
+        for parameter in self._module_parameters:
+            parameter.register_post_accumulate_grad_hook(self._arrived)
 
     def forward(self, *inputs):
         return self.module(*inputs)
 
     def register_comm_hook(self, state, hook) -> None:
-        parameters = list(self.parameters())
-        ready = []
+        self._comm_hooks.append((hook, state))
 
-        def arrived(parameter):
-            ready.append(parameter)
-            if len(ready) < len(parameters):
-                return
-            ready.clear()
-            mean = hook(state, Bucket(0, parameters, [each.grad for each in parameters], is_last=True)).wait()
-            for each, gradient in zip(parameters, mean.split([each.numel() for each in parameters]), strict=True):
-                each.grad = gradient.view_as(each)
+    def _get_ddp_logging_data(self):
+        return {"comm_hook": "a hook"} if self._comm_hooks else {}
 
-        for parameter in parameters:
-            parameter.register_post_accumulate_grad_hook(arrived)
+    def _arrived(self, _) -> None:
+        parameters = self._module_parameters
+        self._ready += 1
+        if self._ready % len(parameters):
+            return
+        ((hook, state),) = self._comm_hooks
+        mean = hook(state, Bucket(0, parameters, [each.grad for each in parameters], is_last=True)).wait()
+        for each, gradient in zip(parameters, mean.split([each.numel() for each in parameters]), strict=True):
+            each.grad = gradient.view_as(each)
 
 
 def install() -> None:

@@ -10,13 +10,14 @@ from typing import Any
 from heturun.compare.runner import last_line
 from pipeline.core.gpu_setup_errors import missing_compiler
 from pipeline.core.io.formatting import plural
-from pipeline.placement import Device
+from pipeline.placement import Device, Placement
 from pipeline.selfcheck.scenarios import RESULT_MARK, SCENARIOS
 
 PASSED = "passed"
 FAILED = "FAILED"
 NOT_TRIED = "not tried"
 EXCERPT_LINES = 80
+MAX_AGE = 2  # in updates; the benchmarks measure the sample efficiency up to this age
 _TITLE_WIDTH = max(len(scenario.help) for scenario in SCENARIOS.values())
 
 
@@ -96,6 +97,8 @@ class Report:
         if message.get("measurement"):
             self.measurements.append(message["measurement"])
         layout = scenario.layout(self._devices)
+        if message.get("age") is not None:
+            self._add_age(message["age"], layout)
         difference = message["difference"]
         detail = f"{layout.num_stages}x{layout.num_pipelines}, off by {difference:.1e} (limit {scenario.tolerance:g})"
         if difference <= scenario.tolerance:
@@ -104,6 +107,17 @@ class Report:
                 self.batch_s[name] = message["batch_s"]
         else:
             self.add_scenario(FAILED, name, f"{detail} in {message['tensor']}")
+
+    def _add_age(self, age: float, layout: Placement) -> None:
+        """Report the age of the averages. Shared devices, busy CPUs or a network may delay rounds without any fault."""
+        self.measurements.append(f"median age of partial reduce's averages, in updates: {age:g}; simulate assumes 1")
+        devices = [worker.device for worker in layout.workers()]
+        has_own_gpus = all(device.kind == "gpu" and not device.shared for device in devices)
+        if age > MAX_AGE and has_own_gpus and len(layout.hosts) == 1:
+            self._warnings.append(
+                f"partial reduce's averages are {age:g} updates old, and should be at most {MAX_AGE} on these GPUs; "
+                "--preduce will learn less per sample, so use a larger --accumulate or --no-overlap-sync"
+            )
 
     def _keep_output(self, title: str) -> None:
         self._excerpts += ["", f"--- last output of {title}", *self._output[-EXCERPT_LINES:]]

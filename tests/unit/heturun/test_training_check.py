@@ -11,8 +11,9 @@ from heturun.doctor.host_info import Inventory
 from heturun.doctor.runner import HostReport
 from heturun.doctor.training import duplex, launch
 from heturun.doctor.training.devices import choose_devices, why_no_nccl
+from heturun.doctor.training.report import Report
 from heturun.launch.cluster_config import parse_cluster, this_machine
-from pipeline.placement import gpu
+from pipeline.placement import gpu, rcpu, rgpu
 from pipeline.selfcheck.experiment import Outcome, largest_difference
 from pipeline.selfcheck.scenarios import OLDEST_VERSIONS, RESULT_MARK, SCENARIOS
 from tests.conftest import ROOT
@@ -105,6 +106,27 @@ def test_the_scenarios_after_a_crash_get_another_launch(check):
     assert not has_passed and launches == 2
     assert verdicts(report) == {**dict.fromkeys(SCENARIOS, "passed"), "v": "FAILED", "resume": "FAILED"}
     assert "status 1: KeyError: 7" in report and "the stack" in report
+
+
+@pytest.mark.parametrize(
+    ("devices", "age", "warns"),
+    [
+        ([gpu(0), gpu(1)], 2.5, True),
+        ([gpu(0), gpu(1)], 2, False),
+        ([gpu(0)], 4, False),
+        ([rgpu("a", 0), rgpu("b", 0)], 4, False),
+        ([rcpu("a", 0)], 4, False),
+    ],
+    ids=["old", "fresh", "a shared GPU", "two hosts", "CPUs"],
+)
+def test_the_age_is_always_reported_but_warned_of_only_on_unshared_gpus_of_one_host(capsys, devices, age, warns):
+    report = Report(devices)
+    report.read(RESULT_MARK + json.dumps({"scenario": "preduce-busy", "difference": 0.0, "age": age}) + "\n")
+    report.finish(1.0)
+    printed = capsys.readouterr().out
+    assert f"averages, in updates: {age};" in printed
+    assert (f"warning: partial reduce's averages are {age} updates old" in printed) == warns
+    assert report.has_passed
 
 
 def finishing(batch_s, difference=0.0):
