@@ -109,6 +109,7 @@ class EarlyStop:
         group: process group of all ranks, used by this thread alone; None if the job has one rank.
         due: whether this rank wants a checkpoint now.
         end_of_update: a number of batches -> the least number, not below it, that ends an update.
+        queued_s: the seconds of work that this rank's GPU has yet to do; they cannot be handed back.
 
     Attributes:
         signalled: whether any rank of the job has been signalled.
@@ -122,12 +123,14 @@ class EarlyStop:
         watch: SignalWatch,
         due: Callable[[], bool],
         end_of_update: Callable[[int], int],
+        queued_s: Callable[[], float],
     ) -> None:
         self._gate = gate
         self._group = group
         self._watch = watch
         self._due = due
         self._end_of_update = end_of_update
+        self._queued_s = queued_s
         self._is_warm = threading.Event()
         self._finished = threading.Event()
         self._abandoned = threading.Event()
@@ -157,7 +160,8 @@ class EarlyStop:
             self._is_warm.set()
             while True:
                 finished = self._finished.wait(ROUND_S)
-                local = [self._watch.number, self._due(), self._watch.is_out_of_time(), not finished]
+                is_out_of_time = self._watch.is_out_of_time(self._queued_s())
+                local = [self._watch.number, self._due(), is_out_of_time, not finished]
                 signalled, due, is_late, running = self._maximum(local)
                 self.signalled = bool(signalled)
                 if not running:

@@ -23,13 +23,19 @@ READING_S = 1.0  # only reads this close to the newest one count, so that one st
 
 
 class Mark(NamedTuple):
-    """A sample of a worker's cumulative counters; `busy_s` is computing, `waited_s` waiting for replicas."""
+    """A sample of a worker's cumulative counters.
+
+    Attributes:
+        busy_s, waited_s: the time spent computing, and waiting for replicas.
+        updates, updates_s: the updates that the device has finished, and their part of `busy_s`.
+    """
 
     time: float
-    updates: int
     samples: int
     busy_s: float
     waited_s: float
+    updates: int
+    updates_s: float
 
 
 class _Read(NamedTuple):
@@ -61,9 +67,9 @@ def throughput_of(marks: Sequence[Mark], now: float) -> RecentThroughput | None:
 
     If the next mark is overdue by twice the longest interval so far, the time since the last one counts too.
 
-    >>> throughput_of([Mark(0, 0, 0, 0, 0), Mark(2, 4, 32, 1.5, 0.25)], now=2)
+    >>> throughput_of([Mark(0, 0, 0, 0, 0, 0), Mark(2, 32, 1.5, 0.25, 4, 1.5)], now=2)
     RecentThroughput(samples_per_s=16.0, own_s=0.375, busy=0.75, waits=0.125)
-    >>> throughput_of([Mark(0, 0, 0, 0, 0), Mark(2, 4, 32, 1.5, 0.25)], now=8).samples_per_s
+    >>> throughput_of([Mark(0, 0, 0, 0, 0, 0), Mark(2, 32, 1.5, 0.25, 4, 1.5)], now=8).samples_per_s
     4.0
     """
     if len(marks) < 2:
@@ -78,7 +84,7 @@ def throughput_of(marks: Sequence[Mark], now: float) -> RecentThroughput | None:
         return None
     return RecentThroughput(
         samples_per_s=(last.samples - first.samples) / seconds,
-        own_s=busy_s / updates,
+        own_s=(last.updates_s - first.updates_s) / updates,
         busy=min(1.0, busy_s / seconds),
         waits=min(1.0, (last.waited_s - first.waited_s) / seconds),
     )
@@ -90,15 +96,23 @@ class LiveStats:
     Args:
         spent: returns the seconds spent computing and waiting for replicas; called by the training thread.
         now: the clock, in seconds.
+        finished: returns the updates that a GPU has finished, and their compute seconds; its host is further ahead.
 
     Attributes:
         trains: whether the worker is training, as opposed to starting or at a sync point.
-        updates: the updates so far.
+        updates: the updates that the host has launched.
         reduce_waits_s: how long each of some recent updates has waited for the replicas.
     """
 
-    def __init__(self, spent: Callable[[], tuple[float, float]], *, now: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        spent: Callable[[], tuple[float, float]],
+        *,
+        now: Callable[[], float],
+        finished: Callable[[], tuple[int, float]] | None = None,
+    ) -> None:
         self._spent = spent
+        self._finished = finished
         self._now = now
         self._marks: tuple[Mark, ...] = ()  # replaced as a whole, so that other threads can read it without a lock
         self._stopped_at = now()
@@ -163,9 +177,9 @@ class LiveStats:
         return Loading(sample_s / max(1, newest.processes), in_processes=newest.processes > 0)
 
     def computed(self) -> tuple[int, float] | None:
-        """Return the updates and the compute seconds at the end of a recent update, or None before the first."""
+        """Return a recent count of the finished updates, and their compute seconds; None before the first."""
         marks = self._marks
-        return (marks[-1].updates, marks[-1].busy_s) if len(marks) > 1 else None
+        return (marks[-1].updates, marks[-1].updates_s) if len(marks) > 1 and marks[-1].updates else None
 
     def trained(self) -> tuple[int, float] | None:
         """Return the samples and the seconds of training at the end of a recent update, or None before the first."""
@@ -182,4 +196,6 @@ class LiveStats:
 
     def _mark(self, now: float, samples: int) -> None:
         self._due = now + EVERY_S
-        self._marks = (*self._marks, Mark(now, self.updates, samples, *self._spent()))[-MARKS:]
+        busy_s, waited_s = self._spent()
+        updates, updates_s = (self.updates, busy_s) if self._finished is None else self._finished()
+        self._marks = (*self._marks, Mark(now, samples, busy_s, waited_s, updates, updates_s))[-MARKS:]

@@ -17,9 +17,10 @@ every backward overlaps an all-reduce, an occasional update runs without the ove
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable
 from functools import partial
+from statistics import median_low
 from time import perf_counter
 from typing import Any, Protocol, TypeVar
 
@@ -35,6 +36,8 @@ REFERENCE_BACKWARDS = 3
 RENEWAL_GROWTH = 1.25  # ratio of the step numbers of two successive renewals of the reference
 LEAST_RENEWAL_STEPS = 8  # fewest steps between two renewals
 MOST_RENEWAL_STEPS = 200
+RECENT_SPANS = 5  # an action that is still queued is expected to take the median of this many earlier spans
+_PER_MICROBATCH = frozenset(op for op in Op if op.traits.slowed or op.traits.hop or op is Op.LOAD)
 
 T = TypeVar("T")
 
@@ -131,6 +134,9 @@ class CudaTimer:
         self._steps_before_program = 0
         self._untimed_steps = 0  # consecutive untimed steps, including the step being queued
         self._is_recorded = True  # whether `record` gets the spans of the step being queued
+        self._finished_steps = 0
+        self._unfinished: deque[Action] = deque()  # the timed actions whose spans have not been collected
+        self._recent_spans_s = defaultdict[tuple[Op, int | None], tuple[float, ...]](tuple)  # by operation and stage
 
     def begin(self) -> None:
         """Realign the device's clock with the host's, so that idle time is not counted in the next span.
@@ -157,6 +163,9 @@ class CudaTimer:
                 event = self._stamp()
                 take = partial(self._take, action, event, is_recorded=self._is_recorded, is_reducing=self._is_reducing)
                 self._waiting.append((event, take))
+                self._unfinished.append(action)
+                if action.op is Op.FORWARD:  # `queued_s` needs recent spans also within a long step
+                    self._collect()
                 if action.op is Op.OPEN_REDUCE:
                     self._is_reducing = self._reduces_early()
 
@@ -216,6 +225,25 @@ class CudaTimer:
         self._collect()
         return self._reduce_s
 
+    def finished(self) -> tuple[int, float]:
+        """Return the number of steps that the device has finished, and their share of `busy_s`."""
+        self._collect()
+        return self._finished_steps, self._busy_before_step_s
+
+    def queued_s(self) -> float:
+        """Estimate how long the device needs for the timed actions that are queued; from any thread."""
+        work_s = sum(self._usual_s(action.op, action.stage) for action in self._unfinished.copy())
+        worked_s = max(0.0, self._now() - self._time_s)
+        return max(0.0, work_s - worked_s)
+
+    def microbatch_s(self) -> float:
+        """Estimate the device's time per micro-batch, with its waits for data and other stages; from any thread."""
+        recurring = [(op, stage) for op, stage in self._recent_spans_s.copy() if op in _PER_MICROBATCH]
+        return sum(self._usual_s(op, stage) for op, stage in recurring)
+
+    def _usual_s(self, op: Op, stage: int | None) -> float:
+        return median_low(self._recent_spans_s.get((op, stage)) or [0.0])
+
     def settle(self) -> None:
         """Wait for the device, and collect all spans."""
         self._synchronize()
@@ -239,6 +267,9 @@ class CudaTimer:
         start = self._time_s
         self._advance_to(event)
         span_s = self._time_s - start
+        self._unfinished.popleft()
+        kind = action.op, action.stage
+        self._recent_spans_s[kind] = (*self._recent_spans_s[kind], span_s)[-RECENT_SPANS:]
         if action.op.traits.computes:
             computed_s = self._backwards.computed_s(action, span_s, overlaps_reduce=is_reducing)
             self._busy_s += computed_s
@@ -259,6 +290,7 @@ class CudaTimer:
             self._reduce_s += self._step_reduce_s
         self._busy_before_step_s = self._busy_s
         self._reduce_before_step_s = self._reduce_s
+        self._finished_steps += 1
         self._end_step()
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import signal
 import time
@@ -43,17 +44,19 @@ def test_the_doctors_busy_scenario_has_fresh_averages_in_several_parts(tmp_path)
 
 GRACE_S = 12.0
 FORWARD_S = 1.5
-SIGNALLED_FORWARD = 5
+ACCUMULATE = 32
+SIGNALLED_FORWARD = 6  # of the second update; the first takes no time
 
 
 def stop_within_a_long_update(folder, flags):
     """Return how long after the signal the GPU finishes its passes, if it has never been idle."""
     os.chdir(folder)
+    forwards = itertools.count()
     launched = []
     signalled_at = []
 
     def occupy(layer, inputs):
-        if not signals.current_watch().is_training:
+        if not signals.current_watch().is_training or next(forwards) < ACCUMULATE:
             return
         if len(launched) == SIGNALLED_FORWARD:
             signalled_at.append(time.monotonic())
@@ -69,7 +72,7 @@ def stop_within_a_long_update(folder, flags):
             (torch.randn(512, 4), torch.randn(512, 4)),
             loss=lambda model, batch: (model(batch[0]) - batch[1]).square().mean(),
             batch_size=2,
-            accumulate=32,
+            accumulate=ACCUMULATE,
             device="cuda",
             checkpoint="saved",
             grace=GRACE_S,
@@ -83,4 +86,4 @@ def test_the_queued_passes_count_towards_the_half_of_the_grace_period_that_is_fo
     """As on a CPU, the last pass may begin just before that half ends. Three more would be queued behind it."""
     worked_s = cuda_stand_in.run_ranks(2, stop_within_a_long_update, tmp_path, flags)
     assert max(worked_s) < GRACE_S / 2 + 1.5 * FORWARD_S
-    assert dcp.read_values(dcp.latest(tmp_path / "saved"))["updates"] == 0
+    assert dcp.read_values(dcp.latest(tmp_path / "saved"))["updates"] == 1

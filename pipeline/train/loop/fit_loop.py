@@ -107,7 +107,12 @@ class FitLoop(Worker):
             warning=self.log.warning,
         )
         self._interrupts = Interrupts(
-            self.step_schedule, self.world, self.replicas, self._wants_sync_point, self.session.keep_time_to_save
+            self.step_schedule,
+            self.world,
+            self.replicas,
+            self._wants_sync_point,
+            self.session.keep_time_to_save,
+            queued_s=self._queued_s,
         )
 
     @override
@@ -370,19 +375,33 @@ class FitLoop(Worker):
 
     # --- a stop that cannot wait for the updates under way
 
+    def _queued_s(self) -> float:
+        """Return the seconds of a GPU's queued work, and of the micro-batch that the host is waiting to launch."""
+        timer = self.cuda_timer
+        return 0.0 if timer is None else timer.queued_s() + timer.microbatch_s()
+
     def _make_hand_back(self, assignment: BatchAssignment) -> HandBack | None:
         if not self.settings.saves_state:
             return None
         watch = current_watch()
         world = self.world
         may_leave_alone = world.launcher == "heturun" and not world.identity.threads and world.num_pipelines > 1
+        timer = self.cuda_timer
+
+        def is_out_of_time(work_s: float) -> bool:
+            # If the job continues, the other pipelines train the batches of a pipeline that has not left in time.
+            if not watch.number or (may_leave_alone and not watch.whole_job):
+                return False
+            if timer is not None:  # `work_s` comes from the host, which launches in bursts
+                work_s = timer.queued_s() + world.num_stages * timer.microbatch_s()
+            return watch.is_out_of_time(work_s)
+
         terms = HandBackTerms(
             microbatches=self.plan.microbatches,
             accumulate=self.step_schedule.accumulate,
             depth=world.num_stages,
             has_fixed_order=is_stream(self.task.training_data) or batching_of(self.settings, self.task).sets_order,
-            # If the job continues, the other pipelines train the batches of a pipeline that has not left in time.
-            is_out_of_time=lambda work_s: (watch.whole_job or not may_leave_alone) and watch.is_out_of_time(work_s),
+            is_out_of_time=is_out_of_time,
         )
         return self.replicas.make_hand_back(assignment, terms)
 

@@ -27,6 +27,7 @@ class Interrupts:
     Args:
         wants_cut: returns whether a clock or a callback on this rank waits for a sync point; any thread may call it.
         after_signal: called regularly, on another thread, once an elastic job's rank has been signalled.
+        queued_s: returns the seconds of work that this rank's GPU has yet to do; any thread may call it.
     """
 
     def __init__(
@@ -36,12 +37,14 @@ class Interrupts:
         replicas: Replicas,
         wants_cut: Callable[[], bool],
         after_signal: Callable[[], None],
+        queued_s: Callable[[], float],
     ) -> None:
         self._step_schedule = step_schedule
         self._world = world
         self._replicas = replicas
         self._wants_cut = wants_cut
         self._after_signal = after_signal
+        self._queued_s = queued_s
         self._watch = current_watch()
         self._early_stop: EarlyStop | None = None
 
@@ -66,6 +69,7 @@ class Interrupts:
             watch=self._watch,
             due=self._wants_cut,
             end_of_update=lambda batches: schedule.batch_after(schedule.updates_after(batches)),
+            queued_s=self._queued_s,
         )
         return self._early_stop.running()
 

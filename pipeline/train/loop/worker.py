@@ -453,7 +453,8 @@ class Worker(ABC):
         )
         self.progress = LiveProgress(world.control)
         self.log: TrainingLog | NullTrainingLog = self.make_log() if world.is_last_stage else NullTrainingLog()
-        self.live_stats = LiveStats(self._busy_and_blocked_s, now=perf_counter)
+        finished = None if self.cuda_timer is None else self.cuda_timer.finished
+        self.live_stats = LiveStats(self._busy_and_blocked_s, now=perf_counter, finished=finished)
         norms = [LaggedNormState(self.executor.lagged_norm)] if plan.clips_with_lag else []
         self.stage.origins.init = self.settings.init
         self.stage.origins.self_contained = self.settings.self_contained

@@ -10,6 +10,7 @@ import pytest
 
 from pipeline.core.actions import Action, Op, parse
 from pipeline.core.trace import Recorder, bubble_fraction
+from pipeline.report.live_stats import LiveStats
 from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import forward_only, program
@@ -104,6 +105,51 @@ def test_reading_the_timer_does_not_wait_for_unfinished_work() -> None:
     bench.device.run(0.5)
     assert bench.clock.busy_s() == 2.0
     assert bench.device.host_s == 100.0
+
+
+def run_device(device: Device, seconds: float) -> None:
+    device.host_s += seconds
+    device.run(seconds)
+
+
+@pytest.mark.parametrize("step_s", [0.3, 3.0], ids=["sampled steps", "all steps"])
+def test_live_times_per_update_are_right_however_the_hosts_lead_varies(step_s: float) -> None:
+    bench = Bench()
+    device = bench.device
+    stats = LiveStats(lambda: (bench.clock.busy_s(), 0.0), now=lambda: device.host_s, finished=bench.clock.finished)
+    bench.clock.begin()
+    stats.begin(0)
+    readings = set()
+    for step in range(100):
+        bench.act(f"F{step}", step_s / 3)
+        bench.act(f"B{step}", 2 * step_s / 3)
+        bench.clock.end_step(records_next=False)
+        stats.updated(8 * step)
+        readings.add(stats.computed())
+        lead_s = 0.0 if step % 10 == 9 else 2.5 * step_s  # a progress line empties the queue
+        run_device(device, max(0.0, device.queued_s - device.done_s - lead_s))
+    readings.remove(None)
+    assert len(readings) > 20
+    assert [seconds / updates for updates, seconds in readings] == pytest.approx([step_s] * len(readings))
+    assert stats.throughput().own_s == pytest.approx(step_s)
+
+
+def test_the_queued_work_is_estimated_from_earlier_spans_also_within_the_first_step() -> None:
+    bench = Bench()
+    bench.clock.begin()
+    assert bench.clock.queued_s() == bench.clock.microbatch_s() == 0
+    for microbatch, forward_s in enumerate([60.0, 1.0, 1.0, 1.0, 1.0]):  # the first forward compiles
+        if microbatch == 2:
+            bench.device.synchronize()
+        bench.act(f"F{microbatch}", forward_s)
+        bench.act(f"RG{microbatch}", 0.5)
+        bench.act(f"B{microbatch}", 2.0)
+    assert bench.clock.microbatch_s() == 3.5
+    estimates = []
+    for seconds in (0.0, 4.0, 100.0):
+        run_device(bench.device, seconds)
+        estimates.append(bench.clock.queued_s())
+    assert estimates == [10.5, 6.5, 0.0]
 
 
 def test_steps_end_at_their_position_in_the_stream() -> None:
