@@ -44,8 +44,8 @@ def check_vocabulary(path: str, size: int) -> None:
     tokens = len(read_tokens(Path(path)))
     if tokens > size:
         raise UserError(
-            f"--vocab {path} has {tokens} tokens, the model embeds {size}; "
-            f'give --bert-config with "vocab_size": {tokens} or more'
+            f"--vocab {path} has {tokens} tokens, but the model's embedding has {size}; "
+            f'pass a --bert-config with "vocab_size": {tokens} or more'
         )
 
 

@@ -104,7 +104,7 @@ def all_pipelines_are_silent(job: DigitsJob, net: TwoHosts) -> None:
     for pipeline in range(2):
         job.freeze(pipeline)
     time.sleep(STALL_S)
-    job.says("the job waits up to")
+    job.says("the job will wait up to")
     for pipeline in range(2):
         job.thaw(pipeline)
 

@@ -50,8 +50,8 @@ def _is_imported(folder: Path, module: str) -> bool:
 
 def _refuse(path: Path, relation: str) -> None:
     print(
-        f"heturun: {path} {relation} heturun's own package `pipeline`; rename it, for example to my_{path.name}, "
-        "and change the imports of it",
+        f"heturun: {path} {relation} heturun's own package `pipeline`; "
+        f"rename it, for example to my_{path.name}, and update the imports that refer to it",
         file=sys.stderr,
     )
     raise SystemExit(2)

@@ -29,7 +29,7 @@ def with_expanded_paths(
         unset = unset_variables(path, environment)
         if unset and name in from_preset:
             problem = f"{as_typed(name, path)}: the variable {unset[0]} is not set"
-            remedy = "set it on every host, or write the path out"
+            remedy = "set it on every host, or write the full path"
             if name in ("checkpoint", "resume") and _has_checkpoints(path):
                 remedy += f", and move the checkpoints in {_quoted(path)} there"
             raise UserError(problem, remedy=remedy, options=(name,))
@@ -45,9 +45,9 @@ def _check_no_checkpoints_left_behind(name: str, literal: str, expanded: str) ->
     if literal == expanded or not _has_checkpoints(literal) or _has_checkpoints(expanded):
         return
     raise UserError(
-        f"{as_typed(name, literal)} means {expanded}, which has no checkpoint, but an earlier release has left some "
-        f"in {_quoted(literal)}",
-        remedy=f"move that directory's contents to {shlex.quote(expanded)}, keeping the quotes, or give another path",
+        f"{as_typed(name, literal)} means {expanded}, which has no checkpoint, but an earlier release left "
+        f"checkpoints in {_quoted(literal)}",
+        remedy=f"move that directory's contents to {shlex.quote(expanded)}, keeping the quotes, or use another path",
         options=(name,),
     )
 

@@ -437,7 +437,7 @@ def _missing_gpu(placement: Placement, hosts: Mapping[str, HostLimits]) -> str |
 
 def _check_size(given: str, devices: float) -> None:
     if devices > MAX_WORKERS:
-        raise UserError(f"{given}: past the limit of {MAX_WORKERS:,} workers; give fewer stages or pipelines")
+        raise UserError(f"{given}: exceeds the limit of {MAX_WORKERS:,} workers; use fewer stages or pipelines")
 
 
 def _check_shape(placement: Placement) -> None:

@@ -92,7 +92,7 @@ class Merged:
         synchroniser = chosen(self.values.get)
         for name, winner in _replaced(self.values, layer.values).items():
             if name in self.values and name not in layer.values:
-                self._drop(name, f"{winner} takes its place", by=number, is_replaced=True)
+                self._drop(name, f"{winner} overrides it", by=number, is_replaced=True)
         self.values |= layer.values
         self.changed_by |= dict.fromkeys(layer.values, number)
         if chooses_synchroniser(layer.values.get) or chosen(self.values.get) != synchroniser:
@@ -139,7 +139,7 @@ def merge(layers: Sequence[Layer], build: Callable[[Merged], T]) -> T:
     while True:
         if takes_codecs(merged.values.get):
             name = synchroniser_name(chosen(merged.values.get))
-            problem = f"{name} is exact unless you give --compressor bf16 or int8 with it"
+            problem = f"{name} is uncompressed unless you pass --compressor bf16 or int8 with it"
             merged.settle(UserError(problem, options=("compressor", SYNCHRONISER)))
         try:
             return build(merged)

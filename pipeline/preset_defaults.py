@@ -129,12 +129,12 @@ def _check_rates(settings: Settings, values: Mapping[str, Any]) -> None:
         return
     for name in _RATES:
         if name in settings.from_preset and getattr(settings, name):
-            remedy = f"also give {option(name)}"
+            remedy = f"also set {option(name)}"
             if name == "learning_rate":
                 remedy += f", such as {usual_rate:g}"
             raise UserError(
-                f"--optimizer {settings.optimizer} needs learning rates of another size than {meant_for}, for which "
-                f"--preset {settings.preset} has {as_typed(name, values[name])}",
+                f"--optimizer {settings.optimizer} needs learning rates of a different magnitude from {meant_for}, "
+                f"for which --preset {settings.preset} has {as_typed(name, values[name])}",
                 remedy=remedy,
                 options=("optimizer", name),
             )
@@ -166,10 +166,10 @@ def _global_batch_notes(settings: Settings, values: Mapping[str, Any]) -> Iterat
     meant_for = f"is meant for a global batch of {global_batch}"
     if "learning_rate" in settings.from_preset and settings.scale_lr == "none":
         rate = as_typed("learning_rate", values["learning_rate"])
-        yield f"{rate} {meant_for}, and is not rescaled; --scale-lr linear or sqrt would"
+        yield f"{rate} {meant_for}, and is not rescaled; use --scale-lr linear or sqrt to rescale it"
     for name in ("max_steps", "warmup_steps"):
         if name in settings.from_preset and values[name]:
-            yield f"{as_typed(name, values[name])} {meant_for}, and now covers another number of samples"
+            yield f"{as_typed(name, values[name])} {meant_for}, and now covers a different number of samples"
 
 
 def _rate_batch(settings: Settings, values: Mapping[str, Any]) -> int | None:
@@ -217,7 +217,7 @@ def _switch_value(flag: Flag, text: str) -> Any:
 def _remedy_for_unknown(name: str, known: list[str]) -> str:
     for flag in FLAGS:
         if option(flag.field) == name:
-            return f"give this preset to train_{flag.tasks[0]}.py"
+            return f"use this preset with train_{flag.tasks[0]}.py"
         if name in flag.negations:
             return f"write `{option(flag.field).removeprefix('--')}: false`"
     near = nearest(name, known)

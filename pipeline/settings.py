@@ -71,13 +71,14 @@ class Settings(  # fields, and so the groups of --help, come in the reverse orde
         if self.amp == "fp16" and not self.supports_float16:
             teams = f" --team {self.team}" if self.team > 1 else ""
             raise UserError(
-                f"--amp fp16 with {selecting_option(self.synchroniser)}{teams}, which cannot skip an update after an "
-                "overflow; give --amp bf16 or --amp off, or choose another synchroniser"
+                f"--amp fp16 cannot be used with {selecting_option(self.synchroniser)}{teams}, which cannot skip an "
+                "update after an overflow; use --amp bf16 or --amp off, or choose another synchroniser"
             )
         self._check_needs(flag for flag in FLAGS if flag.field in _NEEDS_OF_OTHER_PACKAGES)
         if self.eval_steps is not None and self.validate_every != 1:
             raise UserError(
-                f"--eval-steps with --validate-every {self.validate_every}: both say when to validate; give one"
+                f"--eval-steps conflicts with --validate-every {self.validate_every}: both set when to validate; "
+                "use only one of them"
             )
 
     def is_chosen(self, field: str) -> bool:
@@ -118,17 +119,22 @@ _NEEDS_OF_OTHER_PACKAGES: Mapping[str, tuple[Need, ...]] = {
         Need(
             "synchroniser",
             lambda name: name not in SERVED or name == "hetpipe",
-            "--predict-weights with --sync {other}, whose weights come from servers",
-            "leave it out, or choose --pipeline hetpipe, or --pipeline pipedream with --preduce",
+            "--predict-weights cannot be used with --sync {other}, whose weights come from servers",
+            "remove it, or choose --pipeline hetpipe, or --pipeline pipedream with --preduce",
         ),
     ),
     "compile": (
-        Need.not_given("emulate", "--compile with --emulate: emulated stages cannot be compiled", "give one"),
+        Need.not_given(
+            "emulate",
+            "--compile cannot be used with --emulate: emulated stages cannot be compiled",
+            "use only one of them",
+        ),
         Need(
             "pipeline",
             lambda name: name not in ZERO_BUBBLE,
-            "--compile with --pipeline {other}: a compiled backward cannot be split into input and weight gradients",
-            "leave out --compile, or choose 1f1b or interleaved",
+            "--compile cannot be used with --pipeline {other}: "
+            "a compiled backward pass cannot be split into input and weight gradients",
+            "remove --compile, or choose 1f1b or interleaved",
         ),
     ),
 }
@@ -187,7 +193,9 @@ def check_text_model(settings: Settings, *, places: int) -> None:
         return
     if model.is_stateful != (places > 0):
         remedy = "wikitext2 or ptb" if model.is_stateful else "wiki"
-        raise UserError(f"--dataset {settings.dataset} with --model {settings.model}: give --dataset {remedy}")
+        raise UserError(
+            f"--dataset {settings.dataset} cannot be used with --model {settings.model}; use --dataset {remedy}"
+        )
     for name in ("recompute", "compile", "bert_config", "vocab"):
         if model.is_stateful and getattr(settings, name):
-            raise UserError(f"{option(name)} with --model {settings.model}, which does not support it; leave it out")
+            raise UserError(f"--model {settings.model} does not support {option(name)}; remove it")

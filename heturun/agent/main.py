@@ -263,7 +263,7 @@ class Agent:
         try:
             return fork_worker(command, directory, env, ignored)
         except Declined as reason:
-            line = f"heturun: this worker starts afresh, since {reason}"
+            line = f"heturun: this worker starts as a fresh process, since {reason}"
             self.send_queue.put({"type": "output", "rank": rank, "stream": "stderr", "lines": [line]})
             return None
 
@@ -386,12 +386,14 @@ def _arguments(argv: list[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m heturun.agent.main", description=__doc__)
     parser.add_argument("--connect", required=True, help="address of the launcher")
     parser.add_argument("--ranks", required=True, help="ranks to run here, e.g. 0,3")
-    parser.add_argument("--lost-after", type=int, default=wire.LOST_S, help="seconds of silence that end a connection")
-    parser.add_argument("--incarnation", type=int, default=0, help="how often these ranks have been restarted")
+    parser.add_argument(
+        "--lost-after", type=int, default=wire.LOST_S, help="seconds of silence before a connection is closed"
+    )
+    parser.add_argument("--incarnation", type=int, default=0, help="how many times these ranks have been restarted")
     parser.add_argument("--folder", help="the job's temporary directory, removed if the launcher dies")
     parser.add_argument("--key-on-stdin", action="store_true", help="read the job's key from stdin, not HETURUN_KEY")
     parser.add_argument("--key-file", help="read the job's key from this file, then delete the file")
-    parser.add_argument("--start-on-stdin", action="store_true", help="take only ranks from the launcher's message")
+    parser.add_argument("--start-on-stdin", action="store_true", help="take only the ranks from the launcher's message")
     return parser.parse_args(argv)
 
 

@@ -15,7 +15,7 @@ COMMANDS: dict[str, RegistryEntry] = {
         entry_point="heturun.commands.compare:main", help="run several training configurations and compare them"
     ),
     "join": RegistryEntry(
-        entry_point="heturun.commands.join:main", help="lend this machine to a running job, without ssh"
+        entry_point="heturun.commands.join:main", help="add this machine to a running job, without ssh"
     ),
     "jobs": RegistryEntry(
         entry_point="heturun.commands.jobs:main", help="list or delete the snapshots of unfinished --replan jobs"
@@ -32,7 +32,7 @@ COMMANDS: dict[str, RegistryEntry] = {
     ),
     "export": RegistryEntry(
         entry_point="heturun.commands.export:main",
-        help="write the model in a checkpoint as files that its library loads",
+        help="export a checkpoint's model in the format that its library loads",
     ),
     "profile": RegistryEntry(
         entry_point="heturun.commands.profile:main",

@@ -94,7 +94,7 @@ def parser() -> Parser:
     add(
         "--stop-at-target",
         action="store_true",
-        help="end a trial once it has reached --target; its learning rate follows the schedule of the whole run",
+        help="stop a trial once it has reached --target; its learning rate follows the schedule of the whole run",
     )
     add("--steps", type=int, metavar="N", help=f"measured steps per run (default: {STEPS}; with --target, all)")
     add("--warmup", type=int, default=20, metavar="N", help="unmeasured steps before those (default: 20)")
@@ -126,13 +126,16 @@ def main(argv: Sequence[str]) -> int:
     target = None if options.target is None else Target.parse(options.target)
     check_variants(variants, options.hetero, has_target=target is not None)
     if target is not None and "--seed" in flag_values(command):
-        raise UserError("--seed after --: with --target, the rounds have the seeds 0, 1, ...; leave it out")
+        raise UserError(
+            "the command's --seed cannot be used with --target, whose rounds use the seeds 0, 1, ...; remove it"
+        )
     default_steps = STEPS if target is None else 0
     steps = options.steps or default_steps
     script_options = ScriptOptions.parse(command, os.environ)
     if script_options.resume_from:
         print(
-            f"heturun: trials resume no other run; for its weights, give --init {script_options.resume_from}",
+            "heturun: trials do not resume other runs; "
+            f"to start from that run's weights, pass --init {script_options.resume_from}",
             file=sys.stderr,
         )
     preset = {} if script_options.preset is None else script_options.preset.flags
@@ -199,8 +202,8 @@ def _compare_jobs(argv: Sequence[str]) -> int:
         name, _, _ = word.partition("=")
         if name.startswith("-") and not name[1:].isdecimal() and name not in (*FOR_DIRECTORIES, "-h", "--help"):
             raise UserError(
-                f"{name} with directories: nothing is trained, so only {', '.join(FOR_DIRECTORIES)} apply; leave it "
-                "out, or give --run and a command after --"
+                f"{name} cannot be used with directories: nothing is trained, so only {', '.join(FOR_DIRECTORIES)} "
+                "apply; remove it, or pass --run and a command after --"
             )
     with_places = parser()
     with_places.add_argument("places", nargs="+", type=Path, help=argparse.SUPPRESS)
@@ -209,11 +212,13 @@ def _compare_jobs(argv: Sequence[str]) -> int:
         raise UserError(f"--warmup {options.warmup}: expected 0 or more")
     for place in options.places:
         if not place.exists():
-            raise UserError(f"{place}: no such file or directory; give the --out directories of jobs")
+            raise UserError(f"{place}: no such file or directory; pass the --out directories of jobs")
         if (place / RESULTS).is_file():
-            raise UserError(f"{place} has a comparison, not a job; heturun report {place} rebuilds its report")
+            raise UserError(f"{place} contains a comparison, not a job; heturun report {place} rebuilds its report")
     if (options.out / RESULTS).is_file():
-        raise UserError(f"--out {options.out} has the report of a comparison of trials; give another --out")
+        raise UserError(
+            f"--out {options.out} already contains the report of a comparison of trials; choose another --out"
+        )
 
     comparison = load_standalone_runs(options.places, warmup=options.warmup).typed_as(argv, ())
     if options.target is not None:
@@ -229,7 +234,7 @@ def _check_target_of_jobs(comparison: Comparison) -> None:
     for result in comparison.results:
         figures = result.figures
         if not figures.settings and not figures.validations:
-            raise UserError(f"--target needs the metrics of {result.folder}; give the file of that job's --metrics")
+            raise UserError(f"--target needs the metrics of {result.folder}; pass that job's --metrics file")
     _check_target(comparison)
 
 
@@ -248,11 +253,11 @@ def _parse(argv: Sequence[str]) -> tuple[argparse.Namespace, tuple[str, ...], tu
     if not command:
         raise UserError("nothing to run; put the command after --, as in -- python3 train_resnet.py --dataset digits")
     if options.stop_at_target and options.target is None:
-        raise UserError("--stop-at-target has no target; also give one, such as --target acc=75%")
+        raise UserError("--stop-at-target needs a target; set one, such as --target acc=75%")
     if Path(command[0]).is_dir():
         raise UserError(f"{command[0]} is a directory, but --run needs a command; compare jobs without --run and --")
     if not options.run:
-        raise UserError("nothing to compare; give --run allreduce --run preduce, for example")
+        raise UserError("nothing to compare; pass --run allreduce --run preduce, for example")
     for name, minimum in (("steps", 1), ("warmup", 0), ("rounds", 1)):
         value = getattr(options, name)
         if value is not None and value < minimum:
@@ -296,7 +301,7 @@ def _check_key_is_free(comparison: Comparison) -> None:
         with suppress(OSError):
             record = record_beside(Path(key_file)).read_text(encoding="utf-8", errors="replace")
         if not any(checkpoint in record for checkpoint in checkpoints):
-            raise UserError(f"{name} {key_file} has an unfinished job, which a trial would continue; give another file")
+            raise UserError(f"{name} {key_file} has an unfinished job, which a trial would continue; use another file")
 
 
 def _has_built_in_metrics(comparison: Comparison, variants: Sequence[Variant]) -> bool:
@@ -368,7 +373,7 @@ def _run_trials(comparison: Comparison, trials: Sequence[Trial], out: Path) -> C
                 display.log(f"{trials.index(trial) + 1} of {len(trials)}: {result}")
                 _check_target(comparison)
         except SystemExit:
-            display.log(f"stopped; repeat the command to resume from {out}")
+            display.log(f"stopped; run the same command again to resume from {out}")
             comparison = read_comparison(out) or comparison
             if comparison.results:
                 display.log(f"partial report: {write_report(out, {'': comparison})}")

@@ -10,7 +10,7 @@ from heturun.commands.run import working_directory
 from pipeline.core.limits import MAX_TIMEOUT_S, check_limit
 from pipeline.errors import UserError
 
-EPILOG = "It checks this machine, every host in the cluster file, and the links between them, and runs an empty job."
+EPILOG = "Checks this machine, every host in the cluster file, and the links between them, and runs an empty job."
 
 
 def main(argv: Sequence[str]) -> int:
@@ -25,10 +25,10 @@ def main(argv: Sequence[str]) -> int:
     add("--timeout", type=float, default=60.0, metavar="S", help="seconds for a host to answer (default: 60)")
     options = parser.parse_args(argv)
     if not 0 < options.timeout < float("inf"):
-        raise UserError(f"--timeout {options.timeout:g}: expected seconds above 0")
+        raise UserError(f"--timeout {options.timeout:g}: expected a positive number of seconds")
     check_limit("--timeout", options.timeout, MAX_TIMEOUT_S)
     if options.identity is not None and not options.identity.is_file():
-        raise UserError(f"-i {options.identity}: no such file; give the private key, e.g. ~/.ssh/id_ed25519")
+        raise UserError(f"-i {options.identity}: no such file; pass the private key, e.g. ~/.ssh/id_ed25519")
 
     from heturun.doctor.checks import findings
     from heturun.doctor.runner import examine

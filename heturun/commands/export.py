@@ -12,7 +12,7 @@ from heturun.replan.saved_work import warning_for_reader
 
 USAGE = "heturun export CHECKPOINT DIR [--merge]"
 EPILOG = """A transformers model becomes a directory for from_pretrained, with its tokenizer or processor, and a peft
-model its adapter. Any other model, and a checkpoint of an earlier release, becomes DIR/model.safetensors.
+model becomes its adapter. Any other model, or a checkpoint of an earlier release, becomes DIR/model.safetensors.
 With --merge, CHECKPOINT may also be the directory of an adapter, such as a Trainer's output_dir.
 """
 
@@ -22,7 +22,9 @@ def main(argv: Sequence[str]) -> int:
     parser = subcommand_parser("export", usage=USAGE, about=__doc__, epilog=EPILOG)
     parser.add_argument("checkpoint", type=Path, metavar="CHECKPOINT", help="a checkpoint, or a directory of them")
     parser.add_argument("target", type=Path, metavar="DIR", help="the directory to write, or a .safetensors file")
-    parser.add_argument("--init", metavar="WEIGHTS", help="the frozen weights that it leaves out, if they have moved")
+    parser.add_argument(
+        "--init", metavar="WEIGHTS", help="location of the frozen weights that the checkpoint omits, if they have moved"
+    )
     parser.add_argument("--merge", action="store_true", help="write the whole model, with its adapter merged into it")
     options = parser.parse_args(argv)
     warning = warning_for_reader(options.checkpoint)

@@ -22,7 +22,7 @@ def main(argv: Sequence[str]) -> int:
     """Write each project file that is missing, and print one line per file."""
     parser = subcommand_parser("init", usage=USAGE, about=__doc__, epilog=EPILOG)
     parser.add_argument(
-        "directory", nargs="?", type=Path, default=Path(), metavar="DIR", help="default: the current one"
+        "directory", nargs="?", type=Path, default=Path(), metavar="DIR", help="default: the current directory"
     )
     directory = parser.parse_args(argv).directory
     root = project_root()
@@ -43,7 +43,11 @@ def _write_new(path: Path, content: bytes) -> bool:
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        reason = "a file is in the way" if isinstance(error, FileExistsError | NotADirectoryError) else error.strerror
+        reason = (
+            "a file with that name exists"
+            if isinstance(error, FileExistsError | NotADirectoryError)
+            else error.strerror
+        )
         raise UserError(f"cannot create directory {path.parent}: {reason}; run heturun init in another one") from None
     created = False
     try:

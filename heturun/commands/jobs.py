@@ -19,12 +19,13 @@ from pipeline.errors import UserError
 USAGE = "heturun jobs [--delete JOB...]"
 EPILOG = """examples:
   heturun jobs
-  heturun jobs --delete 3fa29c1b-9f01     one job of the list
+  heturun jobs --delete 3fa29c1b-9f01     one job from the list
   heturun jobs --delete job.key           all jobs with this key
 
-It sees this host's disks only. If a job ran with TMPDIR set, set the same.
-A job with --checkpoint DIR --resume continues when you give its command again.
-To continue another, run its command with --replan --listen PORT and the listed --key-file; keep --relay if it had that.
+Only this host's disks are searched. If a job ran with TMPDIR set, set it to the same value.
+A job with --checkpoint DIR --resume continues when you run its command again.
+To continue another, run its command with --replan --listen PORT and the listed --key-file.
+Keep --relay if the job used it.
 """
 HEADER = ("job", "state", "step", "written", "disk", "directory", "key file")
 
@@ -92,18 +93,22 @@ def _delete(jobs: Sequence[str]) -> None:
                 record.unlink()
                 print(f"deleted {record}")
     except OSError as error:
-        raise UserError(f"--delete: {error}; check that the job has ended, and that you may write there") from None
+        raise UserError(
+            f"--delete: {error}; check that the job has ended, and that you have permission to write there"
+        ) from None
 
 
 def _states_to_delete(job: str) -> list[SavedState]:
-    remedy = "give a name that heturun jobs lists, or the job's key file"
+    remedy = "pass a name that heturun jobs lists, or the job's key file"
     if os.path.isfile(job):
         states = saved_states(read_key(Path(job), option="--delete", remedy=remedy))
     else:
         states = [state for state in saved_states() if state.name == job]
     if not states and not os.path.isfile(record_beside(Path(job))):
-        raise UserError(f"--delete {job}: this host has no such job; {remedy}, and set TMPDIR as the job had it")
+        raise UserError(
+            f"--delete {job}: this host has no such job; {remedy}, and set TMPDIR to the value that the job used"
+        )
     for state in states:
         if state.is_in_use():
-            raise UserError(f"--delete {job}: {state.path} is in use; first end {state.holder()}")
+            raise UserError(f"--delete {job}: {state.path} is in use; first stop {state.holder()}")
     return states

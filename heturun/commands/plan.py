@@ -31,8 +31,8 @@ if TYPE_CHECKING:
 USAGE = "heturun plan (-c FILE.yml | -w N) [--profile FILE] [options] -- python3 train_resnet.py ..."
 EPILOG = """COMMAND is the training command to plan for; nothing is started. Its global batch, --pipeline,
 --sync, --compressor and mean --microbatches are kept if given, and searched otherwise. Profiles come from
-`heturun profile`; several at different batch sizes improve the estimates. Give devices that were not profiled a
-relative speed in the cluster file:
+`heturun profile`; several at different batch sizes improve the estimates. For devices that were not profiled,
+set a relative speed in the cluster file:
 
   gpus: [{name: V100, memory_gb: 16, speed: 1.5}]
 """

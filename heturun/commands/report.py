@@ -19,14 +19,14 @@ def main(argv: Sequence[str]) -> int:
     """Write the report and print its path."""
     parser = subcommand_parser("report", usage=USAGE, about=__doc__, epilog=EPILOG)
     parser.add_argument("places", nargs="+", type=Path, metavar="DIR", help="the output to report on")
-    parser.add_argument("--out", type=Path, metavar="DIR", help="output directory (default: DIR, if there is one)")
+    parser.add_argument("--out", type=Path, metavar="DIR", help="output directory (default: DIR, if there is only one)")
     options = parser.parse_args(argv)
 
     from heturun.compare.storage import find_comparisons, load_standalone_runs, read_comparison, write_report
 
     missing = next((place for place in options.places if not place.exists()), None)
     if missing is not None:
-        raise UserError(f"{missing}: no such file or directory; give the output of heturun compare or of a run")
+        raise UserError(f"{missing}: no such file or directory; pass the output of heturun compare or of a run")
     comparison_by_place = {
         directory: read_comparison(directory)
         for place in options.places

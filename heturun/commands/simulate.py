@@ -38,7 +38,7 @@ def main(argv: Sequence[str]) -> int:
     add("-c", "--config", type=Path, metavar="FILE.yml", help="cluster file, to check the layout and place servers")
     add("-w", "--workers", type=int, metavar="N", help="simulate N workers on this machine")
     add("--profile", type=Path, metavar="FILE", help="output of heturun profile (default: the command's)")
-    add("--replan", action="store_true", help="predict the layout that --replan takes for devices that stay slow")
+    add("--replan", action="store_true", help="predict the layout that --replan chooses for devices that stay slow")
     add("--json", action="store_true", help="print the full prediction as JSON")
     add("--plot", type=Path, metavar="FILE.png", help="plot each synchroniser's scaling to 1,024 pipelines instead")
     add_trainer_option(parser)
@@ -49,7 +49,7 @@ def main(argv: Sequence[str]) -> int:
         command, replan_flags = without_replan_flags(command)
         options.replan |= "--replan" in replan_flags
     if options.replan and options.plot is not None:
-        raise UserError("--plot varies the number of pipelines, which --replan would choose; give one of them")
+        raise UserError("--plot varies the number of pipelines, which --replan would choose; use only one of them")
     print(_predicted(options, command))
     return 0
 
@@ -73,7 +73,7 @@ def _predicted(options: argparse.Namespace, command: Sequence[str]) -> str:
         for note in notes:
             print(f"heturun: {note}", file=sys.stderr)
     if placement is None:
-        raise UserError("no layout given; give the command a --placement, e.g. --placement 2x4")
+        raise UserError("no layout given; add --placement to the command, e.g. --placement 2x4")
     if cluster is not None:
         check(placement, cluster.limits)
         servers = [node.host for node in cluster.nodes for _ in range(node.servers)]

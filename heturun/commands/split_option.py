@@ -15,15 +15,17 @@ from pipeline.errors import UserError
 if TYPE_CHECKING:
     from pipeline.placement import Placement
 
-_ALTERNATIVES = "use --trainer for a Trainer's program, or heturun.fit"
+_ALTERNATIVES = "use --trainer for a Trainer program, or heturun.fit"
 
 
 def _check(options: Namespace) -> None:
     """Raise `UserError` for options that are incompatible with --split."""
     if options.trainer:
-        raise UserError("--split and --trainer are two ways to run a program; give one of them")
+        raise UserError("--split and --trainer are two ways to run a program; use only one of them")
     if options.replan or getattr(options, "invite", None):
-        raise UserError(f"--split cannot follow a change of hosts, as --replan asks; {_ALTERNATIVES}")
+        raise UserError(
+            f"--split cannot be used with --replan, since it cannot adapt to a change of hosts; {_ALTERNATIVES}"
+        )
     for name in ("servers", "min_replicas"):
         if getattr(options, name) is not None:
             flag = f"--{name.replace('_', '-')}"
@@ -31,7 +33,7 @@ def _check(options: Namespace) -> None:
     if options.max_restarts:
         raise UserError("--split cannot resume the program for --max-restarts; run it again with its own resume option")
     if options.launcher == "threads":
-        raise UserError("--launcher threads has one process, but --split needs one for every stage; leave it out")
+        raise UserError("--launcher threads runs a single process, but --split needs one per stage; remove it")
 
 
 def apply_split(options: Namespace) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from heturun.commands.parser import subcommand_parser
 
 USAGE = "heturun top [PID] [--once | --serve [ADDRESS:]PORT]"
-EPILOG = """It finds the jobs that you started on this machine. Ctrl-C closes the view; the job continues.
+EPILOG = """Shows the jobs that you started on this machine. Ctrl-C closes the view; the job continues.
 
 columns:
   compute  compute time per step, without waiting
@@ -25,7 +25,7 @@ def main(argv: Sequence[str]) -> int:
     """Show the status until the job ends."""
     parser = subcommand_parser("top", usage=USAGE, about=__doc__, epilog=EPILOG)
     add = parser.add_argument
-    add("pid", nargs="?", type=int, metavar="PID", help="pid of the job's launcher; needed if several jobs run")
+    add("pid", nargs="?", type=int, metavar="PID", help="pid of the job's launcher; needed if several jobs are running")
     only = parser.add_mutually_exclusive_group()
     only.add_argument("--once", action="store_true", help="print the status once, as plain text")
     only.add_argument("--serve", metavar="[ADDRESS:]PORT", help="serve a web page (default address: 127.0.0.1)")

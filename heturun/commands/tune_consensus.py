@@ -25,10 +25,16 @@ def main(argv: Sequence[str]) -> int:
     add = parser.add_argument
     add("--topology", default="ring", metavar="NAME", help="gossip topology, as in training (default: ring)")
     add("-n", "--replicas", type=int, default=8, metavar="N", help="number of replicas (default: 8)")
-    add("--compressor", "--comm-op", default="sign", metavar="NAME", help="as in training (default: sign)")
+    add("--compressor", "--comm-op", default="sign", metavar="NAME", help="compressor, as in training (default: sign)")
     add("--rounds", type=int, default=100, metavar="N", help="gossip rounds per step size (default: 100)")
     add("--stepsizes", default="", metavar="X,X,...", help="step sizes to try (default: ten from 1 to 0.01)")
-    add("--out", type=Path, default=Path("out/consensus.png"), metavar="FILE", help="plot (default: %(default)s)")
+    add(
+        "--out",
+        type=Path,
+        default=Path("out/consensus.png"),
+        metavar="FILE",
+        help="output file for the plot (default: %(default)s)",
+    )
     options = parser.parse_args(argv)
     check_limit("-n", options.replicas, MAX_PROCESSES_PER_HOST)
     check_limit("--rounds", options.rounds, MAX_ROUNDS)
@@ -45,4 +51,4 @@ def _numbers(text: str) -> tuple[float, ...]:
     try:
         return tuple(float(word) for word in text.split(",") if text)
     except ValueError:
-        raise UserError(f"--stepsizes {text}: expected numbers, as 0.5,0.2,0.1") from None
+        raise UserError(f"--stepsizes {text}: expected numbers, as in 0.5,0.2,0.1") from None

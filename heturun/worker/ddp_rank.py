@@ -80,4 +80,4 @@ def _free_port(address: str) -> int:
     for port in random.sample(PORTS, TRIED_PORTS):
         with suppress(OSError), socket.create_server(("", port), family=family):
             return port
-    raise UserError(f"found no free port from {PORTS[0]} to {PORTS[-1]}; give one with --env MASTER_PORT=PORT")
+    raise UserError(f"found no free port from {PORTS[0]} to {PORTS[-1]}; set one with --env MASTER_PORT=PORT")

@@ -44,9 +44,7 @@ class Program:
             return
         python = shutil.which(self.interpreter[0])
         if python is None:
-            raise UserError(
-                f"{self.name} needs {self.interpreter[0]}, which this host lacks; install the program again"
-            )
+            raise UserError(f"{self.name} needs {self.interpreter[0]}, which this host lacks; reinstall the program")
         options = self.interpreter[1:]
         if options or not is_this_python(python):
             os.execv(python, [python, *options, "-m", entry, self.name, *self.arguments])
@@ -111,7 +109,7 @@ def find_program(words: Sequence[str], entry: str = TRAINER_ENTRY) -> Program:
     if len(words) > 1 and words[0] == EXECUTABLE:
         return _executable(words[1], words[2:], entry)
     if not words or words[0].startswith("-"):
-        raise UserError(f"nothing to run; give a script, -m MODULE or a console script after -m {entry}")
+        raise UserError(f"nothing to run; pass a script, -m MODULE or a console script after -m {entry}")
     if Path(words[0]).is_file() or Path(words[0], "__main__.py").is_file():
         return Program(words[0], words[1:])
     return _executable(words[0], words[1:], entry)
@@ -139,8 +137,8 @@ def _executable(name: str, arguments: Sequence[str], entry: str) -> Program:
     if not interpreter:
         flag = OPTION_OF_ENTRY[entry]
         raise UserError(
-            f"{flag}: {name} is not a Python program; give the Python command that it runs, or leave out {flag} "
-            f"and write python3 -m {entry} SCRIPT in that command"
+            f"{flag}: {name} is not a Python program; pass the Python command that it runs, or remove {flag} and write "
+            f"python3 -m {entry} SCRIPT in that command"
         )
     return Program(path, arguments, interpreter=interpreter)
 

@@ -32,7 +32,7 @@ def trl_script(command: Program) -> Program:
     subcommand = next(iter(command.arguments), "without a subcommand")
     if subcommand not in SUBCOMMANDS:
         raise UserError(
-            f"--trainer: trl {subcommand} is not supported; of TRL's commands, {', '.join(SUBCOMMANDS)} work"
+            f"--trainer: trl {subcommand} is not supported; the supported TRL commands are {', '.join(SUBCOMMANDS)}"
         )
     script = Program(f"trl.scripts.{subcommand}", command.arguments[1:], is_module=True)
     config = flag_values(script.arguments).get("--config")
@@ -45,8 +45,8 @@ def trl_script(command: Program) -> Program:
     *_, unknown = parser.parse_args_and_config(list(script.arguments), return_remaining_strings=True)
     if unknown:
         raise UserError(
-            f"trl {subcommand}: its script has no argument {unknown[0]}; correct it, or leave it out if it is for "
-            f"torchrun or accelerate launch, whose place heturun takes"
+            f"trl {subcommand}: its script has no argument {unknown[0]}; "
+            "correct it, or remove it if it is meant for torchrun or accelerate launch, which heturun replaces"
         )
     return script
 

@@ -71,11 +71,13 @@ def _project_files(source: Path) -> list[Path]:
 
 def _explain(name: str, habits: Habits, size: int) -> None:
     if not habits.divides:
-        logger.info(f"WORLD_SIZE counts all {size} workers, not the pipelines, since {name} has barriers or a group")
+        logger.info(
+            f"WORLD_SIZE counts all {size} workers, not the pipelines, since {name} uses barriers or a process group"
+        )
     elif size == 1 and habits.guards:
         logger.warning(
-            f"warning: WORLD_SIZE is 1, the number of pipelines, since {name} divides by it; a barrier that only runs "
-            "if it is larger is skipped, so call that without the condition"
+            f"warning: WORLD_SIZE is 1, the number of pipelines, since {name} divides by it; "
+            "a barrier that runs only when WORLD_SIZE is above 1 will be skipped, so call it unconditionally"
         )
 
 

@@ -125,13 +125,13 @@ def propose(
             copies = f" {problem.min_pipelines} times"
             options += " or --min-replicas"
         raise UserError(
-            f"the model does not fit into these devices' memory{copies}, with any partition; give a smaller {options}"
+            f"the model does not fit in these devices' memory{copies} with any partition; use a smaller {options}"
         )
     try:
         out.parent.mkdir(parents=True, exist_ok=True)
         out.write_text(device_list(problem, plans), encoding="utf-8")
     except OSError as error:
-        raise UserError(f"cannot write {out}: {error.strerror}; give another --out") from error
+        raise UserError(f"cannot write {out}: {error.strerror}; use another --out") from error
 
     ruled_out = ""
     if not any(plan.efficiency.is_exact for plan in plans):
@@ -291,7 +291,7 @@ def _profiles(settings: Settings, files: Sequence[Path]) -> list[Profile]:
         return [Profile(conditions, emulated_block_costs(settings, names, parts=1))]
     paths = list(files) or ([Path(settings.profile)] if settings.profile else [])
     if not paths:
-        raise UserError("the device speeds are unknown; give --profile FILE, which heturun profile measures")
+        raise UserError("the device speeds are unknown; run heturun profile, and pass its output as --profile FILE")
     return [read_profile_file(path) for path in paths]
 
 
@@ -310,8 +310,8 @@ def _usable(
     if usable := tuple(strategy for strategy in in_step if strategy.definition.flushes):
         return usable
     raise UserError(
-        "heturun.Trainer needs all-reduce or local SGD, and a schedule that flushes after each batch; leave out "
-        "--pipeline and the synchroniser's flag"
+        "heturun.Trainer needs all-reduce or local SGD, and a schedule that flushes after each batch; "
+        "remove --pipeline and the synchroniser's flag"
     )
 
 
@@ -349,7 +349,7 @@ def build_problem(
     if any(
         [cost.name for cost in device_costs.costs] != [cost.name for cost in first.costs] for device_costs in measured
     ):
-        raise UserError("the profiles are of different models; measure one model with several --batch-size")
+        raise UserError("the profiles are for different models; profile one model at several batch sizes")
     if settings.emulates_profile or settings.emulate_blocks:
         model = model_to_emulate(settings, stages=1)
     else:
@@ -357,7 +357,7 @@ def build_problem(
     if settings.num_stages_per_worker > len(first.costs):
         raise UserError(
             f"--pipeline {settings.pipeline} with {settings.num_stages_per_worker} stages per worker, but the model "
-            f"has only {len(first.costs)} blocks; give a smaller --stages-per-worker"
+            f"has only {len(first.costs)} blocks; use a smaller --stages-per-worker"
         )
     global_batch = None
     if settings.global_batch is not None:

@@ -49,7 +49,7 @@ def describe_unsimulated(settings: Settings) -> list[str]:
     lines = []
     if of_the_blocks:
         source = "--emulate" if settings.emulate else "the profile"
-        lines.append(f"the blocks' times are those of {source}, and are not adjusted for {', '.join(of_the_blocks)}")
+        lines.append(f"the block timings come from {source}, and are not adjusted for {', '.join(of_the_blocks)}")
     if left_out:
-        lines.append(f"a real run's time also depends on {', '.join(left_out)}, which the prediction leaves out")
+        lines.append(f"a real run's time also depends on {', '.join(left_out)}, which the prediction ignores")
     return lines

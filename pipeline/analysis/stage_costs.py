@@ -228,7 +228,7 @@ def _example(settings: Config, inputs: str, data: ProfiledData | None) -> tuple[
     for shape, name in zip(shapes, names, strict=True):
         dtype = vars(torch).get(name)
         if not isinstance(dtype, torch.dtype):
-            raise UserError(f"the profile has inputs of dtype {quoted(name)}; expected one of torch's, such as float32")
+            raise UserError(f"the profile has inputs of dtype {quoted(name)}; expected a torch dtype, such as float32")
         example.append(torch.zeros((), dtype=dtype).expand(shape))
     return tuple(example)
 

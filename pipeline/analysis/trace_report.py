@@ -80,7 +80,7 @@ def describe_traces(directories: Sequence[Path], *, resimulator: Resimulator = l
         raise UserError(f"{error.filename}: cannot be written ({error.strerror or error})") from None
     written = [*(directory / "trace.json" for directory in directories), *plots]
     lines = [*_table(runs), *(line for run in runs for line in _explained(run, resimulator))]
-    return "\n".join([*lines, "", f"written: {', '.join(map(str, written))} (trace.json is for ui.perfetto.dev)"])
+    return "\n".join([*lines, "", f"wrote {', '.join(map(str, written))} (open trace.json at ui.perfetto.dev)"])
 
 
 def read_run(directory: Path) -> RecordedRun:
@@ -161,7 +161,7 @@ def _explained(run: RecordedRun, resimulator: Resimulator) -> Iterator[str]:
     all_s = sum(entries[-1].over - entries[0].start for entries in run.history.values())
     agree = f"clocks agree to {1e3 * run.within_s:.2g} ms" if run.within_s < 1e3 else "clocks not aligned"
     yield ""
-    yield f"{run.name}: {run.microbatches} micro-batches of each pipeline; {agree}"
+    yield f"{run.name}: {run.microbatches} micro-batches per pipeline; {agree}"
     yield "share of all workers' time spent waiting while"
     for cause, seconds in list(causes_of_waiting(run.history).items())[:CAUSES]:
         yield f"  {seconds / all_s:6.1%}  {_describe(cause, run)}"

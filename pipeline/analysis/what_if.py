@@ -133,8 +133,8 @@ def gains(history: History, hosts: Mapping[WorkerId, str], resimulate: Resimulat
 
 def _scenarios(history: History, hosts: Mapping[WorkerId, str]) -> Iterator[tuple[str, Scenario]]:
     if any(worker for _, worker in history):
-        yield "stages cut evenly", Scenario(factors=balanced_factors(history))
-        yield "messages between stages arrive at once", Scenario(at_once=True)
+        yield "evenly partitioned stages", Scenario(factors=balanced_factors(history))
+        yield "messages between stages arrive instantly", Scenario(at_once=True)
     several = len({hosts[worker_id] for worker_id in history}) > 1
     groups = {worker_id: f"host {hosts[worker_id]}" if several else f"pipeline {worker_id[0]}" for worker_id in history}
     for name in dict.fromkeys(groups.values()):

@@ -87,7 +87,7 @@ def choose_address(environment: Mapping[str, str], here: Networks, *, one_host: 
         return routed
     outside = here.reachable()
     if not outside:
-        raise UserError("a job of several hosts needs a network, and no interface but the loopback is up")
+        raise UserError("a multi-host job needs a network, and only the loopback interface is up")
     return _bare(outside[0])
 
 
@@ -100,7 +100,7 @@ def _resolve(given: str, here: Networks) -> str:
     try:
         addresses = [str(entry[4][0]) for entry in socket.getaddrinfo(given, None, type=socket.SOCK_STREAM)]
     except OSError as error:
-        raise UserError(f"address {given}: {error}; give an IP address such as 10.0.0.1 in the cluster file") from error
+        raise UserError(f"address {given}: {error}; use an IP address such as 10.0.0.1 in the cluster file") from error
     outside = [address for address in addresses if not ipaddress.ip_address(address).is_loopback]
     return next(iter(outside), None) or next(map(_bare, here.reachable()), LOCAL_ADDRESS)
 
@@ -138,7 +138,7 @@ def common_address(everyone: Sequence[Sequence[str]]) -> str:
         if all(any(ipaddress.ip_interface(other).network == network for other in rank) for rank in everyone):
             return _bare(entry)
     if not everyone[0]:
-        raise UserError("a job of several hosts needs a network, and rank 0's host has only the loopback")
+        raise UserError("a multi-host job needs a network, and rank 0's host has only the loopback interface")
     return _bare(everyone[0][0])
 
 

@@ -210,8 +210,8 @@ def _from_mpi(environment: Mapping[str, str], hostname: str) -> RankInfo:
 def _checked(identity: RankInfo) -> RankInfo:
     if not 0 <= identity.rank < identity.size:
         raise UserError(
-            f"{identity.launcher} says rank {identity.rank} of {identity.size}; "
-            f"expected 0 to {identity.size - 1}: check RANK and WORLD_SIZE"
+            f"{identity.launcher} reports rank {identity.rank} of {identity.size}; expected 0 to {identity.size - 1}: "
+            "check RANK and WORLD_SIZE"
         )
     return identity
 

@@ -248,7 +248,7 @@ def _published_store(
             lease = relay.stand_in(_lookup(control, name, ProgressDeadline(timeout_s)))
             store = _connect(split_address(lease.address), timeout_s=timeout_s, rank_zero=who)
     except ConnectionError as error:
-        raise PeerLost(f"the launcher went away: {error}") from error
+        raise PeerLost(f"the launcher disconnected: {error}") from error
     except TimeoutError as error:
         raise PeerLost(f"waited {timeout_s:g} s for {who} to publish its address") from error
     weakref.finalize(store, lease.close)  # the lease lives as long as the store, since a clone reconnects
@@ -310,7 +310,7 @@ def _mpi_store(
 
 def _same_key(key: bytes | None) -> bytes:
     if key is None:
-        raise UserError("HETURUN_KEY is set on rank 0 only; give it to every process, as with mpirun -x HETURUN_KEY")
+        raise UserError("HETURUN_KEY is set on rank 0 only; set it for every process, as with mpirun -x HETURUN_KEY")
     return key
 
 
@@ -328,7 +328,7 @@ def _serve(address: str, timeout_s: float, *, port: int = 0) -> tuple[Store, tup
         listener.close()
         if error.errno == errno.EADDRINUSE:
             raise UserError(f"port {port} is in use on this host; set MASTER_PORT to a free one") from error
-        raise UserError(f"cannot listen at {address}: {error}; correct `address` in the cluster file") from error
+        raise UserError(f"cannot listen on {address}: {error}; correct `address` in the cluster file") from error
     port = listener.getsockname()[1]
     with _without_dns_warning():
         store = TCPStore(

@@ -162,7 +162,7 @@ class SignalWatch:
             deadline, why = self._deadline()
             left_s = deadline - monotonic()
             if left_s <= 0:
-                _write(2, f"{signal.Signals(self.number).name}: ending without a new checkpoint: {why}\n".encode())
+                _write(2, f"{signal.Signals(self.number).name}: exiting without a new checkpoint: {why}\n".encode())
                 os._exit(128 + self.number)
             if select.select([reader], [], [], None if left_s == inf else left_s)[0]:
                 for number in reader.recv(64):

@@ -62,5 +62,6 @@ def check_tunnels(what: str, hosts: Sequence[str], tunnels: Sequence[bool]) -> N
     if outside and len(set(hosts)) > 1:
         raise UserError(
             f"--require-encryption: {what} would cross hosts unencrypted, since {', '.join(outside)} declared no "
-            f"tunnel; set up WireGuard, and give each host `tunnel: wg0` in the cluster file or {TUNNEL_VARIABLE}=wg0"
+            "tunnel; set up WireGuard, and set `tunnel: wg0` for each host in the cluster file, or set "
+            f"{TUNNEL_VARIABLE}=wg0"
         )

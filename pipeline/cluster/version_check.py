@@ -53,6 +53,6 @@ class VersionChecker:
         if here == there:
             return None
         return (
-            f"{hello.get('host', 'a host')} has heturun {there or 'without a version'}, {known['host']} has {here}; "
-            "install the same on every host"
+            f"{hello.get('host', 'a host')} has heturun {there or 'without a version'}, but {known['host']} has "
+            f"{here}; install the same version on every host"
         )

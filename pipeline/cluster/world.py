@@ -101,7 +101,10 @@ def join_world(
         remedy = "; in a Slurm job, put heturun or srun before the command" if tasks else ""
         raise UserError(_wrong_size(me, placement) + remedy)
     if tasks:
-        logger.warning(f"warning: one process runs, although the Slurm job has {tasks} tasks; heturun or srun uses all")
+        logger.warning(
+            f"warning: only one process is running, although the Slurm job has {tasks} tasks; "
+            "use heturun or srun to run on all of them"
+        )
     channel = control if control is not None else control_channel()
     return World(me, placement, timeout_s=timeout_s, control=channel)
 
@@ -118,10 +121,10 @@ def _wrong_size(me: RankInfo, placement: Placement) -> str:
     shape = placement.shape_text.replace("(s)", "s")
     started = "1 process was" if me.size == 1 else f"{me.size} processes were"
     fitting = [layout.name for layout in placement.siblings if layout.size == me.size]
-    choose = f", or give --placement with one of {me.size}: {', '.join(fitting)}" if fitting else ""
+    choose = f", or choose a --placement with {me.size} workers: {', '.join(fitting)}" if fitting else ""
     return (
-        f"layout {placement.name} needs {placement.size} processes ({shape}), "
-        f"{started} started; start {placement.size}{choose}"
+        f"layout {placement.name} needs {placement.size} processes ({shape}), but {started} started; "
+        f"start {placement.size}{choose}"
     )
 
 
@@ -399,7 +402,7 @@ class World:
         # Under ROCm, torch's "nccl" is RCCL, which cannot connect to NCCL.
         self.mixes_vendors = len({peer.vendor for peer in peers if peer.cuda}) > 1
         if self.mixes_vendors and self.stage == 0 and (self.pipeline == 0 or len(peers) < self.size):
-            logger.info("NCCL cannot join NVIDIA and AMD GPUs, so tensors travel through host memory")
+            logger.info("NCCL cannot connect NVIDIA and AMD GPUs, so tensors are sent through host memory")
         self.uses_nccl = has_own_gpu and not self.uses_relay and not self.mixes_vendors and dist.is_nccl_available()
 
     def open_store(self, control: LauncherConnection | None) -> None:
@@ -459,7 +462,7 @@ class World:
             if host != here:
                 raise UserError(
                     f"layout {self.placement.name} has rank {rank} on {host}, but {self.launcher} started it on "
-                    f"{here}; start the job with heturun, which puts every rank where its layout says"
+                    f"{here}; start the job with heturun, which puts every rank where its layout specifies"
                 )
 
     # --- groups
@@ -552,7 +555,7 @@ class World:
                 raise
             missing = self._missing(lambda rank: self._visit(store, f"{key}{rank}") >= visit, ranks)
             why = one_line(error)
-            waited = f"gone away or kept the others waiting for {self.timeout_s:g} s"
+            waited = f"disconnected or kept the others waiting for {self.timeout_s:g} s"
             raise PeerLost(f"{what}: {missing} {waited} ({why})") from error
 
     @staticmethod

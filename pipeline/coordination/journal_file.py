@@ -44,7 +44,7 @@ class JournalFile:
             return
         if not locked:
             self.close()
-            raise TimeoutError(f"another coordinator of this job still uses {directory} after {lock_s:g} s")
+            raise TimeoutError(f"another coordinator of this job is still using {directory} after {lock_s:g} s")
         self._usable = True
 
     def read(self) -> bytes:

@@ -127,7 +127,7 @@ class Coordinator:
             router.bind(f"tcp://{join_address(place, 0)}")
         except zmq.ZMQError as error:
             raise UserError(
-                f"the coordinator cannot listen at {address}: {error}; give an address of its host"
+                f"the coordinator cannot listen on {address}: {error}; use an address of its host"
             ) from error
         endpoint = router.get_string(zmq.LAST_ENDPOINT).rstrip("\0")
         _, port = split_address(endpoint.removeprefix("tcp://"))
@@ -316,7 +316,7 @@ def _resolve(address: str) -> str:
     try:
         addresses = [str(entry[4][0]) for entry in socket.getaddrinfo(address, None, type=socket.SOCK_STREAM)]
     except OSError as error:
-        raise UserError(f"the coordinator cannot listen at {address}: {error}; give an address of its host") from error
+        raise UserError(f"the coordinator cannot listen on {address}: {error}; use an address of its host") from error
     return next((number for number in addresses if not number.startswith("127.")), addresses[0])
 
 
@@ -374,8 +374,12 @@ def _tell_launcher(control: LauncherClient, key: str, value: str) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Serves the workers of one job; the job's key is in HETURUN_KEY.")
-    parser.add_argument("--address", default=os.environ.get("HETURUN_ADDRESS") or "127.0.0.1", help="where to listen")
-    parser.add_argument("--until-eof", action="store_true", help="end once stdin is closed and the workers are gone")
+    parser.add_argument(
+        "--address", default=os.environ.get("HETURUN_ADDRESS") or "127.0.0.1", help="address to listen on"
+    )
+    parser.add_argument(
+        "--until-eof", action="store_true", help="exit once stdin is closed and the workers have disconnected"
+    )
     options = parser.parse_args()
     raise_file_limit()
     coordinator = Coordinator(bytes.fromhex(os.environ["HETURUN_KEY"]), options.address, _journalled())

@@ -57,7 +57,7 @@ def fold_records(messages: Sequence[Any]) -> list[Any]:
         first = messages[0]
         for message in messages:
             if message["record"] != first["record"] or message["folds"] != first["folds"]:
-                raise ValueError(f"one rank gives {first['record']!s:.40} and another {message['record']!s:.40}")
+                raise ValueError(f"one rank sent {first['record']!s:.40} and another {message['record']!s:.40}")
         fields = zip(*(message["values"] for message in messages), strict=True)
         return [_fold(Fold(name), values) for name, values in zip(first["folds"], fields, strict=True)]
     except (TypeError, LookupError, RecursionError) as error:
@@ -73,7 +73,7 @@ def decode_record(record_class: type[Record], values: Any) -> Record:
     try:
         record: Record = msgspec.convert(values, record_class, str_keys=True)
     except msgspec.ValidationError as error:
-        raise UntrustedMessage(f"the ranks' values make no {record_class.__name__}: {error}") from None
+        raise UntrustedMessage(f"the ranks' values do not form a valid {record_class.__name__}: {error}") from None
     return record
 
 
@@ -85,7 +85,9 @@ def decode_inner_record(record_class: type[Record], message: Any) -> Record:
     """
     if message is None:
         name = record_class.__name__
-        raise UserError(f"the ranks cannot agree: only some give {name}; all must make the same calls, in one order")
+        raise UserError(
+            f"the ranks cannot agree: only some of them provide {name}; all must make the same calls in the same order"
+        )
     return decode_record(record_class, message["values"])
 
 

@@ -63,11 +63,11 @@ def describe_exact_limit(limit: int, sizes: Sequence[int], *, codec: str = INT8,
     """Return the start-up line on which tensors a codec leaves exact, given the elements of each trained matrix."""
     exact = sum(numel <= limit for numel in sizes)
     if exact == len(sizes):
-        return f"{codec}: this model is so small that all its {sent} travel exactly"
+        return f"{codec}: this model is so small that all its {sent} are sent uncompressed"
     if not exact:
-        return f"{codec}: all {len(sizes)} matrices are rounded; vectors travel exactly"
+        return f"{codec}: all {len(sizes)} matrices are compressed; vectors are sent uncompressed"
     smallest = f"the {exact} smallest of {len(sizes)} matrices (up to {limit:,} elements)"
-    return f"{codec}: vectors and {smallest} travel exactly"
+    return f"{codec}: vectors and {smallest} are sent uncompressed"
 
 
 def describe_codec(

@@ -144,14 +144,15 @@ def explain_answers() -> None:
     name = _streams.earlier_size
     if name is not None and _is_first_time("warning"):
         logger.warning(
-            f"warning: {name} was read before training, by a stream's constructor or by the script, but not the "
-            "rank; if the stream yields only a share by that number, the rest is never trained, since heturun divides "
-            f'the samples itself; build the stream under `with unittest.mock.patch.dict(os.environ, {name}="1"):`'
+            f"warning: {name} was read before training, by a stream's constructor or by the script, but the rank was "
+            "not; if the stream yields only a shard based on that value, the rest is never trained on, since heturun "
+            "divides the samples itself; build the stream under `with unittest.mock.patch.dict(os.environ, "
+            f'{name}="1"):`'
         )
     _warn_of_a_stored_size()
     if "size" in _streams.asked and _is_first_time("size") and "warning" not in _streams.said and _has_other_ranks():
         logger.info(
-            f"a stream asks {_streams.asked['size']} for the number of processes, and is told that it is alone; "
+            f"a stream queried {_streams.asked['size']} for the number of processes, and got 1; "
             "heturun divides its samples among the pipelines"
         )
 
@@ -162,9 +163,9 @@ def _warn_of_a_stored_size() -> None:
         return
     if _has_other_ranks() and _is_first_time("warning"):
         logger.warning(
-            f"warning: a stream asks {_streams.asked['rank']} for its rank, and is told 0, since heturun divides its "
-            "samples itself; if it yields only a share by a number of ranks that it already knows, the rest is never "
-            "trained; let it ask for that number where it asks for its rank"
+            f"warning: a stream queried {_streams.asked['rank']} for its rank, and got 0, since heturun divides the "
+            "samples itself; if the stream shards by a world size that it stored earlier, the other shards are never "
+            "trained on; make it query the world size together with its rank"
         )
 
 
@@ -256,7 +257,7 @@ def _adapt_group(c10d: ModuleType) -> None:
         if isinstance(given, c10d.ProcessGroup) and given is not group and is_asked_by_stream():
             raise UserError(
                 "a stream uses a process group that it was given earlier, but every pipeline reads the whole stream, "
-                "each at its own time; give it group=None"
+                "each at its own pace; pass group=None"
             )
         return stock_is_outside(given)
 

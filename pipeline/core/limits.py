@@ -38,7 +38,7 @@ MAX_INTEGER = 2**64 - 1  # any other whole number
 def check_limit(option: str, value: float, limit: float) -> None:
     """Raise `UserError` if the value of an option is past its limit."""
     if value > limit:
-        raise UserError(f"{option} {quoted(value)}: past the limit of {limit:,}; give a smaller number")
+        raise UserError(f"{option} {quoted(value)}: exceeds the limit of {limit:,}; use a smaller number")
 
 
 def quoted(value: object) -> str:

@@ -77,7 +77,7 @@ def find(file: str, folders: Sequence[Path], *, given: str, option: str) -> Path
     """Like `search`, but raise a `UserError` that starts with `given` if the file is not found."""
     path = search(file, folders)
     if path is None:
-        raise UserError(f"{given}: there is no file {folders[-1] / file}; give {option} {PLUGIN_SYNTAX}")
+        raise UserError(f"{given}: there is no file {folders[-1] / file}; use {option} {PLUGIN_SYNTAX}")
     return path
 
 

@@ -93,6 +93,6 @@ def partition_of(partition: str | None, depths: Sequence[int], pipeline: int) ->
             example += "/..."
         raise UserError(
             f"--partition {partition} has counts for {plural(len(parts), 'pipeline')}, and the layout has "
-            f"{len(depths)}; give the blocks per stage of each, as in {example}"
+            f"{len(depths)}; list the blocks per stage for each pipeline, as in {example}"
         )
     return parts[pipeline]

@@ -57,16 +57,18 @@ class Target(NamedTuple):
     def check_metric(self, names: Collection[str], *, whose: str = "the validations") -> None:
         """Raise `UserError` unless the target's metric is among `names`, the metrics of a validation."""
         if self.metric not in names:
-            raise UserError(f"--target {self}: {whose} have {', '.join(names)}; repeat the command with one of these")
+            raise UserError(
+                f"--target {self}: {whose} have {', '.join(names)}; run the command again with one of these"
+            )
 
     def check_range(self) -> None:
         """Raise `UserError` if heturun's own metric of this name cannot have the value."""
         if FRACTIONS.fullmatch(self.metric) and not 0 <= self.value <= 1:
             per_cent = self.value if 1 < self.value <= 100 else 75
-            raise UserError(f"--target {self}: {self.metric} lies between 0 and 1; write {self.metric}={per_cent:g}%")
+            raise UserError(f"--target {self}: {self.metric} is between 0 and 1; write {self.metric}={per_cent:g}%")
         least = LEAST_VALUES.get(self.metric, -math.inf)
         if self.value < least:
-            raise UserError(f"--target {self}: {self.metric} is never below {least}; give a higher value")
+            raise UserError(f"--target {self}: {self.metric} is never below {least}; use a higher value")
 
     def value_in(self, metrics: Mapping[str, Any]) -> float:
         """Return the metric's value; NaN if there is no such number."""

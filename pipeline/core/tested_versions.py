@@ -70,8 +70,8 @@ def missing_name(library: str, name: str) -> UserError:
     version = getattr(sys.modules.get(library), "__version__", "as installed")
     release = f"a tested version ({tested_range(library)})" if library in TESTED_VERSIONS else "an earlier version"
     return UserError(
-        f"{library} {version} has no {name}, which heturun relies on; install {release} of it, or a later one of "
-        "heturun"
+        f"{library} {version} has no {name}, which heturun relies on; "
+        f"install {release} of it, or a later version of heturun"
     )
 
 

@@ -271,7 +271,7 @@ def script_task(path: str | Path | TrainingScript) -> str:
     script = as_training_script(path)
     if len(script.tasks) > 1:
         raise UserError(
-            f"{script.path} calls both parse_resnet and parse_bert; give a script that takes one set of options"
+            f"{script.path} calls both parse_resnet and parse_bert; use a script that accepts one set of options"
         )
     return next(iter(script.tasks))
 

@@ -24,8 +24,8 @@ DATASETS: Mapping[str, dict[str, DatasetEntry]] = {  # kind of sample -> name ->
         "cifar100": DatasetEntry(entry_point="pipeline.datasets.vision.cifar:load_cifar100", help=CIFAR),
         "imagenet": DatasetEntry(
             entry_point="pipeline.datasets.vision.imagenet:load",
-            help="`--data DIR` with class folders, the official tars, Kaggle's download, the Hub's Parquet files or "
-            "WebDataset's tars",
+            help="`--data DIR` with class directories, the official tars, Kaggle's download, the Hub's Parquet files "
+            "or WebDataset's tars",
             imagenet_style=True,
         ),
         "imagenet-lmdb": DatasetEntry(

@@ -118,7 +118,7 @@ class Generation:
         """
         model = self._model
         if not isinstance(model, nn.Module) or not (method or hasattr(model, "generate")):
-            raise UserError(f"{type(model).__name__} has no generate method; give it one, or use a model that has")
+            raise UserError(f"{type(model).__name__} has no generate method; add one, or use a model that has one")
         self.meet(args, kwargs, join_export)
         device = self._device or next((tensor.device for tensor in model.parameters()), torch.device("cpu"))
         inputs = tensors_in((args, kwargs))
@@ -154,8 +154,8 @@ class Generation:
                 rows = link.gather([Call.GENERATE, arguments], timeout_s=self._patience_s)
             except PeerLost as error:
                 raise UserError(
-                    f"generate was not called on every stage ({error}); {_ALL_RANKS}; if they only come later than "
-                    f"{self._patience_s:g} s, raise --timeout"
+                    f"generate was not called on every stage ({error}); {_ALL_RANKS}; "
+                    f"if they just take longer than {self._patience_s:g} s to get there, raise --timeout"
                 ) from None
             calls, fingerprints = zip(*rows, strict=True)
             if Call.FETCH in calls:
@@ -169,7 +169,10 @@ class Generation:
                 f"generate was called on stage {link.rank}, not on {calls.index(Call.OTHER)}; {_ALL_RANKS}"
             )
         if len(set(fingerprints)) > 1:
-            raise UserError("generate has other arguments on another stage; give all ranks of a pipeline the same")
+            raise UserError(
+                "generate was called with different arguments on another stage; "
+                "pass the same arguments on all ranks of a pipeline"
+            )
 
 
 def main_stage(world: World) -> int:
@@ -206,7 +209,10 @@ def labelled_prompt(
     prompt = args[0] if args else kwargs.get("inputs")
     batch = {name: prompt, **kwargs}
     if loss is not None or not name or not isinstance(batch[name], Tensor):
-        raise UserError("pipe.generate came first, and the model is on the meta device; give example=, or train first")
+        raise UserError(
+            "pipe.generate was called before training, while the model is on the meta device; "
+            "pass example=, or train first"
+        )
     batch = {key: value for key, value in batch.items() if isinstance(value, Tensor) and key != "inputs"}
     placeholder_tokens = torch.zeros(len(batch[name]), 2, dtype=torch.int64)
     batch["labels"] = batch.get("input_ids", placeholder_tokens)

@@ -93,7 +93,8 @@ def _copy_first(
             another = other.get(name, ["missing"])[0]
             if one != another:
                 raise UserError(
-                    f"the models differ: {name} is {one} on one rank, {another} on another; build the same on all"
+                    f"the models differ: {name} is {one} on one rank but {another} on another; "
+                    "build the same model on every rank"
                 )
     for name in first:
         checksums = {of_rank[name][1] for of_rank in (first, *others)}

@@ -118,11 +118,11 @@ class Lockstep(TorchFunctionMode):
         if _FAILED in checksums:
             errors = self._link.gather_values("")
             failed_stage = next(stage for stage, error in enumerate(errors) if error)
-            raise PeerLost(f"generate has failed on stage {failed_stage} with {errors[failed_stage]}")
+            raise PeerLost(f"generate failed on stage {failed_stage} with {errors[failed_stage]}")
         if len(set(checksums)) > 1:
             raise UserError(
-                f"the stages disagree in generate, at {name}; give use_cache=False if the model has a cache of its own "
-                "kind, and nothing that depends on the rank or the clock, such as max_time="
+                f"the stages disagree in generate, at {name}; pass use_cache=False if the model has a custom cache "
+                "class, and avoid anything that depends on the rank or the clock, such as max_time="
             )
         self._all_know_of_failure = False
         return [row[1:] for row in rows]

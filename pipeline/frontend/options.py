@@ -24,7 +24,7 @@ from pipeline.precedence import Layer, Merged, merge
 from pipeline.report.progress import in_notebook
 from pipeline.settings import FIT_FLAGS, FLAGS, Settings, fit_settings
 
-_OWN_FLAGS = "if the script has flags of its own, pass argv=[] or the rest of parse_known_args as argv="
+_OWN_FLAGS = "if the script has its own flags, pass argv=[] or the rest of parse_known_args as argv="
 
 
 class Options(NamedTuple):
@@ -59,9 +59,9 @@ def resolve_options(
         UserError: an option is unknown or invalid, or two conflict.
     """
     if isinstance(argv, str):
-        raise UserError(f"argv={argv!r}: expected a list of words, as in argv={argv.split()}")
+        raise UserError(f"argv={argv!r}: expected a list of strings, as in argv={argv.split()}")
     if argv is not None and (isinstance(argv, Mapping | bytes) or not isinstance(argv, Iterable)):
-        raise UserError(f"argv={_shown(argv)}: expected a list of words, as in argv=['--epochs', '3']")
+        raise UserError(f"argv={_shown(argv)}: expected a list of strings, as in argv=['--epochs', '3']")
     if argv is None:
         argv = default_argv()
     arguments = [str(argument) for argument in argv]
@@ -76,7 +76,9 @@ def resolve_options(
         loader_size = loader_options.get("batch_size")
         keyword_size = keywords.get("batch_size")
         if loader_size is not None and keyword_size is not None and _plain(keyword_size) != loader_size:
-            raise UserError(f"batch_size={keyword_size}, but the DataLoader has {loader_size}; give it in one place")
+            raise UserError(
+                f"batch_size={keyword_size}, but the DataLoader has {loader_size}; set it in only one place"
+            )
         loader_flags = [f"{option(name)}={value}" for name, value in loader_options.items()]
         by_keyword = parser.given(loader_flags) | by_keyword
 
@@ -116,7 +118,7 @@ def _note_on(words: Sequence[str]) -> str:
             continue
         advice = advice_for(name)
         if advice:
-            return f"{given_flag} is Trainer's: {advice}; {_OWN_FLAGS}"
+            return f"{given_flag} is a Trainer option: {advice}; {_OWN_FLAGS}"
     return _OWN_FLAGS
 
 
@@ -198,9 +200,11 @@ def _flag_named(name: str) -> Flag:
     if name in flags:
         return flags[name]
     if any(flag.field == name for flag in FLAGS):
-        raise UserError(f"{name}= is an option of the built-in models and data sets only; leave it out")
+        raise UserError(f"{name}= applies only to the built-in models and data sets; remove it")
     if name == "replan":
-        raise UserError("replan= is the launcher's; give --replan there, as in heturun -w 4 --replan python3 SCRIPT")
+        raise UserError(
+            "replan= is a launcher option; pass --replan to heturun, as in heturun -w 4 --replan python3 SCRIPT"
+        )
     advice = advice_for(name)
     if advice:
         raise UserError(f"{name}= is not an option of heturun; {advice}")

@@ -153,7 +153,7 @@ class Result:
     def _write_merged(self, target: Path, processor: Any) -> Path:
         module = self._module
         if not isinstance(module, nn.Module) or not any(map(adapter_configs, module.modules())):
-            logger.info("the model has no adapter of peft to merge, and is exported as it is")
+            logger.info("the model has no peft adapter to merge, so it is exported unchanged")
             return self._write(target, processor)
         from pipeline.export.merge.trained import merge_trained  # imports peft
 

@@ -27,13 +27,15 @@ def with_sampler(split: Any, loaded: Loaded, settings: Settings, *, pipelines: i
     if loaded.sampler is None:
         return split
     if settings.partition_data != "random":
-        raise UserError(f"--partition-data {settings.partition_data} and the sampler both set the order; give one")
+        raise UserError(
+            f"--partition-data {settings.partition_data} and the sampler both set the order; use only one of them"
+        )
     multiple = settings.global_batch_size(pipelines) if loaded.drop_last else None
     order = SamplerOrder(loaded.sampler, split.size, seed=settings.seed, multiple=multiple, first_epoch=first_epoch)
     if loaded.drop_last and not order.size:
         raise UserError(
             f"drop_last=True drops all {order.untrimmed_size} training samples, since a global batch has {multiple}; "
-            "give drop_last=False, or a smaller batch_size"
+            "use drop_last=False, or a smaller batch_size"
         )
     return replace(split, size=order.size, order=order)
 

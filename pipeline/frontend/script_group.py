@@ -43,7 +43,7 @@ def join_script_group(world: World, wrapper: DistributedDataParallel | None) -> 
     if wrapper is not None:
         private(wrapper, "_remove_autograd_hooks")()
         with logging_rank(world.rank):
-            logger.info("heturun averages the gradients in place of DDP, whose settings and hooks have no effect")
+            logger.info("heturun averages the gradients instead of DDP, whose settings and hooks have no effect")
 
 
 def _check_ranks(world: World, wrapper: DistributedDataParallel | None) -> None:
@@ -62,12 +62,12 @@ def _check_ranks(world: World, wrapper: DistributedDataParallel | None) -> None:
             )
     elif stages > 1:
         raise UserError(
-            f"the script has made a process group, whose ranks a sampler would take for replicas, but layout "
-            f"{world.placement.name} has {stages} stages, so data would be lost; give --placement 1x{world.size}, or "
-            "leave out init_process_group, DistributedDataParallel and DistributedSampler"
+            "the script has created a process group, whose ranks a sampler would mistake for replicas, but layout "
+            f"{world.placement.name} has {stages} stages, so data would be lost; use --placement 1x{world.size}, or "
+            "remove init_process_group, DistributedDataParallel and DistributedSampler"
         )
     elif (dist.get_rank(), group_size) != (world.rank, world.size):
         raise UserError(
             f"this process is rank {dist.get_rank()} of {group_size} in the script's process group, but rank "
-            f"{world.rank} of {world.size} for {world.launcher}; give init_process_group no rank= and world_size="
+            f"{world.rank} of {world.size} for {world.launcher}; do not pass rank= or world_size= to init_process_group"
         )

@@ -47,8 +47,8 @@ def check_start(model: nn.Module | LayeredModel, settings: Settings, world: Worl
     is_partial = module is not None and any(isinstance(parameter, Released) for parameter in module.parameters())
     if is_partial and (settings.init is None or module is not model):
         raise UserError(
-            "after fit on several ranks, each holds only its stage of this model; export the result, and build the "
-            "model again from that, or give it as init="
+            "after fit on several ranks, each rank holds only its stage of this model; "
+            "export the result, and rebuild the model from the export, or pass the export as init="
         )
     if settings.export is not None and world.rank == 0 and not settings.dry_run:
         check_outputs_writable([Output("export", Path(settings.export).absolute().parent, "folder")])

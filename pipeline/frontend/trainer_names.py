@@ -49,7 +49,7 @@ _OURS: Mapping[str, str] = {  # Trainer's or DataLoader's names -> what to give 
     "batch_sampler": "a DataLoader with that batch_sampler as the data",
     "shuffle": "sampler=range(len(data)) for the data set's own order; the default shuffles",
     "train_sampling_strategy group_by_length length_column_name sortish_sampler": "sampler=",
-    "remove_unused_columns": "collate= or loss=, with either of which a function of your own sees all columns",
+    "remove_unused_columns": "collate= or loss=, both of which receive all columns",
     "predict_with_generate generation_max_length generation_num_beams generation_config": (
         "its arguments to result.generate, or use heturun.Seq2SeqTrainer"
     ),
@@ -74,7 +74,7 @@ def advice_for(name: str) -> str | None:
     """Return what to do in place of an argument of `Trainer` or `DataLoader`; None for any other name."""
     for their_names, replacement in _OURS.items():
         if name in their_names.split():
-            return f"in its place, give {replacement}"
+            return f"instead, pass {replacement}"
     if name in _WITHOUT_COUNTERPART.split():
-        return "it has no counterpart here, so leave it out"
+        return "it has no counterpart here, so remove it"
     return None

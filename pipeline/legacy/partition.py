@@ -51,7 +51,7 @@ def cut_table(costs: Sequence[BlockCost], counts: Sequence[int], *, bandwidth_by
 
 def _layout(costs: Sequence[BlockCost], stages: int, bytes_per_s: float) -> LayoutCosts:
     if not bytes_per_s > 0:
-        raise UserError(f"a bandwidth of {bytes_per_s} bytes/s moves nothing; give more than 0")
+        raise UserError(f"a bandwidth of {bytes_per_s} bytes/s is not valid; it must be above 0")
     problem = Problem(
         kinds=(DeviceKind(name="", costs={1: tuple(costs)}),),
         devices=tuple((cpu(stage), 0) for stage in range(stages)),

@@ -145,7 +145,8 @@ def _measurements_for(offer: AvailableDevice, measured: Sequence[DeviceCosts]) -
     if offer.name and offer.speed is None:
         known = ", ".join(dict.fromkeys(entry.conditions.device for entry in measured))
         raise UserError(
-            f"{offer.device} is a {offer.name}, but the profile has only {known}; give it a speed: {{speed: 2}}"
+            f"{offer.device} is a {offer.name}, but the profile has only {known}; set its speed in the cluster file: "
+            "{speed: 2}"
         )
     return like, offer.speed or 1.0
 

@@ -136,7 +136,10 @@ def note_on_global_batch(problem: Problem, plans: Sequence[SimulatedPlan]) -> st
     wanted = problem.global_batch
     samples = plans[0].global_batch
     if wanted is None and any(plan.global_batch != samples for plan in plans):
-        return "the global batch depends on the pipelines, which progress ignores; to keep one, give --global-batch"
+        return (
+            "the global batch depends on the number of pipelines, which progress ignores; "
+            "to hold it fixed, set --global-batch"
+        )
     if wanted is None or wanted.samples == samples:
         return ""
     return f"plan 1 cannot divide the global batch of {wanted.samples} into its batches, and rounds it to {samples}"
@@ -174,7 +177,7 @@ def unmeasured_alternative(plans: Sequence[SimulatedPlan]) -> str:
     speed_up = best.samples_per_s / plans[0].samples_per_s
     return (
         f"plan {plans.index(best) + 1} has {speed_up:.1f} times the samples/s of plan 1, but no measured sample "
-        f"efficiency; to have it ranked first, give {flags}"
+        f"efficiency; to have it ranked first, pass {flags}"
     )
 
 
@@ -205,7 +208,7 @@ def left_out(problem: Problem, plan: SimulatedPlan) -> str:
     """Name the devices that a plan does not use, or return ""."""
     used = set(plan.proposal.devices)
     names = [str(device) for number, (device, _) in enumerate(problem.devices) if number not in used]
-    return f"left out, since it is faster without: {', '.join(names)}" if names else ""
+    return f"unused, since the job is faster without them: {', '.join(names)}" if names else ""
 
 
 def _used(problem: Problem, plan: SimulatedPlan) -> float:

@@ -35,44 +35,45 @@ STALE_SCHEDULES = ("pipedream", "hetpipe")
 _SPLITS = Need(
     "pipeline",
     lambda name: name in SPLITTING or is_plugin(name),
-    "{given} with --pipeline {other}, which does not split batches",
+    "{given} cannot be used with --pipeline {other}, which does not split batches",
     "choose gpipe or 1f1b, or a smaller --batch-size",
     unless=(1,),
 )
 _NO_V = Need(
     "pipeline",
     lambda name: name not in V_SHAPED,
-    "{given} with --pipeline {other}: a worker holds two stages there",
+    "{given} cannot be used with --pipeline {other}, under which a worker holds two stages",
     "choose interleaved or zb-interleaved",
     unless=(2,),
 )
 _SEVERAL_STAGES = Need(
     "pipeline",
     lambda name: name in INTERLEAVING or name in V_SHAPED,
-    "{given} with --pipeline {other}: a worker holds one stage there",
+    "{given} cannot be used with --pipeline {other}, under which a worker holds one stage",
     "choose interleaved or zb-interleaved",
     unless=(1,),
 )
 _STALE = Need.one_of(
     "pipeline",
     STALE_SCHEDULES,
-    "{given} with --pipeline {other}, which fixes its batches in flight",
-    "leave it out, or choose pipedream",
+    "{given} cannot be used with --pipeline {other}, which fixes its batches in flight",
+    "remove it, or choose pipedream",
 )
 _PIPEDREAM = Need.one_of(
-    "pipeline", STALE_SCHEDULES, "{given} needs --pipeline pipedream or hetpipe, not {other}", "leave it out"
+    "pipeline", STALE_SCHEDULES, "{given} needs --pipeline pipedream or hetpipe, not {other}", "remove it"
 )
 _FLUSHES = Need(
     "pipeline",
     lambda name: name in FLUSHING or is_plugin(name),
-    "{given} with --pipeline {other}: it gathers the statistics of a batch's micro-batches between two flushes",
+    "{given} cannot be used with --pipeline {other}: "
+    "it gathers the statistics of a batch's micro-batches between flushes",
     "choose gpipe or 1f1b",
 )
 _NO_FLUSH = Need(
     "pipeline",
     lambda name: name not in FLUSHING,
-    "{given} with --pipeline {other}, whose stages wait for each other at every update anyway",
-    "leave it out, or choose pipedream or 2bw",
+    "{given} cannot be used with --pipeline {other}, whose stages wait for each other at every update anyway",
+    "remove it, or choose pipedream or 2bw",
     unless=("exact",),
 )
 
@@ -100,7 +101,8 @@ class ScheduleConfig(TrainingConfig):
     microbatches: int | None = flag(
         None,
         "micro-batches per batch, for schedules that split batches (default: 4; fit and Pipeline choose it); under "
-        "all-reduce and local SGD also one for each pipeline, as in 24,8, which divides the global batch in that ratio",
+        "all-reduce and local SGD you can also set one count per pipeline, as in 24,8, which divides the global batch "
+        "in that ratio",
         convert=parse_microbatches,
         metavar="M",
         ge=1,
@@ -120,7 +122,7 @@ class ScheduleConfig(TrainingConfig):
     )
     in_flight: int | None = flag(
         None,
-        "under pipedream and hetpipe, batches in flight on the first stage, in place of --extra-in-flight, and at "
+        "under pipedream and hetpipe, batches in flight on the first stage, instead of --extra-in-flight, and at "
         "least one per stage; three or four per stage absorb short stalls, and need more memory and accumulation",
         metavar="N",
         ge=1,
@@ -130,8 +132,9 @@ class ScheduleConfig(TrainingConfig):
     predict_weights: bool = flag(
         False,
         "under pipedream and hetpipe, a batch that starts before the previous update computes with a prediction of "
-        "that update, made by a trial step with the gradients that are back; offsets most of a delay of one update, "
-        "for up to two more copies of the weights; hetpipe also estimates the updates that its servers still lack",
+        "that update, made by a trial step with the gradients that have arrived; offsets most of a delay of one "
+        "update, at the cost of up to two more copies of the weights; hetpipe also estimates the updates that its "
+        "servers still lack",
         needs=(_PIPEDREAM,),
     )
     batchnorm: str = flag(
@@ -142,9 +145,9 @@ class ScheduleConfig(TrainingConfig):
     )
     norm_rule: str | None = flag(
         None,
-        "whether --clip-grad-norm and --amp fp16 wait for all stages' gradient norms, or use the other stages' from as "
-        "many updates before as a pipeline has workers (default: lagged under asynchronous schedules, unless the "
-        "resumed run was exact)",
+        "whether --clip-grad-norm and --amp fp16 wait for all stages' gradient norms, or use the other stages' norms "
+        "from N updates earlier, where N is the pipeline's number of workers (default: lagged under asynchronous "
+        "schedules, unless the resumed run was exact)",
         choices=("exact", "lagged"),
         needs=(_NO_FLUSH,),
     )
@@ -165,8 +168,8 @@ class ScheduleConfig(TrainingConfig):
             for pipeline, size in enumerate(self.batch_sizes or (self.batch_size,))
         ):
             raise UserError(
-                f"--microbatches {self.microbatches_text} from --batch-size {self.batch_size_text}: "
-                "a micro-batch needs a sample; give fewer micro-batches",
+                f"--microbatches {self.microbatches_text} is too many for --batch-size {self.batch_size_text}: "
+                "each micro-batch needs at least one sample; use fewer micro-batches",
                 options=("microbatches", "batch_size"),
             )
         if self.in_flight and self.in_flight > MAX_IN_FLIGHT:
@@ -178,13 +181,14 @@ class ScheduleConfig(TrainingConfig):
         nominal = self.batch_sizes or (self.batch_size,) * len(counts)
         if not counts or len(nominal) != len(counts):
             raise UserError(
-                f"{typed} with --batch-size {self.batch_size_text}: give one count for each pipeline",
+                f"{typed} does not match --batch-size {self.batch_size_text}: specify one count per pipeline",
                 options=("microbatches", "batch_size"),
             )
         if sum(counts) > sum(nominal):
             raise UserError(
-                f"{typed} from --batch-size {self.batch_size_text}, a global batch of {sum(nominal)}: a micro-batch "
-                f"needs a sample; give fewer micro-batches, or --batch-size {ceil(sum(counts) / len(counts))} or more",
+                f"{typed} is too many for --batch-size {self.batch_size_text}, a global batch of {sum(nominal)}: each "
+                "micro-batch needs at least one sample; use fewer micro-batches, or --batch-size "
+                f"{ceil(sum(counts) / len(counts))} or more",
                 options=("microbatches", "batch_size"),
             )
         sizes = self.batch_sizes or proportional_shares(sum(nominal), counts)
@@ -199,7 +203,7 @@ class ScheduleConfig(TrainingConfig):
         if self.microbatch_counts and len(self.microbatch_counts) != pipelines:
             raise UserError(
                 f"--microbatches {self.microbatches_text} has {len(self.microbatch_counts)} counts, but the layout has "
-                f"{plural(pipelines, 'pipeline')}; give one count for all, or one for each"
+                f"{plural(pipelines, 'pipeline')}; use a single count, or one per pipeline"
             )
         return super().global_batch_size(pipelines)
 

@@ -86,8 +86,8 @@ class Schedule:
         """Raise `UserError` if delayed weights cannot keep `workers` busy with this many micro-batches per batch."""
         if self.delayed and microbatches < workers:
             raise UserError(
-                f"--pipeline {self.name} with {microbatches} micro-batches on {workers} stages: two weight versions "
-                f"need at least one micro-batch per stage; give --microbatches {workers} or more"
+                f"--pipeline {self.name} with {microbatches} micro-batches on {workers} stages: "
+                f"two weight versions need at least one micro-batch per stage; use --microbatches {workers} or more"
             )
 
 

@@ -260,8 +260,8 @@ def with_delayed_weights(order: Iterable[Action], ends_update: Callable[[int], b
         elif action.op.traits.begins_graph:
             if serves > updates + 1:
                 raise UserError(
-                    f"{action} runs {serves - updates} updates ahead, but delayed weights allow 1; give more "
-                    "--microbatches"
+                    f"{action} runs {serves - updates} updates ahead, but delayed weights allow 1; "
+                    "use more --microbatches"
                 )
             needed = serves
             serves += ends_update(action.microbatch)

@@ -52,7 +52,7 @@ def staleness_warning(schedule: ScheduleConfig, optimizer: OptimizerConfig, *, s
         remedies.append(f"--momentum {SAFE_MOMENTUM:g}")
     return (
         f"warning: --pipeline {schedule.pipeline} with {stages} stages applies gradients up to {age} updates late, so "
-        f"it may need far more samples than synchronous training; give {', or '.join(remedies)}"
+        f"it may need far more samples than synchronous training; use {', or '.join(remedies)}"
     )
 
 

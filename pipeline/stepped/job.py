@@ -214,8 +214,8 @@ class SteppedJob:
         """
         if self.is_closed:
             raise UserError(
-                "this Pipeline is closed, by close(), its `with` block or the start of another job; call its methods "
-                "before that"
+                "this Pipeline was closed by close(), its `with` block or the start of another job; "
+                "call its methods before that"
             )
         mode = training_mode(self.model) if runs_model else nullcontext()
         try:
@@ -392,7 +392,7 @@ class SteppedJob:
     def _check_started(self, call: JobCall) -> None:
         if not self.is_started:
             method = self._wording.calls[call].removeprefix("call ")
-            raise UserError(f"{method} was called before the model was cut; train or evaluate first")
+            raise UserError(f"{method} was called before the model was split; train or evaluate first")
 
     def agree(self, call: JobCall) -> None:
         """Wait until all live ranks are about to make this call; see `SteppedRank.agree`."""

@@ -19,10 +19,10 @@ REMEDIES = {  # field of Settings -> what to do in its place
     **dict.fromkeys(("early_stopping_patience", "early_stopping_threshold"), _COMPARES),
     **dict.fromkeys(("metrics", "report_to", "runs", "name", "out", "disp_batches", "nan", "consensus_every"), _LOGS),
     "log_style": _LOGS,
-    **dict.fromkeys(("partition_data", "team"), "leave it out"),
+    **dict.fromkeys(("partition_data", "team"), "remove it"),
     "resume": "call pipe.load(directory)",
     "export": "call pipe.export(path)",
-    "global_batch": "give each pipeline its share as --batch-size",
+    "global_batch": "set each pipeline's share with --batch-size",
     "accumulate": "multiply --batch-size and --microbatches by it",
 }
 
@@ -34,7 +34,7 @@ def check_loop_options(options: Options) -> None:
         if name == "accumulate" and settings.accumulate <= 1:
             continue
         if name in options.given:
-            raise UserError(f"{option(name)} has no effect in a loop of your own; {remedy}, or use heturun.fit")
+            raise UserError(f"{option(name)} has no effect in a custom training loop; {remedy}, or use heturun.fit")
     has_one_stage = settings.pipeline == "dp"  # with one stage, nothing is in flight after a step
     if not has_one_stage and not schedule_of(settings.pipeline).flushes:
         raise UserError(
@@ -43,8 +43,8 @@ def check_loop_options(options: Options) -> None:
         )
     if settings.synchroniser not in STEPPED:
         raise UserError(
-            f"{settings.given_synchroniser} does not work in a loop of your own; choose "
-            f"{any_of(nearest(settings.synchroniser, STEPPED)[:2])}, or use heturun.fit"
+            f"{settings.given_synchroniser} does not work in a custom training loop; "
+            f"choose {any_of(nearest(settings.synchroniser, STEPPED)[:2])}, or use heturun.fit"
         )
 
 
@@ -52,5 +52,5 @@ def check_loop_launcher(world: World) -> None:
     """Raise `UserError` if the workers are threads, of which only one would run the user's loop."""
     if world.identity.threads:
         raise UserError(
-            "--launcher threads runs the script once, but every worker needs its loop; give --launcher local"
+            "--launcher threads runs the script once, but every worker needs to run its own loop; use --launcher local"
         )

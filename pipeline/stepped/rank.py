@@ -176,13 +176,16 @@ class SteppedRank:
         return vote.record
 
     def _check_may_change(self, name: str, is_new: bool) -> None:
-        what = f"{name} was {'added or replaced' if is_new else 'unfrozen'} after the first data"
-        remedy = "do that before, and give the parameter a group whose learning rate is 0 while it is to stay as it is"
+        what = f"{name} was {'added or replaced' if is_new else 'unfrozen'} after the first batch"
+        remedy = (
+            "do this before the first batch, and put the parameter in a group whose learning rate is 0 for as long as "
+            "it should stay frozen"
+        )
         ties = self.worker.plan.all_ties
         if self.worker.collectives.is_elastic:
-            raise UserError(f"{what}, which --sync {self.worker.settings.synchroniser} cannot follow; {remedy}")
+            raise UserError(f"{what}, which --sync {self.worker.settings.synchroniser} does not support; {remedy}")
         if is_new and self.cut.recipe.plan.is_traced:
-            raise UserError(f"{what}, when the model was cut into stages; {remedy}")
+            raise UserError(f"{what}, when the model was split into stages; {remedy}")
         if any(self._model.get_parameter(name) is self._model.get_parameter(tie.owner_name) for tie in ties):
             raise UserError(f"{what}, and several stages use it; {remedy}")
 
@@ -263,6 +266,6 @@ class SteppedRank:
 def _cannot_rejoin(world: World) -> PeerLost:
     """Return the error of a restarted pipeline; a `UserError` would end the whole job."""
     return PeerLost(
-        f"pipeline {world.pipeline} cannot join a running loop of your own, so the others continue without it; "
-        "heturun.fit lets pipelines rejoin"
+        f"pipeline {world.pipeline} cannot join a custom training loop that is already running, so the others continue "
+        "without it; heturun.fit lets pipelines rejoin"
     )

@@ -66,7 +66,7 @@ _WARM_UP = Need(
 
 def _with_outer(field: str) -> tuple[Need]:
     problem = f"{option(field)} needs an outer optimiser"
-    return (Need("outer", lambda name: name != "none", problem, "give --outer, such as --outer diloco"),)
+    return (Need("outer", lambda name: name != "none", problem, "set --outer, such as --outer diloco"),)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -115,7 +115,7 @@ class ReplicaConfig(OptimizerConfig, ScheduleConfig):
     heartbeat_timeout: float = flag(
         3.0, "seconds without a heartbeat after which a pipeline is declared lost", metavar="S", gt=0
     )
-    min_replicas: int = flag(1, "stop if fewer pipelines than this are alive", ge=1, requires_sync=ELASTIC)
+    min_replicas: int = flag(1, "stop if fewer pipelines than this are live", ge=1, requires_sync=ELASTIC)
 
     @override
     def __post_init__(self) -> None:
@@ -181,13 +181,16 @@ class ReplicaConfig(OptimizerConfig, ScheduleConfig):
         if len(readers) <= MAX_REMEDIES:
             return f"{name} needs {any_of(readers)}, not {self.given_synchroniser}"
         others = any_of(readers[: MAX_REMEDIES - 1])
-        return f"{name} does not work with {self.given_synchroniser}; leave it out, or choose {others}"
+        return f"{name} does not work with {self.given_synchroniser}; remove it, or choose {others}"
 
     def _check_shares(self) -> None:
         sync = self.synchroniser
-        remedy = "give one number for all pipelines, or choose one of these"
+        remedy = "use a single value for all pipelines, or choose one of these"
         if sync in ASYNCHRONOUS:
-            remedy = "give one number for all, since faster pipelines take more batches anyway, or choose one of these"
+            remedy = (
+                "use a single value for all pipelines, since faster ones take more batches anyway, or choose one of "
+                "these"
+            )
         if sync not in WEIGHTED:
             selection = self.given_synchroniser
         elif self.team > 1 and sync != ALLREDUCE:
@@ -196,8 +199,8 @@ class ReplicaConfig(OptimizerConfig, ScheduleConfig):
             return
         shares = "microbatches" if self.microbatch_counts else "batch_size"
         raise UserError(
-            f"{self.shares_option} with {selection}: only all-reduce and local SGD without teams weight pipelines by "
-            f"their samples; {remedy}",
+            f"{self.shares_option} cannot be used with {selection}: "
+            f"only all-reduce and local SGD without teams weight pipelines by their samples; {remedy}",
             options=(shares, "synchroniser", "team"),
         )
 
@@ -206,7 +209,7 @@ class ReplicaConfig(OptimizerConfig, ScheduleConfig):
         switches = [name for name in SWITCHES if getattr(self, name, False)]
         if "local_sgd" in switches and len(switches) > 1:
             other = next(name for name in ("adpsgd", *switches) if name in switches and name != "local_sgd")
-            raise UserError(f"--local-sgd and {option(other)} were both given; give one")
+            raise UserError(f"--local-sgd and {option(other)} cannot be combined; use only one of them")
         choices: dict[str, str] = {}  # option as given -> synchroniser
         if self.sync is not None:
             choices[f"--sync {self.sync}"] = canonical_sync_name(self.sync)
@@ -224,7 +227,7 @@ class ReplicaConfig(OptimizerConfig, ScheduleConfig):
             if entry.schedule == self.pipeline:
                 choices[f"--pipeline {self.pipeline}"] = name
         if len(set(choices.values())) > 1:
-            raise UserError(f"{' and '.join(choices)} were both given; give one")
+            raise UserError(f"{' and '.join(choices)} cannot be combined; use only one of them")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -272,7 +275,7 @@ class AveragingConfig(ReplicaConfig):
         requires_sync=("adpsgd",),
     )
     local_steps: int | None = flag(
-        None, "local steps between averages (default: 4; 1 for gossip)", metavar="H", ge=1, requires_sync=LOCAL
+        None, "local steps between averaging rounds (default: 4; 1 for gossip)", metavar="H", ge=1, requires_sync=LOCAL
     )
     initial_steps: int = flag(
         0, "steps before local steps begin (post-local SGD)", metavar="S", ge=0, requires_sync=LOCAL
@@ -285,7 +288,7 @@ class AveragingConfig(ReplicaConfig):
     )
     host_steps: int | None = flag(
         None,
-        "hierarchical local SGD: steps between averages within a host; --local-steps then applies across hosts",
+        "hierarchical local SGD: steps between averaging rounds within a host; --local-steps then applies across hosts",
         metavar="H1",
         ge=1,
         requires_sync=("local_sgd",),
@@ -322,8 +325,8 @@ class AveragingConfig(ReplicaConfig):
         steps = resolve_local_steps("local_sgd", self.local_steps)
         if self.host_steps is not None and steps % self.host_steps:
             raise UserError(
-                f"--host-steps {self.host_steps} with --local-steps {steps}: "
-                "averages across hosts come after a whole number of averages inside them; give a divisor",
+                f"--host-steps {self.host_steps} does not divide --local-steps {steps}: "
+                "a round across hosts must follow a whole number of rounds within each host; use a divisor",
                 options=("host_steps", "local_steps"),
             )
         self._check_momentum_policy()
@@ -333,9 +336,9 @@ class AveragingConfig(ReplicaConfig):
         sync = self.synchroniser
         ignored = super().ignored_options()
         if self.local_steps == 4 and sync not in LOCAL and not is_plugin(sync):  # 4 was the default in caf1492
-            ignored["local_steps"] = None, f"with {selecting_option(sync)}; add --local-sgd, or leave it out"
+            ignored["local_steps"] = None, f"with {selecting_option(sync)}; add --local-sgd, or remove it"
         if self.sync_momentum == "reset" and self.overlap_sync and sync == "preduce":
-            ignored["sync_momentum"] = "keep", "with --overlap-sync, which keeps the momentum; leave one of them out"
+            ignored["sync_momentum"] = "keep", "with --overlap-sync, which keeps the momentum; remove one of them"
         return ignored
 
     def outer_momentum_warning(self) -> str:
@@ -344,24 +347,26 @@ class AveragingConfig(ReplicaConfig):
             return ""
         return (
             f"warning: with --outer-momentum {self.outer_momentum:g} the outer steps never decay, so training is "
-            "likely to diverge; give a value below 1"
+            "likely to diverge; use a value below 1"
         )
 
     def _check_momentum_policy(self) -> None:
         policy = self.sync_momentum
         if policy != "keep" and self.synchroniser == "adpsgd" and self.adpsgd_matching == "async":
             raise UserError(
-                "--sync-momentum with --adpsgd: averaging happens at any time; add --adpsgd-matching sync",
+                "--sync-momentum cannot be used with --adpsgd, which averages asynchronously; "
+                "add --adpsgd-matching sync",
                 options=("sync_momentum", "synchroniser"),
             )
         if policy in ("reset", "quasi-global") and self.overlap_sync and "sync_momentum" not in self.ignored_options():
             raise UserError(
-                f"--sync-momentum {policy} with --overlap-sync: averages come at any time; leave one of them out",
+                f"--sync-momentum {policy} cannot be used with --overlap-sync, which averages asynchronously; "
+                "remove one of them",
                 options=("sync_momentum", "overlap_sync"),
             )
         if policy != "keep" and self.optimizer == "adamw8bit":
             raise UserError(
-                f"--sync-momentum {policy} cannot rewrite the 8-bit moments of adamw8bit; leave it out",
+                f"--sync-momentum {policy} cannot rewrite the 8-bit moments of adamw8bit; remove it",
                 options=("sync_momentum", "optimizer"),
             )
         if policy == "quasi-global":
@@ -418,7 +423,7 @@ class CompressionConfig(ReplicaConfig):
 
     compressor: str | None = flag(
         None,
-        f"compressor for gradients or weights: {NAMES}. All-reduce, --preduce, --adpsgd and plain --local-sgd take "
+        f"compressor for gradients or weights: {NAMES}. All-reduce, --preduce, --adpsgd and plain --local-sgd accept "
         "bf16 or int8. The default is none under these, parameter servers and --outer diloco; powersgd, dgc, ecd_psgd "
         "and --outer sparseloco have their own, and the other synchronisers that compress use sign",
         group="compression",
@@ -438,7 +443,7 @@ class CompressionConfig(ReplicaConfig):
     )
     compress_together: int = flag(
         0,
-        "compress adjacent parameters together, in buckets of at least N elements; 0: each by itself",
+        "compress adjacent parameters together, in buckets of at least N elements; 0: one at a time",
         ge=0,
         requires_sync=BUCKETING,
     )
@@ -466,7 +471,9 @@ class CompressionConfig(ReplicaConfig):
         super().__post_init__()
         self._check_compressor()
         if self.gc_type != "none" and self.compressor is not None:
-            problem = f"--gc-type {self.gc_type} and --compressor {self.compressor}: give one"
+            problem = (
+                f"--gc-type {self.gc_type} and --compressor {self.compressor} cannot be combined; use only one of them"
+            )
             raise UserError(problem, options=("compressor", "gc_type"))
         if (parts := self.compress_warmup_parts) is None:
             return
@@ -491,10 +498,11 @@ class CompressionConfig(ReplicaConfig):
 
     def _check_compressor(self) -> None:
         if self.takes_codecs and self.compressor not in (None, "none", *CODECS):
-            others = {ALLREDUCE: "add --sync ef_sgd", "local_sgd": "give --outer diloco"}
+            others = {ALLREDUCE: "add --sync ef_sgd", "local_sgd": "use --outer diloco"}
             raise UserError(
-                f"--compressor {self.compressor} with {self.given_synchroniser}, which takes {' or '.join(CODECS)}",
-                remedy=f"give one of these, or {others.get(self.synchroniser, 'choose --sync parallel_choco')}",
+                f"--compressor {self.compressor} is not supported with {self.given_synchroniser}, which accepts "
+                f"{' or '.join(CODECS)}",
+                remedy=f"use one of these, or {others.get(self.synchroniser, 'choose --sync parallel_choco')}",
                 options=("compressor", "synchroniser"),
             )
         if self.compressor is None or is_plugin(self.compressor):
@@ -502,14 +510,14 @@ class CompressionConfig(ReplicaConfig):
         name, _ = read_compressor(self.compressor)
         if COMPRESSORS[name].needs_shapes and self.synchroniser in SERVED:
             raise UserError(
-                f"--compressor {self.compressor} with {selecting_option(self.synchroniser)}: servers keep slices of a "
-                "vector, which have no rows and columns; choose another, or --sync ef_sgd",
+                f"--compressor {self.compressor} cannot be used with {selecting_option(self.synchroniser)}: servers "
+                "hold slices of a vector, which have no rows and columns; choose another compressor, or --sync ef_sgd",
                 options=("compressor", "synchroniser"),
             )
         if COMPRESSORS[name].needs_shapes and self.compress_together:
             raise UserError(
-                f"--compressor {self.compressor} with --compress-together: flattened buckets have no rows and "
-                "columns; leave one of them out",
+                f"--compressor {self.compressor} cannot be used with --compress-together: "
+                "flattened buckets have no rows and columns; remove one of them",
                 options=("compressor", "compress_together"),
             )
 
@@ -577,14 +585,14 @@ class ServerConfig(ReplicaConfig):
             return
         if self.pipeline in SPLITTING:
             raise UserError(
-                f"--pipeline {self.pipeline} with hetpipe, whose pipelines run PipeDream; leave it out, and give "
-                "--accumulate for larger updates",
+                f"--pipeline {self.pipeline} cannot be used with hetpipe, whose pipelines run PipeDream; "
+                "remove it, and use --accumulate for larger updates",
                 options=("pipeline", "synchroniser"),
             )
         if self.async_rule.startswith("dc-asgd"):
             raise UserError(
-                f"--async-rule {self.async_rule} with hetpipe: its servers see updates and no gradients; choose "
-                "staleness-lr, or --kvstore dist_async",
+                f"--async-rule {self.async_rule} cannot be used with hetpipe: its servers see updates, not gradients; "
+                "choose staleness-lr, or --kvstore dist_async",
                 options=("async_rule", "synchroniser"),
             )
 
@@ -632,7 +640,7 @@ class SyncConfig(ServerConfig, CompressionConfig, GossipConfig, AveragingConfig)
         ignored = super().ignored_options()
         has_overlap = sync == "osgp" or is_plugin(sync) or self.outer in STREAMING_OUTERS
         if self.overlap_steps == 1 and not has_overlap:  # 1 was the default up to 3f12d12
-            ignored["overlap_steps"] = None, "without --sync osgp or --outer diloco; leave it out"
+            ignored["overlap_steps"] = None, "without --sync osgp or --outer diloco; remove it"
         return ignored
 
     def _check_streaming(self) -> None:
@@ -647,13 +655,13 @@ class SyncConfig(ServerConfig, CompressionConfig, GossipConfig, AveragingConfig)
         for name in ("fragments", "overlap_steps"):
             if (value := getattr(self, name) or 0) > steps:
                 raise UserError(
-                    f"{option(name)} {value} with --local-steps {steps}: expected at most {steps}; give a smaller "
-                    f"number, or --local-steps {4 * value}"
+                    f"{option(name)} {value} with --local-steps {steps}: expected at most {steps}; "
+                    f"use a smaller number, or --local-steps {4 * value}"
                 )
         for declared in flags_of(type(self)):
             if declared.field in NOT_WITH_STREAMING and getattr(self, declared.field) != declared.default:
                 raise UserError(
-                    f"{option(declared.field)} does not work with {streaming_option}; leave one of them out",
+                    f"{option(declared.field)} does not work with {streaming_option}; remove one of them",
                     options=(declared.field, field),
                 )
 
@@ -662,42 +670,44 @@ class SyncConfig(ServerConfig, CompressionConfig, GossipConfig, AveragingConfig)
         given = f"--compressor {self.codec} with {self.given_synchroniser}"
         if self.replica_transport == "nccl":
             raise UserError(
-                f"{given} and --replica-transport nccl, which cannot round weights; leave out one of the two options",
+                f"{given} cannot be used with --replica-transport nccl, which cannot round weights; "
+                "remove one of the two options",
                 options=("compressor", "replica_transport"),
             )
-        remedy = "leave out one of the two options"
+        remedy = "remove one of the two options"
         if self.unequal_batches or self.microbatch_counts:
             field = "microbatches" if self.microbatch_counts else "batch_size"
             other = self.shares_option
-            remedy = "give one number for all pipelines, leave out --compressor, or choose all-reduce"
+            remedy = "use a single value for all pipelines, remove --compressor, or choose all-reduce"
         elif self.team > 1:
             field = "team"
             other = f"--team {self.team}"
         elif self.outer != "none":
             field = "outer"
             other = f"--outer {self.outer}"
-            remedy += ", or give --outer diloco"
+            remedy += ", or use --outer diloco"
         elif self.sync_momentum == "quasi-global":
             field = "sync_momentum"
             other = "--sync-momentum quasi-global"
         else:
             return
         raise UserError(
-            f"{given} and {other}, under which all replicas must get exactly the same average; {remedy}",
+            f"{given} cannot be used with {other}, under which all replicas must get exactly the same average; "
+            f"{remedy}",
             options=("compressor", field),
         )
 
     def _check_sparseloco(self) -> None:
         if self.outer_momentum is not None:
             raise UserError(
-                "--outer-momentum with --outer sparseloco, which has a residual instead; leave it out",
+                "--outer-momentum cannot be used with --outer sparseloco, which has a residual instead; remove it",
                 options=("outer", "outer_momentum"),
             )
         name = self.compressor or "none"
         if not is_plugin(name) and name.partition(":")[0] not in (*SPARSELOCO_QUANTISERS, "top-k"):
             raise UserError(
-                f"--compressor {name} with --outer sparseloco: choose top-k:FRACTION, or one of "
-                f"{', '.join(SPARSELOCO_QUANTISERS)} for the values that it sends; or give --outer diloco",
+                f"--compressor {name} is not supported with --outer sparseloco; choose top-k:FRACTION, or one of "
+                f"{', '.join(SPARSELOCO_QUANTISERS)} for the values that it sends; or use --outer diloco",
                 options=("compressor", "outer"),
             )
 
@@ -733,7 +743,7 @@ def any_of(synchronisers: Sequence[str]) -> str:
 def _check_averages_every_step(field: str, steps: int) -> None:
     if steps > 1:
         raise UserError(
-            f"--sync-momentum quasi-global with {option(field)} {steps}: it needs an average right after every "
-            "update; give 1",
+            f"--sync-momentum quasi-global with {option(field)} {steps}: "
+            "the replicas must average after every update; set it to 1",
             options=("sync_momentum", field),
         )

@@ -127,7 +127,7 @@ def make_hierarchical(sync: BaseSynchroniser, size: int, *, name: str) -> BaseSy
         return sync
     if not sync.equal_batches or sync.partners != "all" or sync.uses_servers:
         raise UserError(
-            f"--team {size} with --sync {name}: teams need an algorithm in which all replicas step together, "
-            "such as --local-sgd; choose that, or leave out --team"
+            f"--team {size} cannot be used with --sync {name}: teams need an algorithm in which all replicas step "
+            "together, such as --local-sgd; use such an algorithm, or remove --team"
         )
     return cast(BaseSynchroniser, HierarchicalSynchroniser(sync, size))

@@ -87,7 +87,7 @@ class SynchroniserEntry(RegistryEntry):
 CHOCO = SynchroniserEntry(
     entry_point="pipeline.sync.decentralized.choco:parallel_choco",
     help="CHOCO-SGD (Koloskova et al., 2019): gossip on compressed differences between the weights and the "
-    "neighbours' estimates of them, overlapped with the next forward and backward; `--compressor`, "
+    "neighbours' estimates of them, overlapped with the next forward and backward pass; `--compressor`, "
     "`--consensus-stepsize`",
     gossips=True,
     compresses=True,
@@ -114,9 +114,9 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
     "preduce": SynchroniserEntry(
         entry_point="pipeline.sync.factory:partial_reduce",
         help="partial reduce (Miao et al., 2021; SDPipe, Miao et al., 2023): after every update, weights are averaged "
-        "within a group of replicas that are ready. The groups connect all replicas within `--connect-within` "
-        "rounds. Rounds overlap the next step, unless you give `--no-overlap-sync`; on a slow link, "
-        "`--compressor int8` or `bf16`",
+        "within a group of replicas that are ready. The groups connect all replicas within `--connect-within` rounds. "
+        "Rounds overlap the next step, unless you pass `--no-overlap-sync`; on a slow link, `--compressor int8` or "
+        "`bf16`",
         codecs=True,
         short=True,
         asynchronous=True,

@@ -98,14 +98,15 @@ def resolve_backend(backend: str, world: World) -> str:
     if backend == "nccl" and not on_gpu:
         raise UserError("--backend nccl needs a GPU for every rank; this layout computes on CPUs: choose mpi or gloo")
     if backend == "nccl" and world.uses_relay:
-        raise UserError("--backend nccl cannot cross hosts under --relay; leave it out, or use a WireGuard tunnel")
+        raise UserError("--backend nccl cannot cross hosts under --relay; remove it, or use a WireGuard tunnel")
     if backend == "nccl" and world.mixes_vendors:
-        raise UserError("--backend nccl cannot join NVIDIA and AMD GPUs; leave it out, or use the GPUs of one vendor")
+        raise UserError("--backend nccl cannot connect NVIDIA and AMD GPUs; remove it, or use the GPUs of one vendor")
     if backend == "nccl" and not world.uses_nccl:
-        raise UserError("--backend nccl needs a GPU of its own for every rank; choose mpi or gloo")
+        raise UserError("--backend nccl needs a separate GPU for every rank; choose mpi or gloo")
     if backend == "mpi" and not world.mpi:
         raise UserError(
-            "--backend mpi needs an MPI world: start with heturun where an Open MPI is found, or mpirun; or choose gloo"
+            "--backend mpi needs an MPI world: launch with mpirun, or with heturun on a host that has Open MPI; "
+            "or choose gloo"
         )
     if backend != "auto":
         return backend

@@ -175,7 +175,7 @@ class MpiTransport(BaseTransport):
 
     def flush(self) -> None:
         if not self._wait(self._all_sent):
-            raise PeerLost(f"{self._who} waited {self._timeout_s:g} s for {len(self._pending)} messages to be taken")
+            raise PeerLost(f"{self._who} waited {self._timeout_s:g} s for {len(self._pending)} messages to be received")
 
     def _all_sent(self) -> bool:
         self._reap()

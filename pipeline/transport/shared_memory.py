@@ -172,7 +172,7 @@ def attach(handle: Handle, *, writable: bool = False) -> Segment:
         raise SharedMemoryUnavailable("segments need Linux")
     if not handle.is_local:
         raise SharedMemoryUnavailable(f"the segment is on host {handle.host}")
-    failure = f"cannot map the segment of process {handle.pid}, which has ended or is in another container"
+    failure = f"cannot map the segment of process {handle.pid}, which has exited or is in another container"
     try:
         with ExitStack() as opened:
             located = os.open(handle.path, os.O_PATH)  # unlike a real open, this has no effect on a device or a pipe
@@ -192,7 +192,7 @@ def attach(handle: Handle, *, writable: bool = False) -> Segment:
 def log_fallback(reason: SharedMemoryUnavailable | str) -> None:
     """Log that the network is used in place of shared memory; only the first call of a process does so."""
     if _fallback_logged.acquire(blocking=False):
-        logger.warning(f"warning: using sockets in place of shared memory: {reason}")
+        logger.warning(f"warning: using sockets instead of shared memory: {reason}")
 
 
 def _matches(status: os.stat_result, handle: Handle) -> bool:
@@ -211,8 +211,9 @@ def _check_room(nbytes: int, *, reserved: bool) -> None:
     spare = min(max(total // 2, _MIN_SPARE_BYTES), _MAX_SPARE_BYTES)
     if total and free - pending < spare:  # a tmpfs without a limit reports a size of 0
         raise SharedMemoryUnavailable(
-            f"{DIRECTORY} has {human_bytes(free + nbytes - pending)} free, but heturun leaves {human_bytes(spare)} to "
-            f"data loaders and MPI, and needs {human_bytes(nbytes)} more (enlarge it, as with docker run --shm-size)"
+            f"{DIRECTORY} has {human_bytes(free + nbytes - pending)} free, but heturun reserves {human_bytes(spare)} "
+            f"for data loaders and MPI, and needs {human_bytes(nbytes)} more (enlarge it, as with docker run "
+            "--shm-size)"
         )
     # beyond a cgroup's limit the reservation does not fail: the kernel kills the process
     if not reserved and nbytes + _MIN_SPARE_BYTES > (memory := available_memory()):

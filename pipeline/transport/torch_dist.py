@@ -270,7 +270,7 @@ class TorchTransport(BaseTransport):
             self._wait(work)
         except RuntimeError as error:
             raise PeerLost(
-                f"{self._who} waited {self._timeout_s:g} s for {self._who.name(outbox.peer)} to take "
+                f"{self._who} waited {self._timeout_s:g} s for {self._who.name(outbox.peer)} to receive "
                 f"{CHANNELS[outbox.kind]} message {number}: {first_line(error)}"
             ) from error
 

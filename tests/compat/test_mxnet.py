@@ -125,7 +125,7 @@ def test_every_flag_has_an_example() -> None:
         ("--image-shape 3,224", "--image-shape 3,224: expected channels"),
         ("--lr-step-epochs soon", "--lr-step-epochs soon: expected epochs"),
         ("--dtype int8", "--dtype int8: expected float32 or float16"),
-        ("--mom 1", "--mom 1: expected a number from 0 to below 1"),
+        ("--mom 1", "--mom 1: expected a number that is at least 0 and less than 1"),
         ("--save-period 0", "--save-period 0: expected 1 or more"),
     ],
 )

@@ -29,7 +29,7 @@ def train_rank(directory):
     weights = [train(placement="2x1", batch_size=8), train(placement="1x2", batch_size=4)]
     assert simulated_gpu.counters.peak_device_bytes > 0
     assert not nccl._connections
-    with pytest.raises(UserError, match="--backend nccl cannot join NVIDIA and AMD GPUs"):
+    with pytest.raises(UserError, match="--backend nccl cannot connect NVIDIA and AMD GPUs"):
         train(placement="2x1", batch_size=8, backend="nccl")
     return weights
 

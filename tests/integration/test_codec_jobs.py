@@ -139,7 +139,7 @@ def test_adam_trains_the_lightly_weighted_outputs_of_a_small_head():
     assert not any("warning: int8" in line for line in lines)
     if is_first_rank():
         assert error < 0.01
-        assert "int8: this model is so small that all its gradients travel exactly" in lines
+        assert "int8: this model is so small that all its gradients are sent uncompressed" in lines
 
 
 @scenario("2x2")
@@ -148,7 +148,7 @@ def test_the_whole_model_sets_the_limit_and_a_larger_head_that_freezes_is_named(
     lines, _ = fit_weighted_outputs([256, 32, 512], "2x2", updates=20)
     by_rank = from_all_ranks("warnings", "".join(line for line in lines if "warning: int8" in line))
     if is_first_rank():
-        assert "int8: vectors and the 1 smallest of 2 matrices (up to 8,192 elements) travel exactly" in lines
+        assert "int8: vectors and the 1 smallest of 2 matrices (up to 8,192 elements) are sent uncompressed" in lines
         (warning,) = filter(None, by_rank)
         assert re.search(r"gradients of [67]\d% of 1.weight to zero", warning), warning
 

@@ -111,7 +111,7 @@ def test_signal_ends_the_running_job_and_keeps_finished_results(folder: Path, nu
         os.kill(process.pid, number)
         said, _ = process.communicate(timeout=30)
         assert process.returncode == (130 if number == signal.SIGINT else -number), said
-        assert ("repeat the command to resume" in said) == (number == signal.SIGINT)
+        assert ("run the same command again to resume" in said) == (number == signal.SIGINT)
         assert (folder / "results" / "index.html").exists() == (number == signal.SIGINT), "of what there is"
         wait_until(lambda: not processes_with(marker))
     finally:

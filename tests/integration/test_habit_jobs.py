@@ -93,7 +93,7 @@ def test_changes_between_steps_with_two_pipelines(tmp_path):
     ("name", "layout", "error"),
     [
         ("patched_forwards", "2x1", "Closures and globals do not reach the copy"),
-        ("patched_forwards", "1x2", "does not follow it into a copy"),
+        ("patched_forwards", "1x2", "does not carry over to a copy"),
         ("features_in_an_object", "1x2", "launcher threads"),
         ("features_in_a_list", "2x1", "changes seen.*launcher threads"),
         ("optimiser_hook_on_the_model", "2x1", "a hook of SGD refers to the model"),

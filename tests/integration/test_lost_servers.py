@@ -111,8 +111,8 @@ def test_recovered_server_rejoins_at_the_next_sync_point_and_another_may_fail(ki
         for worker in done.workers.values():
             assert worker.numbers.x.view(3, EACH).unique(dim=1).flatten().tolist() == counts
         notes = done.coordinator.state_machine.take_notes()
-        assert [note for note in notes if "counts again" in note] == [
-            f"server {number} has copies of everything that it keeps, and counts again" for number in order
+        assert [note for note in notes if "is back in service" in note] == [
+            f"server {number} has recovered all its shards, and is back in service" for number in order
         ]
 
 

@@ -29,7 +29,7 @@ EPOCH_S = 3.0  # a lost server rejoins at the end of an epoch
 SERVERS = 3
 MAX_UNLOGGED_PUSHES = 2  # pushes that a pipeline may have made but not logged before it was lost
 SERVER = "pipeline.replicas.parameter_server.main"
-SERVER_STATUS_PATTERN = r"coordinator: server (\d+) (was declared lost|has copies of everything)"
+SERVER_STATUS_PATTERN = r"coordinator: server (\d+) (was declared lost|has recovered all its shards)"
 
 
 class ServerChaos(Chaos):

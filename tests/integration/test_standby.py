@@ -270,7 +270,7 @@ def test_a_worker_that_sets_a_variable_only_on_its_rank_starts_again(host):
     as_under_trainer = "import unittest.mock; os.execve = unittest.mock.Mock()"
     host.prepare(f"if os.environ['RANK'] == '1': {as_under_trainer}; os.environ['SETTING'] = 'x'\nimport first, second")
     assert host.run("print(first.SETTING)") == ("first second", "None\n", "", 0)
-    line = "heturun: this worker starts afresh, since it sets SETTING\n"
+    line = "heturun: this worker starts as a fresh process, since it sets SETTING\n"
     assert host.run("print(first.SETTING)", RANK="1") == ("", "x\n", line, 0)
 
 
@@ -287,8 +287,8 @@ def append(path, text="SETTING = 'new'\n"):
         (lambda host: (host.libraries / "new-1.0.dist-info").mkdir(), {}, "a package has been installed or removed"),
         (lambda host: append(host.directory / "script.py"), {}, "script.py has changed"),
         (lambda host: append(host.directory / "second.py"), {}, "second.py has the name of a library"),
-        (lambda host: None, {"OMP_NUM_THREADS": "7"}, "it has another OMP_NUM_THREADS"),
-        (lambda host: None, {"RANK": "1"}, "it has another RANK"),
+        (lambda host: None, {"OMP_NUM_THREADS": "7"}, "it has a different OMP_NUM_THREADS"),
+        (lambda host: None, {"RANK": "1"}, "it has a different RANK"),
     ],
     ids=["upgrade", "installation", "edit", "hidden", "variable", "variable-read-at-import"],
 )

@@ -57,7 +57,7 @@ def test_lasting_read_error_costs_only_its_pipeline(tmp_path: Path) -> None:
 @pytest.mark.parametrize("flags", ["--preduce --overlap-sync", "--local-sgd --local-steps 8"])
 def test_replica_with_nan_weights_rejoins_and_spoils_no_other(tmp_path: Path, flags: str) -> None:
     output = run(tmp_path, "nan", f"{flags} --min-replicas 2 --disp-batches 1")
-    assert output.count("copies a healthy replica") == 1 and trained(output) == [0, 1]
+    assert output.count("is restored from a healthy replica") == 1 and trained(output) == [0, 1]
     assert "times as far" not in output
 
 

@@ -85,4 +85,4 @@ def test_a_script_flushes_by_default_and_its_trace_is_analysed():
         (0, 0, 24), (1, 0, 24), (1, 1, 24), (1, 2, 24)
     ]  # fmt: skip
     report = describe_traces([Path("traced")])
-    assert "pipeline 1 stage 2: waits" in report and "12 micro-batches of each pipeline" in report
+    assert "pipeline 1 stage 2: waits" in report and "12 micro-batches per pipeline" in report

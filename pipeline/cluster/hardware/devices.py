@@ -83,7 +83,7 @@ def cuda_problem(indices: range) -> str:
             return f"{error}; {known_remedy}"
     if not gpus:
         return f"{error}; check that nvidia-smi works; if the driver is too old for CUDA {cuda}, {remedy}"
-    return f"{error}; driver {driver} fits CUDA {cuda}, so check nvidia-smi and CUDA_VISIBLE_DEVICES"
+    return f"{error}; driver {driver} supports CUDA {cuda}, so check nvidia-smi and CUDA_VISIBLE_DEVICES"
 
 
 def _init_error() -> str:
@@ -141,7 +141,10 @@ def _choose_own_gpu(option: str | None, me: RankInfo) -> DeviceChoice:
         if option == "auto":
             return DeviceChoice(warning=f"warning: rank {me.rank} runs on CPUs: its GPU cannot be used: {problem}")
         raise UserError(_unusable(me, problem))
-    line = f"--device {option}: {plural(me.local_size, 'worker')} of {me.host}, each on the GPU that Slurm gave it"
+    line = (
+        f"--device {option}: {plural(me.local_size, 'worker')} on {me.host}, each using the GPU that Slurm assigned "
+        "to it"
+    )
     return DeviceChoice(torch.device("cuda", 0), info=line if option is not None and me.local_rank == 0 else "")
 
 
@@ -161,7 +164,7 @@ def _choose_for_shape(option: str, me: RankInfo) -> DeviceChoice:
         return _reported(me, info=f"{on_cpus}, which has {reason}")
     used = min(gpus, workers)
     names = ", ".join(dict.fromkeys(torch.cuda.get_device_name(gpu_index) for gpu_index in range(used)))
-    sharing = "; they share GPUs, so tensors travel through host memory, not NCCL" if workers > gpus else ""
+    sharing = "; they share GPUs, so tensors are sent through host memory, not NCCL" if workers > gpus else ""
     line = f"--device {option}: {plural(workers, 'worker')} on {plural(used, 'GPU')} of {me.host} ({names}){sharing}"
     return DeviceChoice(torch.device("cuda", index), shared=workers > gpus, info=line if me.local_rank == 0 else "")
 
@@ -181,8 +184,8 @@ def _choose_layout_gpu(option: str | None, placement: Placement, me: RankInfo) -
         return DeviceChoice(warning=f"{warning}; {problem}".removesuffix("; ") if reports else "")
     if device.index >= gpus:
         raise UserError(
-            f"{device} does not exist: {me.host} has {gpus} GPUs; choose a --placement for them, let workers share one "
-            "with shared=True, or give --device cpu"
+            f"{device} does not exist: {me.host} has {gpus} GPUs; "
+            "choose a --placement that fits them, let workers share one with shared=True, or pass --device cpu"
         )
     chosen = layout_device(placement, me.rank)
     info = _layout_line(option, placement) if option is not None and me.local_rank == 0 else ""
@@ -198,7 +201,7 @@ def _layout_line(option: str, placement: Placement) -> str:
 
 
 def _unusable(me: RankInfo, problem: str) -> str:
-    return f"the GPUs of {me.host} cannot be used: {problem}; or give --device cpu to run on CPUs"
+    return f"the GPUs of {me.host} cannot be used: {problem}; or pass --device cpu to run on CPUs"
 
 
 def _reported(me: RankInfo, *, info: str = "", warning: str = "") -> DeviceChoice:

@@ -19,10 +19,10 @@ MIN_DRIVER = {12: 525, 13: 580}  # CUDA major version -> the oldest driver that 
 OLDEST_FOR_CUDA_13 = (7, 5)  # no later CUDA compiles for an older GPU either
 WHEEL_INDEX = "https://download.pytorch.org/whl"
 INIT_REMEDIES = {  # CUDA's error number -> remedy
-    802: "on a host with NVSwitch, install nvidia-fabricmanager in the driver's version, and run "
+    802: "on a host with NVSwitch, install nvidia-fabricmanager with the same version as the driver, and run "
     "`systemctl start nvidia-fabricmanager`",
-    803: "the loaded driver and libcuda have different versions; reboot if the driver was upgraded, and take other "
-    "copies of libcuda, such as cuda/compat, off LD_LIBRARY_PATH",
+    803: "the loaded driver and libcuda have different versions; reboot if the driver was upgraded, and remove other "
+    "copies of libcuda, such as cuda/compat, from LD_LIBRARY_PATH",
     804: "libcuda is newer than the loaded driver, which these GPUs do not allow; reboot if the driver was upgraded, "
     "or remove the cuda-compat package",
 }

@@ -150,7 +150,7 @@ def _gloo_group(store: Any, rank: int, size: int, timeout: timedelta) -> Any:
         # A lazy device would connect after the stand-ins have closed.
         device = gloo.create_device(hostname=ip, lazy_init=False)
     except (AttributeError, TypeError, RuntimeError) as error:
-        raise _unsupported(f"Gloo cannot be made to listen at {ip}") from error
+        raise _unsupported(f"Gloo cannot be configured to listen on {ip}") from error
     options = patches.GLOO_OPTIONS.original(gloo, "_Options")()
     patches.GLOO_OPTIONS.set(options, _devices=[device], _timeout=timeout)
     return gloo(store, rank, size, options)
@@ -159,5 +159,5 @@ def _gloo_group(store: Any, rank: int, size: int, timeout: timedelta) -> Any:
 def _unsupported(problem: str) -> UserError:
     return UserError(
         f"--relay: under torch {torch.__version__}, {problem}; install a tested version ({tested_range('torch')}) on "
-        "every host, or use a WireGuard tunnel in place of --relay"
+        "every host, or use a WireGuard tunnel instead of --relay"
     )

@@ -83,4 +83,4 @@ def check_same_user(sock: socket.socket) -> None:
     """Raise `PermissionError` unless the other end of a Unix socket belongs to this process's user."""
     _, user, _ = _CREDENTIALS.unpack(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
     if user != os.geteuid():
-        raise PermissionError("the relay serves only the user who has started it")
+        raise PermissionError("the relay serves only the user who started it")

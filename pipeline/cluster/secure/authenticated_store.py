@@ -42,7 +42,7 @@ def job_key(environment: Mapping[str, str]) -> bytes | None:
     if len(key) < MIN_KEY_BYTES:
         raise UserError(
             f"{KEY_VARIABLE} must have at least {2 * MIN_KEY_BYTES} hexadecimal digits; "
-            f"give every process the same key, e.g. from `openssl rand -hex 32`"
+            "use the same key in every process, e.g. from `openssl rand -hex 32`"
         )
     return key
 

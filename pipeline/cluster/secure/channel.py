@@ -187,9 +187,11 @@ def client_handshake(sock: socket.socket, key: bytes, address: str) -> SessionKe
     try:
         greeting = _read(sock, GREETING_BYTES)
     except EOFError as error:  # a proxy that maps a port accepts connections even while nothing listens behind it
-        raise ConnectionResetError(f"{address} closed the connection at once") from error
+        raise ConnectionResetError(f"{address} closed the connection immediately") from error
     if greeting != _greeting(greeting[:RANDOM_BYTES]):
-        raise OtherProtocol(f"{address} is an older heturun, or another program; install the same on every host")
+        raise OtherProtocol(
+            f"{address} runs an older heturun or a different program; install the same version on every host"
+        )
     handshake = _handshake(key, greeting)
     try:
         sock.sendall(handshake.write(PADDING))
@@ -197,7 +199,7 @@ def client_handshake(sock: socket.socket, key: bytes, address: str) -> SessionKe
     except EOFError as error:
         raise PermissionError(f"{address} refused the key of this job") from error
     except ValueError:
-        raise PermissionError(f"{address} does not hold the key of this job") from None
+        raise PermissionError(f"{address} does not have this job's key") from None
     return handshake.split()
 
 
@@ -221,7 +223,7 @@ def admit(sock: socket.socket, key: bytes) -> SessionKeys | None:
             sock.sendall(handshake.write())
             return handshake.split()
         peer = plain_address(str(sock.getpeername()[0]))
-        logger.warning(f"heturun: refused {peer}: it has an older heturun; install the same on every host")
+        logger.warning(f"heturun: refused {peer}: it runs an older heturun; install the same version on every host")
         sock.sendall(refusal)
         _read(sock, MAX_FRAME_BYTES, deadline)  # wait for the hang-up: closing with unread bytes discards the refusal
     sock.close()

@@ -78,7 +78,7 @@ class Handshake:
         try:
             payload = ChaCha20Poly1305(self._key).decrypt(_FIRST_NONCE, ciphertext, self._hash)
         except InvalidTag:
-            raise ValueError("the peer has another key") from None
+            raise ValueError("the peer has a different key") from None
         self._mix_hash(ciphertext)
         return payload
 

@@ -26,7 +26,10 @@ def refusal(key: bytes, greeting: bytes, message: bytes) -> bytes | None:
     nonce = message[:_NONCE_BYTES]
     if not hmac.compare_digest(message[_NONCE_BYTES:], hmac.digest(key, b"c" + greeting + nonce, "sha256")):
         return None
-    reason = f"it has an older heturun, the launcher has {VERSION} with a new handshake; install the same on every host"
+    reason = (
+        f"it runs an older heturun, but the launcher runs {VERSION} with a new handshake; "
+        "install the same version on every host"
+    )
     server_key = HKDF(SHA256(), 32, salt=greeting + nonce, info=b"heturun control channel s").derive(key)
     frame = Cipher(server_key).encrypt(json.dumps({"type": "refused", "reason": reason}).encode())
     return hmac.digest(key, b"s" + nonce + greeting, "sha256") + struct.pack(">I", len(frame)) + frame

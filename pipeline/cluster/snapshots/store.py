@@ -262,7 +262,7 @@ class SnapshotStore:
         """
         files = self.files(snapshot)
         if not isinstance(name, str) or name not in (*files, *map(record_name, range(snapshot.parts))):
-            raise ValueError(f"{name!r:.80} is no file of {snapshot} on this host")
+            raise ValueError(f"{name!r:.80} is not a file of {snapshot} on this host")
         sent = _send_file(self.folder(snapshot) / name, peer)
         if name in files and sent != files[name]:
             self.verify(snapshot)
@@ -388,7 +388,7 @@ def _download(
     except OSError as error:
         raise ConnectionError(first_line(error)) from error
     if not isinstance(size, int):
-        raise NotHeld("it is not there")
+        raise NotHeld("it is missing")
     if expected is not None and (received, crc) != expected:
         raise NotHeld("it is damaged")
 

@@ -139,7 +139,7 @@ class _Standby:
             if yields:
                 os.setpriority(os.PRIO_PROCESS, 0, priority)
             if problem is not None:
-                print(f"{name} {problem}, so only the imports before it are made", flush=True)
+                print(f"{name} {problem}, so only the imports before it are preloaded", flush=True)
                 self._begin_imports(recording, index)
         watched = sorted(name for name in preloader.variables_read if name.startswith(READ_LATER))
         print(f"{len(sys.modules)} modules are imported; they also depend on {watched}")
@@ -163,7 +163,7 @@ class _Standby:
             environment = {os.fsdecode(name): os.fsdecode(value) for name, value in request["environment"].items()}
             difference = preloader.difference(request["orig_argv"], request["directory"], environment)
             if request["identity"] != identity or request["cores"] != os.sched_getaffinity(0):
-                difference = "it has other cores, namespaces or control groups"
+                difference = "it has different cores, namespaces or control groups"
             if difference is not None:
                 server.stop_listening()
                 server.decline(call, difference)
@@ -227,7 +227,9 @@ def _start_afresh_on_change(recording: Recording, preloader: Preloader, environm
         if is_as_recorded or os.getpid() != pid or _has_connection():
             stop_watching()
             return
-        os.write(2, f"heturun: this worker starts afresh, since it sets {variable}\n".encode(errors="replace"))
+        os.write(
+            2, f"heturun: this worker starts as a fresh process, since it sets {variable}\n".encode(errors="replace")
+        )
         os.chdir(recording.directory)
         posix.execve(sys.executable, command, environment)  # --trainer would follow `os.execve` as a new program
 

@@ -128,7 +128,7 @@ class Preloader:
                     return f"imports {new_file}"
             has_drawn = random.getstate() != random_state  # importing rich draws from `random`
             if self._seed_watch.is_seeded() or (has_drawn and name in self._recording.after_seed):
-                return "uses the generator of random"
+                return "uses the random module's generator"
             if problem := _side_effect(before, _ProcessState.now()):
                 return problem
         if os.path.realpath(file_of(sys.modules.get(name))) != os.path.realpath(file):
@@ -179,14 +179,14 @@ class Preloader:
         """Return why a process that is started like this might import something else, or differently."""
         recording = self._recording
         if list(command[: len(recording.program)]) != recording.program:
-            return "it has another command"
+            return "it has a different command"
         if not os.path.isdir(directory) or not os.path.exists(recording.directory):
             return "its directory is missing"
         if not os.path.samefile(directory, "."):
-            return "it has another directory"
+            return "it has a different directory"
         for name, _ in sorted(environment.items() ^ recording.environment.items()):
             if self.is_read_at_import(name):
-                return f"it has another {name}"
+                return f"it has a different {name}"
         if _installed_packages() != self._installed:
             return "a package has been installed or removed"
         for file, version in self._versions.items():

@@ -38,9 +38,9 @@ class Rules:
             if getattr(self, name) not in choices:
                 raise UserError(f"unknown {name} {getattr(self, name)!r}; choose from {sorted(choices)}")
         if self.max_group < 2:
-            raise UserError(f"--max-group {self.max_group}: a group has at least 2 members")
+            raise UserError(f"--max-group {self.max_group}: a group needs at least 2 members")
         if self.connect_within is not None and self.connect_within < 1:
-            raise UserError(f"--connect-within {self.connect_within}: expected a number of rounds from 1 on")
+            raise UserError(f"--connect-within {self.connect_within}: expected at least 1 round")
 
 
 @dataclass

@@ -115,9 +115,9 @@ class GroupScheduler:
         if not 0 <= stage < len(self._stages):
             raise ValueError(f"stage {stage} of {len(self._stages)}")
         if pipeline not in self._live:
-            raise ValueError(f"pipeline {pipeline} asks at stage {stage} and is not live")
+            raise ValueError(f"pipeline {pipeline} requested a group at stage {stage}, but is not live")
         if pipeline in self._policies[stage].waiting or pipeline in self._stages[stage].drained:
-            raise ValueError(f"pipeline {pipeline} asks at stage {stage} and already waits there")
+            raise ValueError(f"pipeline {pipeline} requested a group at stage {stage}, but is already waiting there")
 
     def _ready(self, event: Ready, now: float) -> list[Form]:
         self._check(event.stage, event.pipeline)

@@ -264,7 +264,7 @@ class Client(ClientApi):
             try:
                 connection = Connection(self._context, address, self._session.identity, self._server_key, self._keys)
             except (zmq.ZMQError, OSError, ValueError) as error:  # no such address, or no file descriptors are left
-                raise CoordinatorLost(f"no connection to {self._name} can be made: {error}") from error
+                raise CoordinatorLost(f"cannot connect to {self._name}: {error}") from error
             try:
                 self._serve(connection)
             finally:
@@ -313,9 +313,9 @@ class Client(ClientApi):
     def _is_silent(self, connection: Connection, *, late_s: float) -> bool:
         """Check that the coordinator is alive and run due timers; return whether to reconnect."""
         if self._no_successor:
-            raise CoordinatorLost(f"{self._name} has ended, and {self._no_successor}")
+            raise CoordinatorLost(f"{self._name} has exited, and {self._no_successor}")
         if self._on_silent is None and connection.broke() and connection.refused():
-            raise CoordinatorLost(f"{self._name} has ended")
+            raise CoordinatorLost(f"{self._name} has exited")
         if connection.key_rejected:
             raise CoordinatorLost(f"{self._name} does not know this job's key")
         now = time.monotonic()

@@ -69,7 +69,7 @@ class JsonSerializer:
         if len(text) > FRAME_BYTES - HEADER_BYTES:
             name = name_of(type(request))
             most = FRAME_BYTES - HEADER_BYTES
-            raise ValueError(f"{name} of {len(text)} bytes; the coordinator takes {most}")
+            raise ValueError(f"{name} has {len(text)} bytes; the coordinator accepts at most {most}")
         return text
 
     def add_header(self, header: RequestHeader, request: bytes) -> bytes:

@@ -104,7 +104,7 @@ def bye(job: JobState, requester: Requester, request: Bye, now: float) -> Messag
 
 def leave(job: JobState, requester: Requester, request: Leave, now: float) -> Message:
     if job.is_live(requester.member):
-        job.lose(job.membership.pipeline_of(requester.member), "it was pre-empted, and has left", now)
+        job.lose(job.membership.pipeline_of(requester.member), "it was pre-empted, and left the job", now)
     return Ack()
 
 
@@ -136,7 +136,7 @@ def state_source(job: JobState, requester: Requester, request: FindStateSource, 
         return StateSource(first.index, job.membership.address_for(member, first))
     candidates = [pipeline.index for pipeline in job.membership.current if pipeline.index != member.pipeline]
     if not candidates:
-        return Refusal("too few", f"no other replica of stage {member.stage} is live to copy from")
+        return Refusal("too few", f"stage {member.stage} has no other live replica to copy from")
     chosen = job.membership.choose_state_source(job.membership.pipeline_of(member), candidates, request.not_from)
     return StateSource(chosen, job.membership.address_for(member, job.membership.pipelines[chosen]))
 
@@ -206,7 +206,7 @@ def batch_index(job: JobState, requester: Requester, request: NextBatch, now: fl
     if pipeline.phase != "live" or segment < job.segment.segment:
         return BatchGranted(pipeline.batch_indices.get(k) if segment == pipeline.segment else None, more=())
     if segment > job.segment.segment:
-        return Refusal("refused", f"nobody has begun segment {segment}")
+        return Refusal("refused", f"no pipeline has started segment {segment}")
     try:
         granted = job.work_queue.ask(pipeline.index, k, now)
     except ValueError as error:
@@ -235,7 +235,7 @@ def ready(job: JobState, requester: Requester, request: JoinGroup, now: float) -
     member = requester.member
     if not job.is_live(member):
         alone = (member.pipeline,)
-        reason = f"pipeline {member.pipeline} is not whole"
+        reason = f"pipeline {member.pipeline} is incomplete"
         return GroupFormed(ALONE, alone, reason, job.membership.generations_of(alone))
     section = job.membership.section(member, request.section)
     elapsed_s = now - job.first_batch_at.get(job.segment.segment, now)
@@ -294,7 +294,7 @@ def gather(job: JobState, requester: Requester, request: GatherValue, now: float
     if complete is not None:
         job.complete([complete])
     elif len(waiting := [number for number, ask in member.waiting.items() if ask.request is GatherValue]) > MAX_WAITING:
-        text = f"{MAX_WAITING} later requests wait as well for {job.missing(member, member.waiting[waiting[0]])}"
+        text = f"{MAX_WAITING} later requests are also waiting for {job.missing(member, member.waiting[waiting[0]])}"
         job.reply(Requester(member, waiting[0]), Refusal("timeout", text))
     return None
 

@@ -54,8 +54,8 @@ from pipeline.coordination.state.wave_clock import WaveClock
 from pipeline.coordination.state.work_queue import WorkQueue
 
 OVER = "the job is over: the other pipelines finished it while this one was away"
-REPLACED = "another incarnation of this process has taken its place, or it never said hello"
-LEFT_OUT = "; its share of the data is left out until it returns"
+REPLACED = "this process has been replaced by a newer incarnation, or never registered with the coordinator"
+LEFT_OUT = "; its share of the data is skipped until it returns"
 MAX_RECOVERIES = 3  # most divergences from which a pipeline recovers within RECOVERY_BATCHES
 RECOVERY_BATCHES = 1000  # window of a pipeline's batches in which its divergences are counted
 
@@ -140,7 +140,9 @@ class JobState:
         if self.stopped is not None and not kind.survives_stop:
             return Refusal("too few", self.stopped)
         if kind.stages != "any" and stage != {"first": 0, "last": self.rules.depth(pipeline.index) - 1}[kind.stages]:
-            return Refusal("refused", f"stage {stage} asks ({header.name}); only the {kind.stages} stage may")
+            return Refusal(
+                "refused", f"stage {stage} sent a request ({header.name}) that only the {kind.stages} stage may send"
+            )
         return None
 
     def ping(self, member_id: bytes, ping: Ping, now: float) -> None:
@@ -201,7 +203,7 @@ class JobState:
         if ask.request is AwaitClock:
             return f"{listed(self._awaited(member, ask))} to push wave {ask.awaited}"
         if ask.request is GatherValue:
-            return f"{listed(self._awaited(member, ask))} to give {ask.awaited.key!r}"
+            return f"{listed(self._awaited(member, ask))} to provide {ask.awaited.key!r}"
         return listed(self._awaited(member, ask))
 
     def lost(self, index: int, reason: str, now: float, incarnation: int | None) -> None:
@@ -268,7 +270,7 @@ class JobState:
     def _renew(self, pipeline: FailureDomain, incarnation: int, now: float) -> None:
         """Replace a pipeline's workers by those of a newer incarnation."""
         if pipeline.phase == "live":
-            self.lose(pipeline, f"its processes were started again (incarnation {incarnation})", now)
+            self.lose(pipeline, f"its processes were restarted (incarnation {incarnation})", now)
         else:
             pipeline.generation += 1
         for member in pipeline.members.values():
@@ -279,7 +281,7 @@ class JobState:
             other for other in self.membership.team_of(pipeline) if other is not pipeline and other.phase == "away"
         ]
         for teammate in teammates:  # teammates must copy state again, together with the restarted pipeline
-            self._fence(teammate, f"pipeline {pipeline.index} of its team was started again")
+            self._fence(teammate, f"pipeline {pipeline.index} of its team was restarted")
         early = self._scheduler is None and all(map(self.membership.there, teammates))
         for renewed in (pipeline, *teammates):
             renewed.take("enrol" if early else "restart")
@@ -324,8 +326,8 @@ class JobState:
                 len(workers), rules.pipelines, rules.groups, hosts=hosts, live=membership.live
             )
         if workers != membership.sections:
-            text = f"{listed([(member.stage, member.pipeline)])} has other partitions than the job"
-            return Refusal("refused", f"{text}; give every process the same flags")
+            text = f"{listed([(member.stage, member.pipeline)])} has partitions that differ from the job's"
+            return Refusal("refused", f"{text}; pass the same flags to every process")
         member.endpoints = dict(zip(sections, endpoints, strict=True))
         return None
 
@@ -379,7 +381,7 @@ class JobState:
         """Note once that the job waits for these workers, and once that it continues."""
         if not silent:
             if self._waiting_since is not None and self.stopped is None:
-                self.notes.append(f"the job goes on after {now - self._waiting_since:.0f} s")
+                self.notes.append(f"the job continues after {now - self._waiting_since:.0f} s")
             self._waiting_since = None
             return
         since = min(member.last_seen for member in silent)
@@ -388,7 +390,7 @@ class JobState:
             self._waiting_since = since
             workers = listed(sorted((member.stage, member.pipeline) for member in silent))
             self.notes.append(
-                f"the job waits up to {silent[0].timeout_s:g} s (--timeout) for {workers}: silent for "
+                f"the job will wait up to {silent[0].timeout_s:g} s (--timeout) for {workers}: silent for "
                 f"{now - since:.0f} s, but not known to have exited; is a file system or the network stalled?"
             )
 
@@ -463,7 +465,7 @@ class JobState:
                 self.notes.append(f"pipeline {pipeline.index} has diverged, and no healthy replica is left")
         else:
             self.work_queue.skip(pipeline.index)  # one of the pipeline's batches may be the cause, so all are skipped
-            why = f"stage {member.stage} has values that are not finite, so it copies a healthy replica"
+            why = f"stage {member.stage} has non-finite values, so it is restored from a healthy replica"
             self.lose(pipeline, why, now, recovers=True)
 
     def lose(self, pipeline: FailureDomain, why: str, now: float, *, recovers: bool = False) -> None:
@@ -504,7 +506,7 @@ class JobState:
     def fill_server(self, number: int, address: str, stage: int) -> None:
         """Record that a stage has restored its shards on a lost server, which is back once all stages have."""
         if self.membership.servers.filled(number, address, stage):
-            self.notes.append(f"server {number} has copies of everything that it keeps, and counts again")
+            self.notes.append(f"server {number} has recovered all its shards, and is back in service")
             self.replies.push(ServerReturned(number, address), self.membership.members.values())
 
     def _abandon(self, pipeline: FailureDomain) -> None:
@@ -537,7 +539,7 @@ class JobState:
         survivor = self.membership.appoint()
         if survivor is not None:
             self.notes.append(
-                f"pipeline {survivor.index} goes on with an older copy: nobody is left who has a newer one"
+                f"pipeline {survivor.index} continues with an older copy, since no remaining pipeline has a newer one"
             )
 
     def _enough(self) -> bool:
@@ -680,7 +682,9 @@ class JobState:
         """Pass a live pipeline's request for a group to the scheduler; return a refusal if it is invalid."""
         place = (event.stage, event.pipeline)
         if place in self._rounds:
-            return Refusal("refused", f"{listed([(requester.member.stage, event.pipeline)])} already waits for a group")
+            return Refusal(
+                "refused", f"{listed([(requester.member.stage, event.pipeline)])} is already waiting for a group"
+            )
         self._rounds[place] = requester
         self._proposed_parts[place] = parts
         self._steps[place] = event.step if isinstance(event, Ready) and not event.scope else 0
@@ -695,7 +699,7 @@ class JobState:
 
     def schedule(self, event: Event, now: float) -> None:
         """Pass an event to the group scheduler and execute its commands."""
-        assert self._scheduler is not None, "nobody is live before the start"
+        assert self._scheduler is not None, "no pipeline is live before the job starts"
         for command in self._scheduler.handle(event, now):
             if isinstance(command, Form):
                 self._form(command)

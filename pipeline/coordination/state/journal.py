@@ -183,7 +183,9 @@ class JournalledStateMachine(CoordinatorStateMachine):
         self._began, self._early, self._job = load_state(records[0].body, self._external)
         for number, record in enumerate(records[1:], 1):
             if _checksum(self._apply(record)) != record.checksum:
-                raise ValueError(f"record {number} of the journal gives other replies than were sent")
+                raise ValueError(
+                    f"record {number} of the journal produces replies that differ from those that were sent"
+                )
         return records[-1].now
 
     def _apply(self, record: Record) -> Outgoing:
@@ -255,7 +257,7 @@ def load_state(data: bytes, external: Sequence[object]) -> Any:
     try:
         return Reader(io.BytesIO(data)).load()
     except (pickle.UnpicklingError, EOFError) as error:
-        raise ValueError(f"a damaged dump: {error}") from error
+        raise ValueError(f"the dump is damaged: {error}") from error
 
 
 def _state_class(module: str, name: str) -> Any:
@@ -264,4 +266,4 @@ def _state_class(module: str, name: str) -> Any:
         return named
     if isinstance(named, type) and (named.__module__.startswith(_STATE_MODULES) or issubclass(named, GroupScheduler)):
         return named
-    raise ValueError(f"a dump names {module}.{name}, which is no part of the coordinator's state")
+    raise ValueError(f"a dump names {module}.{name}, which is not part of the coordinator's state")

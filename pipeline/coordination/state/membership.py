@@ -284,18 +284,16 @@ class Membership:
             ]
             listing = ", ".join(f"{name} {its!r} (the first: {ours!r})" for name, its, ours in both if its != ours)
             return Refusal(
-                "refused", f"stage {stage} of pipeline {index} has {listing}; give every process the same flags"
+                "refused", f"stage {stage} of pipeline {index} has {listing}; pass the same flags to every process"
             )
         if not (0 <= index < self.rules.pipelines and 0 <= stage < self.rules.depth(index)):
             depths = "+".join(str(self.rules.depth(number)) for number in range(self.rules.pipelines))
             return Refusal("refused", f"there is no stage {stage} of pipeline {index} in the layout {depths}")
         pipeline = self.pipelines[index]
         if incarnation < pipeline.incarnation:
-            return Refusal(
-                "replaced", f"incarnation {pipeline.incarnation} of pipeline {index} has taken this one's place"
-            )
+            return Refusal("replaced", f"incarnation {pipeline.incarnation} of pipeline {index} has replaced this one")
         if known or (incarnation == pipeline.incarnation and stage in pipeline.members):
-            return Refusal("refused", f"stage {stage} of pipeline {index} has already said hello")
+            return Refusal("refused", f"stage {stage} of pipeline {index} has already registered with the coordinator")
         return None
 
     def present(self, member: Member) -> CurrentMembership:

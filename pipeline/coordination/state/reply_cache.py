@@ -78,7 +78,7 @@ class ReplyCache:
             payloads = self._serializer.encode_replies(reply, *numbers)
         except RecursionError:
             payloads = self._serializer.encode_replies(
-                Refusal("refused", "nested too deeply to be passed on"), *numbers
+                Refusal("refused", "nested too deeply to be forwarded"), *numbers
             )
         for (member, number), payload in zip(requesters, payloads, strict=True):
             member.waiting.pop(number, None)

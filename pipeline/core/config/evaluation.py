@@ -30,22 +30,22 @@ class EvaluationConfig(Config):
     )
     greater_is_better: bool | None = flag(
         None,
-        "whether that metric is to rise (default: unless its name ends in loss)",
+        "whether higher values of that metric are better (default: true, unless its name ends in loss)",
         convert=parse_bool,
         metavar="BOOL",
         const="true",
     )
-    load_best_model_at_end: bool = flag(False, "end with the weights of the best validation")
+    load_best_model_at_end: bool = flag(False, "finish with the weights of the best validation")
     early_stopping_patience: int | None = flag(None, "stop after N validations in a row without an improvement", ge=1)
     early_stopping_threshold: float = flag(
         0.0,
-        "the change that an improvement must exceed, for early stopping",
+        "minimum change that counts as an improvement, for early stopping",
         ge=0,
         needs=(
             Need.given(
                 "early_stopping_patience",
                 "--early-stopping-threshold has no effect by itself",
-                "also give --early-stopping-patience",
+                "also set --early-stopping-patience",
             ),
         ),
     )

@@ -21,11 +21,13 @@ MAX_RA_MAGNITUDE = 30
 EMA_STEPS = 32
 EMA_DECAY = 0.99998
 _RAND_AUGMENT = Need.one_of(
-    "auto_augment", ["ra"], "--ra-magnitude has no effect by itself", "also give --auto-augment ra"
+    "auto_augment", ["ra"], "--ra-magnitude has no effect by itself", "also set --auto-augment ra"
 )
-_BUILT_IN_LOSS = Need.not_given("loss", "--label-smoothing with --loss: smooth the labels in the loss function instead")
+_BUILT_IN_LOSS = Need.not_given(
+    "loss", "--label-smoothing cannot be used with --loss: smooth the labels in the loss function instead"
+)
 _AVERAGE = Need(
-    "model_ema", bool, "--model-ema-steps and --model-ema-decay have no effect alone", "also give --model-ema"
+    "model_ema", bool, "--model-ema-steps and --model-ema-decay have no effect by themselves", "also set --model-ema"
 )
 
 
@@ -35,17 +37,22 @@ class ImageConfig(Config):
 
     val_labels: str | None = flag(
         None,
-        "labels of validation images that are in no class folders (default: the devkit or Kaggle's file in --data)",
+        "labels of validation images that are not in class directories (default: "
+        "the devkit or Kaggle's file in --data)",
         group="images",
         metavar="FILE",
         tasks=_RESNET,
     )
-    skip_damaged: int = flag(0, "skip up to N images that cannot be decoded, and name them", ge=0, tasks=_RESNET)
+    skip_damaged: int = flag(0, "skip up to N images that cannot be decoded, and report them", ge=0, tasks=_RESNET)
     fast_decode: bool = flag(
         False, "decode and resize training images faster; their pixels differ slightly", tasks=_RESNET
     )
-    train_crop_size: int | None = flag(None, "side of the training crops (default: --image-size)", ge=1, tasks=_RESNET)
-    val_crop_size: int | None = flag(None, "side of the validation crops (default: --image-size)", ge=1, tasks=_RESNET)
+    train_crop_size: int | None = flag(
+        None, "side length of the training crops (default: --image-size)", ge=1, tasks=_RESNET
+    )
+    val_crop_size: int | None = flag(
+        None, "side length of the validation crops (default: --image-size)", ge=1, tasks=_RESNET
+    )
     val_resize_size: int | None = flag(
         None, "shorter side of a validation image before it is cropped (default: 256 for 224)", ge=1, tasks=_RESNET
     )
@@ -60,7 +67,9 @@ class ImageConfig(Config):
     )
     random_erase: float = flag(0.0, "probability of erasing a rectangle of an image", metavar="P", ge=0, tasks=_RESNET)
     mixup_alpha: float = flag(0.0, "Mixup's alpha; 0: off", ge=0, tasks=_RESNET)
-    cutmix_alpha: float = flag(0.0, "CutMix's alpha; with Mixup, each micro-batch draws one", ge=0, tasks=_RESNET)
+    cutmix_alpha: float = flag(
+        0.0, "CutMix's alpha; with Mixup, one of the two is chosen at random per micro-batch", ge=0, tasks=_RESNET
+    )
     label_smoothing: float = flag(
         0.0, "label smoothing of the cross-entropy", ge=0, tasks=_RESNET, needs=(_BUILT_IN_LOSS,)
     )
@@ -71,7 +80,9 @@ class ImageConfig(Config):
         if self.random_erase > 1:
             raise UserError(f"--random-erase {self.random_erase:g}: expected a probability from 0 to 1")
         if self.label_smoothing >= 1:
-            raise UserError(f"--label-smoothing {self.label_smoothing:g}: expected a number from 0 to below 1")
+            raise UserError(
+                f"--label-smoothing {self.label_smoothing:g}: expected a number that is at least 0 and less than 1"
+            )
         if self.ra_magnitude > MAX_RA_MAGNITUDE:
             raise UserError(f"--ra-magnitude {self.ra_magnitude}: expected 0 to {MAX_RA_MAGNITUDE}")
 
@@ -87,11 +98,12 @@ class WeightAverageConfig(Config):
         tasks=_RESNET,
     )
     model_ema_steps: int = flag(
-        EMA_STEPS, "optimiser steps between two updates of the average", ge=1, tasks=_RESNET, needs=(_AVERAGE,)
+        EMA_STEPS, "optimiser steps between updates of the average", ge=1, tasks=_RESNET, needs=(_AVERAGE,)
     )
     model_ema_decay: float = flag(
         EMA_DECAY,
-        "its decay; as in torchvision, 1 - decay is multiplied by global batch x --model-ema-steps / --epochs",
+        "decay of the moving average; as in torchvision, 1 - decay is multiplied by global batch x --model-ema-steps "
+        "/ --epochs",
         ge=0,
         tasks=_RESNET,
         needs=(_AVERAGE,),
@@ -101,4 +113,6 @@ class WeightAverageConfig(Config):
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.model_ema_decay >= 1:
-            raise UserError(f"--model-ema-decay {self.model_ema_decay:g}: expected a number from 0 to below 1")
+            raise UserError(
+                f"--model-ema-decay {self.model_ema_decay:g}: expected a number that is at least 0 and less than 1"
+            )

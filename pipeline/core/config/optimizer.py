@@ -90,7 +90,7 @@ ADAM_LIKE = ("adamw", "lamb", "adam", "muon", "adamw8bit")
 
 
 def _under_schedule(field: str, *schedules: str) -> tuple[Need]:
-    problem = f"{option(field)} with --lr-schedule {{other}}: only {' or '.join(schedules)} uses it"
+    problem = f"{option(field)} has no effect with --lr-schedule {{other}}: only {' or '.join(schedules)} uses it"
     return (Need.one_of("lr_schedule", schedules, problem),)
 
 
@@ -111,7 +111,7 @@ class OptimizerConfig(TrainingConfig):
     )
     momentum: float = flag(
         Default(0.9),
-        "momentum of sgd, lars, lbsgd, signum and muon (0.95 there); some synchronisers default to less",
+        "momentum of sgd, lars, lbsgd, signum and muon (0.95 for muon); some synchronisers use a lower default",
         ge=0,
     )
     nesterov: bool = flag(False, "use Nesterov momentum", needs=(Need.one_of("optimizer", ["sgd"], _NESTEROV),))
@@ -154,23 +154,25 @@ class OptimizerConfig(TrainingConfig):
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.momentum >= 1:
-            raise UserError(f"--momentum {self.momentum:g}: expected a number from 0 to below 1")
+            raise UserError(f"--momentum {self.momentum:g}: expected a number that is at least 0 and less than 1")
         if self.macrobatch_size and self.accumulate > 1:
             raise UserError(
                 f"--macrobatch-size {self.macrobatch_size} and --accumulate {self.accumulate} both set the number of "
-                "samples per step; give one",
+                "samples per step; use only one of them",
                 options=("macrobatch_size", "accumulate"),
             )
         if self.macrobatch_size and self.global_batch:
             raise UserError(
-                "--macrobatch-size and --global-batch both set the number of samples per step; give one",
+                "--macrobatch-size and --global-batch both set the number of samples per step; use only one of them",
                 options=("macrobatch_size", "global_batch"),
             )
         if self.nesterov and self.momentum == 0:
             raise UserError(_NESTEROV, options=("nesterov", "momentum"))
         if not all(0 <= beta < 1 for beta in self.adam_betas):
             text = ",".join(f"{beta:g}" for beta in self.adam_betas)
-            raise UserError(f"--adam-betas {text}: expected two numbers from 0 to below 1, as in 0.9,0.999")
+            raise UserError(
+                f"--adam-betas {text}: expected two numbers that are at least 0 and less than 1, as in 0.9,0.999"
+            )
         for declared in flags_of(type(self)):
             if not declared.suits_optimizer(self.optimizer) and getattr(self, declared.field) != declared.default:
                 optimizers = " or ".join(declared.requires_optimizer)
@@ -197,8 +199,8 @@ class LearningRateConfig(OptimizerConfig):
     )
     scale_lr: str = flag(
         "none",
-        "multiply the learning rate by the number of batches per step, or by its square root; a preset's rate by the "
-        "ratio of the global batch to the preset's",
+        "multiply the learning rate by the number of batches per step, or by its square root; "
+        "a preset's rate is scaled by the ratio of the global batch to the preset's",
         choices=("none", "linear", "sqrt"),
     )
     warmup_epochs: float | None = flag(
@@ -269,35 +271,40 @@ class LearningRateConfig(OptimizerConfig):
     def _check_warmup(self) -> None:
         if self.optimizer == "lbsgd" and self.scale_lr != "none":
             raise UserError(
-                f"--scale-lr {self.scale_lr} with --optimizer lbsgd, which scales the learning rate itself; "
-                "leave it out"
+                f"--scale-lr {self.scale_lr} cannot be used with --optimizer lbsgd, which scales the learning rate "
+                "itself; remove it"
             )
         lengths = [name for name in WARMUP_LENGTHS if getattr(self, name) is not None]
         length_flags = [option(name) for name in lengths]
         if length_flags and self.warmup_strategy == "lars":
             raise UserError(
-                f"{length_flags[0]} with --warmup-strategy lars, which has no warm-up; leave it out",
+                f"{length_flags[0]} cannot be used with --warmup-strategy lars, which has no warm-up; remove it",
                 options=(lengths[0], "warmup_strategy"),
             )
         if len(length_flags) > 1:
-            raise UserError(f"{length_flags[0]} and {length_flags[1]} were both given; give one")
+            raise UserError(f"{length_flags[0]} and {length_flags[1]} cannot be combined; use only one of them")
         if (self.warmup_ratio or 0) > 1:
-            raise UserError(f"--warmup-ratio {self.warmup_ratio:g}: expected 0 to 1; give steps as --warmup-steps")
+            raise UserError(
+                f"--warmup-ratio {self.warmup_ratio:g}: expected 0 to 1; use --warmup-steps for a number of steps"
+            )
 
     def _check_decay(self) -> None:
         if self.lr_schedule == "plateau":
             if not self.validate_every:
-                raise UserError("--lr-schedule plateau with --validate-every 0: it follows the validation loss; give 1")
+                raise UserError(
+                    "--lr-schedule plateau needs the validation loss, but --validate-every is 0; set it to 1"
+                )
             if (self.lr_factor or 0) >= 1:
                 raise UserError(
-                    f"--lr-factor {self.lr_factor:g}: the learning rate would not fall on a plateau; give e.g. 0.1",
+                    f"--lr-factor {self.lr_factor:g}: the learning rate would not fall on a plateau; "
+                    "use, for example, 0.1",
                     options=("lr_factor", "lr_schedule"),
                 )
         if self.lr_schedule == "pieces":
             if self.lr_pieces is None:
-                raise UserError("--lr-schedule pieces needs --lr-pieces; give e.g. 23:0.15:3/46:3:0.15")
+                raise UserError("--lr-schedule pieces needs --lr-pieces; use, for example, 23:0.15:3/46:3:0.15")
             parse_lr_pieces(self.lr_pieces)
         epochs = self.lr_milestones
         if epochs is not None and (not epochs or epochs[0] < 1 or any(b <= a for a, b in pairwise(epochs))):
             text = ",".join(map(str, epochs))
-            raise UserError(f"--lr-milestones {text}: expected increasing epochs from 1 on, as in 30,60,90")
+            raise UserError(f"--lr-milestones {text}: expected increasing epochs of at least 1, as in 30,60,90")

@@ -34,13 +34,13 @@ class CheckpointConfig(Config):
         needs=(Need.given("checkpoint", "--checkpoint-every needs --checkpoint DIR, the directory to save to"),),
     )
     snapshot_every: str | None = flag(
-        None, "under --replan, the time between two snapshots, such as 30s or 5m (default: 2m)", metavar="TIME"
+        None, "under --replan, the time between snapshots, such as 30s or 5m (default: 2m)", metavar="TIME"
     )
     grace: float | None = flag(
         None, "seconds allowed for saving after SIGTERM or SIGUSR1 (default: heturun's, else 25)", metavar="S", ge=0
     )
     keep: int = flag(3, "number of checkpoints to keep", metavar="K", ge=1)
-    keep_every: int = flag(0, "also keep every Nth checkpoint for good; 0: none", metavar="N", ge=0)
+    keep_every: int = flag(0, "also keep every Nth checkpoint permanently; 0: none", metavar="N", ge=0)
     self_contained: bool = flag(False, "store and send frozen weights even though --init has them")
     stay_split: bool = flag(False, "leave a Trainer's model split after train(), so that no weights are sent")
     checkpoint_errors: str = flag(
@@ -50,7 +50,7 @@ class CheckpointConfig(Config):
     )
     resume: str | None = flag(
         None,
-        "resume from the newest checkpoint in DIR; without DIR, from that of --checkpoint if there is one",
+        "resume from the newest checkpoint in DIR; without DIR, from the --checkpoint directory if it has one",
         metavar="DIR",
         const="",
     )
@@ -99,7 +99,10 @@ class LoggingConfig(Config):
     name: str = flag("", "run name in TensorBoard (default: the start time)", group="logging and reports")
     runs: str = flag("runs", "directory of the TensorBoard runs", metavar="DIR")
     metrics: str | None = flag(
-        None, "the JSON lines of each window, epoch and validation (default: metrics.jsonl in --out)", metavar="FILE"
+        None,
+        "file for the JSON Lines metrics of each logging window, epoch and validation (default: "
+        "metrics.jsonl in --out)",
+        metavar="FILE",
     )
     report_to: tuple[str, ...] | None = flag(
         None, "also send metrics to wandb, mlflow or both", convert=parse_trackers, metavar="NAME,NAME"
@@ -111,12 +114,12 @@ class LoggingConfig(Config):
     disp_batches: int = flag(20, "batches between progress lines", ge=1)
     log_style: str | None = flag(
         None,
-        "progress lines: steps gives the step, loss, learning rate, speed and time left; sdpipe gives the lines of "
-        "SDPipe (default: steps under fit or with --preset, else sdpipe)",
+        "progress lines: steps prints the step, loss, learning rate, speed and time left; "
+        "sdpipe prints SDPipe's format (default: steps under fit or with --preset, else sdpipe)",
         choices=("steps", "sdpipe"),
     )
     log_level: str | None = flag(
-        None, "least severe messages to print (default: info)", choices=("debug", "info", "warning", "error")
+        None, "minimum severity of printed messages (default: info)", choices=("debug", "info", "warning", "error")
     )
 
     @property

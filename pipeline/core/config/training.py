@@ -20,7 +20,7 @@ from pipeline.core.plugins import is_plugin
 from pipeline.errors import UserError
 
 _BUILT_IN_LOSS = Need.not_given(
-    "loss", "--top-k with --loss: return (loss, {{name: mean}}) from the loss function instead"
+    "loss", "--top-k cannot be used with --loss: return (loss, {{name: mean}}) from the loss function instead"
 )
 
 
@@ -46,12 +46,14 @@ class DataConfig(Config):
     )
     shuffle: str | None = flag(
         None,
-        "order of data that lie in shards: shards mixes the samples of a few random shards at a time; rows permutes "
-        "all samples, and reads far more slowly (default: shards; a resumed run keeps its order)",
+        "read order for sharded data: shards mixes the samples of a few random shards at a time; "
+        "rows permutes all samples, and reads far more slowly (default: shards; a resumed run keeps its order)",
         choices=("shards", "rows"),
         tasks=("resnet", "bert"),
     )
-    image_size: int | None = flag(None, "image side in pixels (default: the data set's)", ge=1, tasks=("resnet",))
+    image_size: int | None = flag(
+        None, "image side length in pixels (default: the data set's)", ge=1, tasks=("resnet",)
+    )
     workers: int | None = flag(
         None,
         "data loader processes per rank that reads data (default: for built-in images on GPUs, its share of the host's "
@@ -64,7 +66,7 @@ class DataConfig(Config):
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.test_io not in (0, 1):
-            raise UserError(f"--test-io {self.test_io}: give 0 (train) or 1 (only read, and print samples/s)")
+            raise UserError(f"--test-io {self.test_io}: expected 0 (train) or 1 (only read, and print samples/s)")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -97,7 +99,7 @@ class TrainingConfig(Config):
     epochs: int = flag(100, "number of epochs", ge=1, replaces=_length_in_steps)
     batch_size: int = flag(
         128,
-        "batch size per pipeline; under all-reduce and local SGD also one for each, as in 64,64,16",
+        "batch size per pipeline; under all-reduce and local SGD you can also set one per pipeline, as in 64,64,16",
         convert=parse_batch_size,
         ge=1,
         task_defaults={"bert": 64},
@@ -114,19 +116,19 @@ class TrainingConfig(Config):
     )
     global_batch: int | None = flag(
         None,
-        "samples per optimiser step over all pipelines; sets --accumulate, unless that is given",
+        "samples per optimiser step over all pipelines; sets --accumulate, unless you set it yourself",
         ge=1,
         replaces=("accumulate", "macrobatch_size"),
     )
     max_steps: int | None = flag(None, "stop after this many optimiser steps", ge=1)
     steps_set_length: bool = flag(
         False,
-        "--max-steps is the length of the run and of its learning-rate schedule, in place of --epochs",
+        "let --max-steps set the length of the run and of its learning-rate schedule, instead of --epochs",
         tasks=TASKS,
     )
     loss: str | None = flag(
         None,
-        "loss function (model, (input, label)) -> mean, in place of the cross-entropy",
+        "loss function (model, (input, label)) -> mean, instead of cross-entropy",
         metavar="FILE.py:NAME",
         path=True,
     )
@@ -193,7 +195,7 @@ class TrainingConfig(Config):
         if len(self.batch_sizes) != pipelines:
             raise UserError(
                 f"--batch-size {self.batch_size_text} has {len(self.batch_sizes)} sizes, but the layout has "
-                f"{plural(pipelines, 'pipeline')}; give one size for all, or one for each"
+                f"{plural(pipelines, 'pipeline')}; use a single size, or one per pipeline"
             )
         return sum(self.batch_sizes)
 
@@ -233,7 +235,7 @@ class PlacementConfig(Config):
         None, "only profile the blocks on all devices and the links between hosts, into FILE", metavar="FILE"
     )
     dry_run: bool = flag(False, "only print the estimated memory of each stage, without training")
-    no_memory_check: bool = flag(False, "start even if the estimate says that the job does not fit in memory")
+    no_memory_check: bool = flag(False, "start even if the job is estimated not to fit in memory")
     bandwidth: float | None = flag(  # bytes per second
         None,
         "bandwidth between stages, used to balance the partition: 12.3GB or 10Gbit",
@@ -276,7 +278,7 @@ class ComputeConfig(Config):
 
     amp: str = flag(
         "off",
-        "automatic mixed precision; auto, in the training scripts, takes the 16-bit format that all GPUs have",
+        "automatic mixed precision; auto, in the training scripts, picks the 16-bit format that all GPUs support",
         group="precision and kernels",
         choices=("off", "bf16", "fp16", "auto"),
     )
@@ -287,13 +289,13 @@ class ComputeConfig(Config):
         choices=("auto", "on", "cudnn", "off"),
     )
     cudnn_benchmark: str = flag(
-        "on", "let cuDNN time its convolution algorithms; off: the same choice in every run", choices=("on", "off")
+        "on", "let cuDNN benchmark its convolution algorithms; off: the same choice in every run", choices=("on", "off")
     )
     recompute: bool = flag(False, "activation checkpointing: keep only each layer's inputs, and recompute the rest")
     chunked_loss: str = flag(
         "auto",
-        "compute a language model's head and cross-entropy in chunks, so that the logits are never whole; auto: if "
-        "memory is short",
+        "compute a language model's head and cross-entropy in chunks, without materialising the full logits; auto: "
+        "if memory is short",
         choices=("auto", "on", "off"),
         const="on",
     )
@@ -304,4 +306,6 @@ class ComputeConfig(Config):
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.amp == "auto" and self.task not in TASKS:  # a user's model is traced before the ranks meet
-            raise UserError("--amp auto is for the training scripts only; give bf16, or fp16 if a GPU lacks that")
+            raise UserError(
+                "--amp auto is for the training scripts only; use bf16, or fp16 if a GPU does not support bf16"
+            )

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from pipeline.errors import UserError, first_line
 
-OVER_QUOTA = "the disk is full: the quota is used up"
+OVER_QUOTA = "the disk is full: the quota is exhausted"
 _CHUNK_BYTES = 1 << 20
 _FULL = (errno.ENOSPC, errno.EDQUOT)
 

@@ -38,7 +38,7 @@ def parse_table(text: str, *, column: str) -> NumberTable | None:
     """
     if failed := _FAILED_FORMULA.search(text):
         number = text.count("\n", 0, failed.start()) + 1
-        raise ValueError(f"line {number}: {failed[0]} is a spreadsheet's error; give a number")
+        raise ValueError(f"line {number}: {failed[0]} is a spreadsheet error; replace it with a number")
     lines = content_lines(text)
     parsed_header = _header(lines, column)
     if parsed_header is None:
@@ -83,7 +83,7 @@ def _check_decimal_marks(rows: dict[int, list[str]]) -> None:
     if points or all(_THOUSANDS.fullmatch(cell) for _, cell in commas):
         number, cell = commas[0]
         raise ValueError(
-            f"line {number}: the comma in {quoted(cell)} is ambiguous; use one decimal mark, and none between thousands"
+            f"line {number}: the comma in {quoted(cell)} is ambiguous; use one decimal mark, and no thousands separator"
         )
 
 
@@ -93,7 +93,7 @@ def _numbers(cells: Sequence[str], count: int, number: int) -> tuple[float, ...]
     except ValueError:
         row = (math.nan,)
     if not all(map(math.isfinite, row)):
-        raise ValueError(f"line {number}: {shorten(','.join(cells))} are not numbers; give one in every column")
+        raise ValueError(f"line {number}: {shorten(','.join(cells))} are not numbers; every column needs a number")
     if len(row) != count:
-        raise ValueError(f"line {number}: {len(row)} numbers under {count} names; give one for each")
+        raise ValueError(f"line {number}: {len(row)} numbers for {count} columns; every column needs one number")
     return row

@@ -47,7 +47,7 @@ def describe_parse_error(error: Exception) -> str:
     "TypeError: 'int' object is not iterable"
     """
     if isinstance(error, KeyError):
-        return f"no {error} in it"
+        return f"{error} is missing"
     return str(error) if isinstance(error, ValueError) else f"{type(error).__name__}: {error}"
 
 

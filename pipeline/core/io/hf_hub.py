@@ -70,7 +70,7 @@ def fetch(name: str | Path, files: Sequence[str], *, option: str) -> Path:
         return Path(snapshot_download(model, allow_patterns=list(files), **pinned))
     except RevisionNotFoundError:
         raise UserError(
-            f"{option} {name}: {model} has no revision {revision or 'main'}; give a branch, tag or commit after @"
+            f"{option} {name}: {model} has no revision {revision or 'main'}; specify a branch, tag or commit after @"
         ) from None
     except GatedRepoError:
         raise UserError(
@@ -78,7 +78,7 @@ def fetch(name: str | Path, files: Sequence[str], *, option: str) -> Path:
             "and run `hf auth login` on every host"
         ) from None
     except (RepositoryNotFoundError, HFValidationError):
-        raise UserError(f"{option} {name}: neither a path here nor a model on huggingface.co") from None
+        raise UserError(f"{option} {name}: neither a local path nor a model on huggingface.co") from None
     except Exception as error:  # the hub lets through the errors of its HTTP and Xet clients, which vary by version
         with suppress(OSError):
             cached = Path(snapshot_download(model, allow_patterns=list(files), local_files_only=True, **pinned))
@@ -86,6 +86,6 @@ def fetch(name: str | Path, files: Sequence[str], *, option: str) -> Path:
                 return cached
         why = first_line(error).removeprefix("Got: ")
         raise UserError(
-            f"{option} {name}: no such path here, and huggingface.co did not send it ({why[:160]}); where a host "
-            "cannot reach it, copy the model there and give its directory"
+            f"{option} {name}: no such local path, and the download from huggingface.co failed ({why[:160]}); "
+            "if a host cannot reach it, copy the model there and pass its directory"
         ) from None

@@ -23,5 +23,5 @@ def print_line(line: str) -> None:
         os.dup2(devnull, sys.stdout.fileno())  # also discards the buffered output
         os.close(devnull)
         write_line(
-            f"WARNING: stdout cannot be written ({error.strerror or error}): nothing more is printed", sys.stderr
+            f"WARNING: stdout cannot be written ({error.strerror or error}): further output is discarded", sys.stderr
         )

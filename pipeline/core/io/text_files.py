@@ -22,7 +22,7 @@ _MARKS = (  # UTF-32 comes first: its little-endian mark starts with UTF-16's ma
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
 _BOM = "\ufeff"
-_SAVE_AS_UTF8 = "give a text file saved as UTF-8"
+_SAVE_AS_UTF8 = "use a text file saved as UTF-8"
 
 
 class UnreadableFile(UserError):
@@ -92,7 +92,9 @@ def content_lines(text: str) -> Iterator[tuple[int, str]]:
     """
     text = _with_lf(text.removeprefix(_BOM))
     if text.count("\n") > MAX_CONFIG_LINES:
-        raise ValueError(f"line {MAX_CONFIG_LINES + 1}: past the limit of {MAX_CONFIG_LINES:,} lines; give fewer")
+        raise ValueError(
+            f"line {MAX_CONFIG_LINES + 1}: exceeds the limit of {MAX_CONFIG_LINES:,} lines; shorten the file"
+        )
     for number, line in enumerate(text.split("\n"), 1):
         if content := line.partition("#")[0].rstrip():
             yield number, content
@@ -138,7 +140,7 @@ def _open(path: str | Path, name: str, remedy: str) -> io.BufferedReader:
 
 def _unreadable(name: str, error: OSError, remedy: str) -> UnreadableFile:
     why = "no such file" if isinstance(error, FileNotFoundError) else f"cannot be read ({error.strerror or error})"
-    failure = UnreadableFile(f"{name}: {why}; {remedy or 'give the path of a text file'}")
+    failure = UnreadableFile(f"{name}: {why}; {remedy or 'pass the path of a text file'}")
     failure.reason = error.strerror
     return failure
 

@@ -59,7 +59,7 @@ class _RefusedYaml(ValueError):
 
     def __init__(self, event: yaml.Event, why: str) -> None:
         line = event.start_mark.line + 1 if event.start_mark else 1
-        super().__init__(f"not YAML that heturun takes, line {line}: {why}")
+        super().__init__(f"not YAML that heturun accepts, line {line}: {why}")
 
 
 def load_yaml(text: str, *, as_text: bool = False) -> Any:
@@ -95,7 +95,7 @@ def _explained(error: yaml.MarkedYAMLError, text: str) -> str:
     number = min(mark.line, len(lines) - 1)  # libyaml puts the end of the text on a line of its own
     line = lines[number]
     if "\t" in line[: len(line) - len(line.lstrip())]:
-        problem = "the line is indented with a tab, and YAML takes only spaces"
+        problem = "the line is indented with a tab, and YAML allows only spaces"
     elif "\xa0" in line + lines[max(0, number - 1)]:
         problem = "this line or the one above has a no-break space, where YAML needs a plain one"
     return f"not YAML, line {number + 1}, column {(mark.column if number == mark.line else len(line)) + 1}: {problem}"
@@ -144,7 +144,7 @@ def _check(events: Iterable[yaml.Event]) -> None:
         values = values + size[0]
         characters = characters + size[1]
         if len(stack) > MAX_YAML_DEPTH:
-            raise _RefusedYaml(event, f"nested too deeply, past the limit of {MAX_YAML_DEPTH} levels")
+            raise _RefusedYaml(event, f"nested too deeply, beyond the limit of {MAX_YAML_DEPTH} levels")
         if values > MAX_YAML_VALUES or characters > MAX_CONFIG_BYTES:
             limit = f"{MAX_YAML_VALUES:,} values" if values > MAX_YAML_VALUES else f"{MAX_CONFIG_BYTES / 1e6:g} MB"
-            raise _RefusedYaml(event, f"past the limit of {limit}, with aliases written out")
+            raise _RefusedYaml(event, f"exceeds the limit of {limit}, once aliases are expanded")

@@ -51,7 +51,7 @@ def read_preset(name: str, environment: Mapping[str, str | None]) -> Preset:
         preset = Preset(*json.loads(passed_on))
         if preset.name == name:
             return preset
-    text = read_text(_path_of(name), option="--preset", remedy="give a YAML file of flags", limit=MAX_BYTES)
+    text = read_text(_path_of(name), option="--preset", remedy="pass a YAML file of flags", limit=MAX_BYTES)
     try:
         return Preset(name, _flags_in(text))
     except ValueError as error:
@@ -81,9 +81,9 @@ def _flags_in(text: str) -> dict[str, str]:
     for key, value in document.items():
         name = str(key).removeprefix("--").replace("_", "-")
         if f"--{name}" in flags:
-            raise ValueError(f"{shorten(name, 40)} is given twice; keep one")
+            raise ValueError(f"{shorten(name, 40)} appears twice; keep one")
         items = value if isinstance(value, list) else [value]
         if not items or not all(isinstance(item, str) for item in items):
-            raise ValueError(f"{shorten(name, 40)} has no plain value; give a number, a word, a list of them, or true")
+            raise ValueError(f"{shorten(name, 40)} has no plain value; use a number, a word, a list of them, or true")
         flags[f"--{name}"] = ",".join(items)
     return flags

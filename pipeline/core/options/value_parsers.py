@@ -88,7 +88,7 @@ def parse_trackers(text: str) -> tuple[str, ...]:
     """Parse names such as 'wandb,mlflow'. TensorBoard is always written, so it may be named but is left out."""
     names = [name for name in dict.fromkeys(text.split(",")) if name not in ("none", "tensorboard")]
     if not set(names) <= {"wandb", "mlflow"}:
-        raise InvalidValue("--report-to", text, "choose from wandb, mlflow, tensorboard and none, joined by commas")
+        raise InvalidValue("--report-to", text, "choose from wandb, mlflow, tensorboard and none, separated by commas")
     return tuple(names)
 
 

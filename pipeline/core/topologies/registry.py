@@ -94,9 +94,11 @@ def parse_topology_name(given: str) -> tuple[str, int | None]:
     if not colon:
         return name, default
     if default is None:
-        raise UserError(f"--topology {given}: {name} has no number; give {name}")
+        raise UserError(f"--topology {given}: {name} takes no parameter; use {name}")
     if text.isdecimal() and float(text) > MAX_WORKERS:
-        raise UserError(f"--topology {given}: past the limit of {MAX_WORKERS:,}; give a number as in {name}:{default}")
+        raise UserError(
+            f"--topology {given}: exceeds the limit of {MAX_WORKERS:,}; use a smaller number, as in {name}:{default}"
+        )
     if not text.isdecimal() or int(text) < 2:
-        raise UserError(f"--topology {given}: expected a whole number from 2 on, as in {name}:{default}")
+        raise UserError(f"--topology {given}: expected a whole number of at least 2, as in {name}:{default}")
     return name, int(text)

@@ -71,7 +71,9 @@ class NamedTopology:
         if made is None:
             near = [next(filter(self.make, sizes), None) for sizes in self._around(pipelines)]
             known = " and ".join(str(size) for size in near if size is not None)
-            raise UserError(f"--topology {self.name}: not defined for {pipelines} replicas; the nearest sizes: {known}")
+            raise UserError(
+                f"--topology {self.name}: not defined for {pipelines} replicas; the nearest valid sizes are {known}"
+            )
         return made
 
     def among(self, members: Sequence[int]) -> Matrices:
@@ -97,7 +99,7 @@ class EdgeList:
     def of(self, pipelines: int) -> Matrices:
         if len(self.graph) != pipelines:
             named = f"pipelines 0 to {len(self.graph) - 1}"
-            raise UserError(f"--topology {self.name}: it has {named}, and there are {pipelines}")
+            raise UserError(f"--topology {self.name}: it covers {named}, but the job has {pipelines}")
         reverse = tuple(
             frozenset(o for o, sources in enumerate(self.graph) if node in sources) for node in range(pipelines)
         )
@@ -139,7 +141,9 @@ def _from_plugin(given: str, pipelines: int) -> Matrices:
     edges = [tuple(edge) for edge in load_plugin(given, option="--topology", offered={"pipelines": pipelines})()]
     wrong = [edge for edge in edges if len(edge) != 2 or any(node not in range(pipelines) for node in edge)]
     if wrong:
-        raise UserError(f"--topology {given} gives {wrong[0]!r:.40}: expected two pipelines of 0 to {pipelines - 1}")
+        raise UserError(
+            f"--topology {given} returns {wrong[0]!r:.40}: expected two pipeline indices from 0 to {pipelines - 1}"
+        )
     return EdgeList(given, graph_of(pipelines, edges)).of(pipelines)
 
 
@@ -154,7 +158,7 @@ def read_edges(path: str) -> Graph:
     try:
         text = read_text(path, option="--topology")
     except UnreadableFile as error:
-        raise UserError(f"--topology {path}: it cannot be read: {error.reason}; give a file of edges") from None
+        raise UserError(f"--topology {path}: cannot be read: {error.reason}; pass a file of edges") from None
     try:
         sources = _parse_edges(text)
     except ValueError as error:
@@ -173,7 +177,7 @@ def _parse_edges(text: str) -> dict[int, set[int]]:
             continue
         edge = _EDGE.fullmatch(cleaned)
         if edge is None:
-            raise ValueError(f"line {number}: {quoted(line)}: expected two pipelines, as 0 1 or 0 > 1")
+            raise ValueError(f"line {number}: {quoted(line)}: expected two pipelines, as in 0 1 or 0 > 1")
         one = int(edge[1])
         other = int(edge[3])
         sources.setdefault(other, set()).add(one)

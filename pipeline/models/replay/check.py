@@ -108,7 +108,7 @@ def _compare(recipe: Recipe, starts: Sequence[int], original: nn.Module | None, 
         raise CannotCut(
             f"{name} gives different results each time it runs with the same seed, so its stages cannot be checked",
             "draw random numbers with torch",
-            "give check=False",
+            "pass check=False",
         )
     if original is not None and (of_copy := _difference(expected, run(recipe.module(), [0]), tolerance, mode)):
         raise UserError(

@@ -26,8 +26,8 @@ def make_compressor(given: str, settings: SyncConfig) -> Compressor:
         made = load_plugin(given, option="--compressor", offered={"settings": settings})()
         if not callable(getattr(made, "encode", None)):
             raise UserError(
-                f"--compressor {given} gives {made!r:.60}, which cannot encode; see "
-                "pipeline/sync/compression/protocol.py"
+                f"--compressor {given} returns {made!r:.60}, which cannot encode; "
+                "see pipeline/sync/compression/protocol.py"
             )
         plugin: Compressor = made
         return plugin

@@ -245,5 +245,5 @@ def check_finite(x: Tensor, parts: Sequence[Part]) -> None:
         if count:
             raise TrainingDiverged(
                 f"{count} of {part.shape.numel()} elements of {part.name}'s gradient are not finite, and cannot be "
-                "compressed: the training has diverged; give a lower --learning-rate or a longer warm-up"
+                "compressed: the training has diverged; use a lower --learning-rate or a longer warm-up"
             )

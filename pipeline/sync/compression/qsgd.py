@@ -34,7 +34,7 @@ class Qsgd(RandomCompressor):
 
     def __post_init__(self) -> None:
         if self.bits not in range(2, MAX_BITS + 1):
-            raise UserError(f"--compressor qsgd:{self.bits:g}: expected whole bits, from 2 to {MAX_BITS}")
+            raise UserError(f"--compressor qsgd:{self.bits:g}: expected a whole number of bits from 2 to {MAX_BITS}")
 
     def encode(self, x: Tensor, memory: Payload) -> tuple[Payload, Payload]:
         bits = int(self.bits)

@@ -136,8 +136,10 @@ def read_compressor(given: str) -> tuple[str, float | None]:
     if not colon:
         return name, default
     if default is None:
-        raise UserError(f"--compressor {given}: {name} has no number; give {name}")
+        raise UserError(f"--compressor {given}: {name} takes no parameter; use {name}")
     try:
         return name, float(text)
     except ValueError:
-        raise UserError(f"--compressor {given}: {text!r} is not a number; give one as in {name}:{default:g}") from None
+        raise UserError(
+            f"--compressor {given}: {text!r} is not a number; use a number, as in {name}:{default:g}"
+        ) from None

@@ -35,7 +35,7 @@ from pipeline.sync.protocol import Part
 
 LARGEST_VALUE = 1e36  # largest value that int8 rounds; above it, as in a learnt mask, level differences could overflow
 LEFT_OUT = -128  # level that marks a larger value; if either of two hosts sends it, neither corrects that weight
-MODELS_DIFFER = "another replica has sent rounded weights of other sizes: the replicas' models differ"
+MODELS_DIFFER = "another replica sent quantised weights of different sizes: the replicas' models differ"
 COMPRESSORS: dict[torch.dtype, Compressor] = {
     torch.int8: Int8(),
     torch.bfloat16: BFloat16(),

@@ -109,7 +109,9 @@ class RandomK(RandomCompressor):
 
     def __post_init__(self) -> None:
         if not 0 < self.part <= 1:
-            raise UserError(f"--compressor random-k:{self.part:g}: expected the fraction to send, above 0, at most 1")
+            raise UserError(
+                f"--compressor random-k:{self.part:g}: expected the fraction to send, above 0 and at most 1"
+            )
 
     def encode(self, x: Tensor, memory: Payload) -> tuple[Payload, Payload]:
         (state,) = memory

@@ -296,12 +296,12 @@ def quality(matrices: Matrices) -> str:
     """
     steps = len(matrices)
     if is_uniform(matrices[0]) and steps == 1:
-        return "all agree after every step"
+        return "exact consensus after every step"
     product = torch.eye(len(matrices[0]), dtype=torch.float64)
     for matrix in matrices:
         product = _dense(matrix) @ product
     if float((product - product.mean(0)).abs().max()) < EXACT:
-        return f"all agree after {steps} steps"
+        return f"exact consensus after {steps} steps"
     second = float(torch.linalg.eigvals(product).abs().sort().values[-2])
     return f"spectral gap {1 - second:.3g}" + (f" in {steps} steps" if steps > 1 else "")
 

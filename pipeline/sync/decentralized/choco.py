@@ -58,7 +58,7 @@ class Choco(EstimatingGossip):
     @override
     def describe(self, stages: int, pipelines: int) -> str:
         text = super().describe(stages, pipelines)
-        stepsize = "to be found" if self._auto_tune else f"{self._stepsize:g}"
+        stepsize = "to be tuned" if self._auto_tune else f"{self._stepsize:g}"
         return f"{text}, consensus step size {stepsize}" if text else ""
 
     @override

@@ -87,7 +87,7 @@ class NeighbourEstimates(OldEstimatesNames):
         if near.age % FULL_EVERY == 0:
             self.heard = near.weighted(sent, lambda peer: theirs[peer][0])
             return
-        assert codec is not None, "advance() comes before receive()"
+        assert codec is not None, "advance() must be called before receive()"
         self.heard = near.weighted(sent, lambda peer: codec.decode(theirs[peer], sent)).add_(self.heard)
 
 
@@ -140,7 +140,7 @@ def contractive_compressor(settings: SyncConfig) -> Compressor:
     if not contraction_factor(compressor):
         raise UserError(
             f"--compressor {name} is not contractive: its error can exceed the norm of the input, so the estimates "
-            "would diverge; give a contractive one, such as sign, top-k:0.01 or qsgd-biased:4"
+            "would diverge; use a contractive one, such as sign, top-k:0.01 or qsgd-biased:4"
         )
     return compressor
 
@@ -149,5 +149,5 @@ def fixed_stepsize(settings: GossipConfig) -> float | None:
     """Return `--consensus-stepsize`, or None if it was not given; raises `UserError` for "auto"."""
     stepsize = settings.consensus_stepsize
     if isinstance(stepsize, str):
-        raise UserError(f"--consensus-stepsize {stepsize}: only --sync parallel_choco can tune it; give a number")
+        raise UserError(f"--consensus-stepsize {stepsize}: only --sync parallel_choco can tune it; use a number")
     return stepsize

@@ -177,16 +177,20 @@ def dgc(settings: SyncConfig) -> Dgc:
     sparsifier = make_compressor(settings.compressor or "top-k", settings)
     if not (isinstance(sparsifier, TopK | RandomK) and sparsifier.biased):
         raise UserError(
-            f"--compressor {settings.compressor} with --sync dgc: it needs a sparsifier that sends entries unscaled; "
-            "give top-k:PART or random-k:PART"
+            f"--compressor {settings.compressor} is not supported with --sync dgc, which needs a sparsifier that sends "
+            "entries unscaled; use top-k:PART or random-k:PART"
         )
     layer_wise = settings.optimizer == "lbsgd" and settings.warmup_strategy == "lars"
     if settings.optimizer not in ("sgd", "lbsgd") or layer_wise:
         rule = "--warmup-strategy lars" if layer_wise else f"--optimizer {settings.optimizer}"
-        raise UserError(f"{rule} with --sync dgc: it compresses SGD's momentum; give --optimizer sgd, or --sync ef_sgd")
+        raise UserError(
+            f"{rule} is not supported with --sync dgc, which compresses SGD's momentum; "
+            "use --optimizer sgd, or --sync ef_sgd"
+        )
     if settings.clip_grad_norm:
         raise UserError(
-            "--clip-grad-norm with --sync dgc: it would change momenta that were sent; give --clip-local-norm"
+            "--clip-grad-norm cannot be used with --sync dgc: it would change momentum that has already been sent; "
+            "use --clip-local-norm"
         )
     return Dgc(
         sparsifier,

@@ -63,7 +63,7 @@ class Ef21(GradientSynchroniser):
     @override
     def describe(self, stages: int, pipelines: int) -> str:
         return (
-            f"--momentum {self._optimizer_momentum:g} on top of EF21's own: 0 is the paper's"
+            f"--momentum {self._optimizer_momentum:g} in addition to EF21's own (the paper uses 0)"
             if self._optimizer_momentum
             else ""
         )

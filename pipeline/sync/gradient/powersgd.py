@@ -218,6 +218,7 @@ def powersgd(settings: SyncConfig) -> PowerSgd:
     factors = make_compressor(settings.compressor or "low-rank", settings)
     if not isinstance(factors, LowRank):
         raise UserError(
-            f"--compressor {settings.compressor} with --sync powersgd: it sends low-rank factors; give low-rank:RANK"
+            f"--compressor {settings.compressor} is not supported with --sync powersgd, which sends low-rank factors; "
+            "use low-rank:RANK"
         )
     return PowerSgd(factors, seed=settings.seed)

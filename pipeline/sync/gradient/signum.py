@@ -73,7 +73,7 @@ class Signum(GradientSynchroniser):
         text = f"votes with a momentum of {self._beta:g}, and every weight moves by the learning rate"
         if self._optimizer_momentum:
             momentum = self._optimizer_momentum
-            text += f", {1 / (1 - momentum):.3g} times as far with --momentum {momentum:g}: give 0"
+            text += f", {1 / (1 - momentum):.3g} times as far with --momentum {momentum:g}; set it to 0"
         return text
 
     @override

@@ -82,7 +82,7 @@ class LocalSign(BaseSynchroniser):
         if len(group.members) == 1:
             return x
         anchor = self._anchor
-        assert anchor is not None, "begin() comes before mix()"
+        assert anchor is not None, "begin() must be called before mix()"
         if self._codec is None:
             self._codec = self._make_codec(anchor)
         codec = self._codec

@@ -349,7 +349,7 @@ def _gather(
     for member, message in messages.items():
         if not message or message[0].dtype != torch.int64 or message[0].shape != (len(header),):
             raise UntrustedMessage(
-                f"pipeline {member} sent no fragment in round {group.round}; give all the same flags"
+                f"pipeline {member} sent no fragment in round {group.round}; pass the same flags to every process"
             )
     headers = {member: Header(*message[0].tolist()) for member, message in messages.items()}
     return headers, {member: message[1:] for member, message in messages.items()}

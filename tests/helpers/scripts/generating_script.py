@@ -101,7 +101,7 @@ def misuse():
             with pytest.raises(UserError, match="all ranks of a pipeline must call it"):
                 pipe.generate(**prompt)
         pipe.step(batch)
-        with pytest.raises(UserError, match="other arguments on another stage"):
+        with pytest.raises(UserError, match="called with different arguments on another stage"):
             pipe.generate(prompt["input_ids"] + pipe.stage, **LENGTH)
         with pytest.raises(OSError if pipe.stage else PeerLost, match="the terminal is gone"):
             pipe.generate(**prompt, streamer=FailingStreamer() if pipe.stage else None)
@@ -179,7 +179,7 @@ def idle_peer():
     generation.MIN_PATIENCE_S, model = 1.0, lively("gpt2")
     result = heturun.fit(model, FAMILIES["gpt2"].batch(8, False), timeout=100, argv=FLAGS)
     if result.is_main:
-        with pytest.raises(UserError, match=r"all ranks of a pipeline must call it.* later than 10 s"):
+        with pytest.raises(UserError, match=r"all ranks of a pipeline must call it.* longer than 10 s"):
             result.generate(**prompt_of("gpt2"), **LENGTH)
         Path("refused").touch()
         print("compared")

@@ -161,7 +161,7 @@ def test_pipelines_across_hosts_outlast_an_outage_if_elastic_and_blame_a_silent_
             time.sleep(11)
             net.plug("w1")
             job.worker_on("w1")
-            assert "waits up to 300 s (--timeout)" in text_of("log")
+            assert "will wait up to 300 s (--timeout)" in text_of("log")
             assert " fault " not in text_of(JOURNAL), text_of("log")
 
         job.cut_power("w1")

@@ -168,4 +168,4 @@ def test_version_mismatch_between_hosts_is_a_one_line_error(launch: Launch, laun
     status, lines = launch.run(launcher, code, layout="pair")
     assert status == 2, lines
     versions = dict(re.findall(r"(w\d) has (?:heturun )?([\d.]+) \(sources \w{12}\)", lines[-1]))
-    assert versions == {"w0": VERSION, "w1": "0.0.9"} and lines[-1].endswith("; install the same on every host")
+    assert versions == {"w0": VERSION, "w1": "0.0.9"} and lines[-1].endswith("; install the same version on every host")

@@ -104,7 +104,7 @@ def test_server_rejoins_at_the_next_sync_point_after_a_link_outage(tmp_path: Pat
             time.sleep(max(0.0, OUTAGE_S - (time.monotonic() - since)))
         finally:
             net.plug(host)
-        running.until(r"server 1 has copies of everything that it keeps, and counts again")
+        running.until(r"server 1 has recovered all its shards, and is back in service")
         (first,) = (pid for pid, line in net.processes_in("w0").items() if SERVER in line)
         os.kill(first, signal.SIGKILL)
         running.until(r"server 0 was declared lost: nobody listens there any more")

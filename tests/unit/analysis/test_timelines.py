@@ -247,7 +247,7 @@ def test_what_if_scenarios_are_named_and_ranked_by_their_gain() -> None:
     assert next(iter(found)) == "host w1 as fast as the others"
     assert found["host w1 as fast as the others"] == pytest.approx(faster, rel=0.01)
     assert "host w0 as fast as the others" not in found
-    assert found["stages cut evenly"] == pytest.approx(0.0, abs=1e-6) and found["no wait for averages"] > 0
+    assert found["evenly partitioned stages"] == pytest.approx(0.0, abs=1e-6) and found["no wait for averages"] > 0
     assert "pipeline 1 as fast as the others" in gains(history, dict.fromkeys(history, "here"))
 
 
@@ -345,7 +345,7 @@ def test_simulated_traces_can_be_compared_side_by_side(tmp_path: Path, capsys: p
     (row,) = [line for line in text.splitlines() if line.startswith("pipeline 1 stage 1: compute ms")]
     even_ms, slow_ms, ratio = row.split()[-3:]
     assert (float(even_ms), float(slow_ms)) == (pytest.approx(3, rel=0.02), pytest.approx(6, rel=0.02)), ratio
-    assert "stage 1 on a computes" in text and "stages cut evenly" in text
+    assert "stage 1 on a computes" in text and "evenly partitioned stages" in text
     for path in (
         *(folder / "timeline.png" for folder in folders),
         folders[1] / "beside.png",

@@ -144,7 +144,7 @@ def test_flags_override_the_variable_which_overrides_keywords(monkeypatch):
         ({"epoch": 2}, "did you mean epochs="),
         ({"epochs": 1.5}, "--epochs: '1.5' is not a whole number"),
         ({"recompute": "yes"}, "expected True or False"),
-        ({"dataset": "digits"}, "built-in models and data sets only"),
+        ({"dataset": "digits"}, "only to the built-in models and data sets"),
         ({"placement": "2x2"}, "heturun -w 4 python3 SCRIPT --placement 2x2"),
     ],
 )

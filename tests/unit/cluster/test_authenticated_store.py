@@ -35,7 +35,9 @@ def test_signature_binds_key_name_and_value() -> None:
 
 @pytest.mark.parametrize("text", ["x", "0" * 31, "00" * 15])
 def test_malformed_key_is_a_one_line_error(text: str) -> None:
-    with pytest.raises(UserError, match="HETURUN_KEY must have at least 32 hexadecimal digits; give every process"):
+    with pytest.raises(
+        UserError, match="HETURUN_KEY must have at least 32 hexadecimal digits; use the same key in every process"
+    ):
         job_key({"HETURUN_KEY": text})
     assert job_key({}) is None and job_key({"HETURUN_KEY": "00" * 16}) == b"\0" * 16
 

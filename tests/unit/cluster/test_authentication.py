@@ -228,7 +228,10 @@ def test_agent_versions_must_match_the_launcher_and_process_versions_the_first_p
     known = VersionChecker(hello("w0", "0.1.0 (sources a)"))
     assert known.mismatch(hello("w1", "0.1.0 (sources a)")) is None
     other = known.mismatch(hello("w1", "0.1.0 (sources b)"))
-    assert other == "w1 has heturun 0.1.0 (sources b), w0 has 0.1.0 (sources a); install the same on every host"
+    assert (
+        other
+        == "w1 has heturun 0.1.0 (sources b), but w0 has 0.1.0 (sources a); install the same version on every host"
+    )
     assert "w2 has heturun without a version" in (known.mismatch({"type": "agent", "host": "w2"}) or "")
     assert known.mismatch(hello("w1", "mine", "process")) is None
     assert known.mismatch(hello("w2", "mine", "process")) is None

@@ -152,14 +152,14 @@ def test_the_first_message_of_another_connection_is_refused(sockets):
 def test_a_server_with_another_key_is_refused(sockets):
     client, server, _ = sockets
     server.sendall(channel._greeting(bytes(24)) + os.urandom(48))
-    with pytest.raises(PermissionError, match="w0 does not hold the key"):
+    with pytest.raises(PermissionError, match="w0 does not have this job's key"):
         channel.client_handshake(client, KEY, "w0")
 
 
 def test_an_older_server_is_named(sockets):
     client, server, _ = sockets
     server.sendall(os.urandom(32))
-    with pytest.raises(channel.OtherProtocol, match="w0 is an older heturun"):
+    with pytest.raises(channel.OtherProtocol, match="w0 runs an older heturun"):
         channel.client_handshake(client, KEY, "w0")
 
 
@@ -176,5 +176,5 @@ def test_an_older_client_is_told_why_in_its_own_protocol(sockets, capsys):
     client.close()
     assert keys.result() is None
     assert message["type"] == "refused"
-    assert "install the same on every host" in message["reason"]
-    assert "refused 127.0.0.1: it has an older heturun" in capsys.readouterr().err
+    assert "install the same version on every host" in message["reason"]
+    assert "refused 127.0.0.1: it runs an older heturun" in capsys.readouterr().err

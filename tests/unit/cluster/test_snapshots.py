@@ -204,7 +204,7 @@ def test_the_job_is_finished_only_after_a_worker_of_the_last_attempt_has_said_so
 def test_a_record_that_names_any_other_file_is_refused(hosts, name):
     snapshot = write(hosts, 1, "a")
     hosts["a"].store.commit(snapshot, 0, {name: file_checksum(data_file(hosts["a"], snapshot, 0))})
-    with pytest.raises(ConnectionError, match="which is no file of a snapshot"):
+    with pytest.raises(ConnectionError, match="which is not a snapshot file"):
         hosts["b"].store.fetch_part(snapshot, 0, Peers([hosts["a"].address], KEY.hex()))
     assert [path.name for path in hosts["b"].directory.rglob("*") if path.is_file()] == ["part-0.json.lock"]
 
@@ -221,7 +221,7 @@ def test_a_record_of_another_attempt_is_refused(hosts):
 def test_a_host_serves_only_the_files_of_snapshots(hosts, fields):
     snapshot = write(hosts, 1, "a")
     hosts.keeper.prepare(1)
-    with pytest.raises(OSError, match=r"is no file of|is not the name of a snapshot"):
+    with pytest.raises(OSError, match=r"is not a file of|is not the name of a snapshot"):
         hosts.ask(
             "a", {"type": store.READ, "snapshot": str(snapshot), "file": "__0_0.safetensors"} | fields, timeout_s=10
         )

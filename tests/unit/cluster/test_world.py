@@ -232,8 +232,8 @@ def test_dead_rank_is_named_by_waiting_peers(tmp_path: Path) -> None:
     status, errors = finish(zero)
     assert status == 1
     assert (
-        f"PeerLost: gathering results: rank 1 ({socket.gethostname()}) has gone away or kept the others waiting for 3 s"
-        in errors
+        "PeerLost: gathering results: "
+        f"rank 1 ({socket.gethostname()}) has disconnected or kept the others waiting for 3 s" in errors
     )
 
 
@@ -455,7 +455,7 @@ def test_tasks_on_node_parses_slurm_task_counts() -> None:
     assert [tasks_on_node("4(x2),1", node) for node in range(3)] == [4, 4, 1]
 
 
-@pytest.mark.parametrize(("rank", "expected"), [("5", "says rank 5 of 2; expected 0 to 1"), ("x", "RANK is 'x'")])
+@pytest.mark.parametrize(("rank", "expected"), [("5", "reports rank 5 of 2; expected 0 to 1"), ("x", "RANK is 'x'")])
 def test_invalid_rank_is_rejected(rank: str, expected: str) -> None:
     with pytest.raises(UserError, match=expected):
         identify({"RANK": rank, "WORLD_SIZE": "2", "MASTER_ADDR": "localhost"}, hostname="h")

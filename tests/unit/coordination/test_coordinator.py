@@ -173,7 +173,7 @@ def test_mismatched_job_rules_raise_user_error() -> None:
         second = work.client(1, rules=JobRules(stages=1, pipelines=2, max_group=4))
         waiting = ThreadPoolExecutor(1).submit(first.hello)
         wait_until(lambda: server._state_machine.met)
-        with pytest.raises(UserError, match="give every process the same flags"):
+        with pytest.raises(UserError, match="pass the same flags to every process"):
             second.hello()
         third = work.client(1)
         third.hello()
@@ -184,9 +184,9 @@ def test_invalid_request_raises_in_the_caller() -> None:
     with coordinator() as server, job(server.address) as work:
         first, _ = work.start()
         first.ready(1)
-        with pytest.raises(ValueError, match="already waits"):
+        with pytest.raises(ValueError, match="is already waiting"):
             first.ready(2).result(SOON_S)
-        with pytest.raises(ValueError, match="the coordinator takes"):
+        with pytest.raises(ValueError, match="the coordinator accepts at most"):
             first.gather("x", "y" * FRAME_BYTES, "all", "given")
 
 
@@ -238,7 +238,7 @@ def test_new_request_type_needs_only_a_class_a_table_entry_and_a_handler(monkeyp
         assert first.ask(Sing("la", 3)).result(SOON_S) == Sung("lalala", (0, 1))
         with pytest.raises(ValueError, match="nobody listens"):
             first.ask(Sing("la", 10)).result(SOON_S)
-        with pytest.raises(ValueError, match=r"stage 1 asks \(sing\); only the first stage may"):
+        with pytest.raises(ValueError, match=r"stage 1 sent a request \(sing\) that only the first stage may"):
             last.ask(Sing("la", 3)).result(SOON_S)
 
 
@@ -345,7 +345,7 @@ def send_raw_and_ping(address: str, frames: Sequence[bytes]) -> None:
 def test_invalid_address_fails_immediately(address: str) -> None:
     with job(address) as work:
         client = work.client(0)
-        with pytest.raises(CoordinatorLost, match=r"no connection to the coordinator at .* can be made"):
+        with pytest.raises(CoordinatorLost, match=r"cannot connect to the coordinator at .* "):
             client.hello()
         with pytest.raises(CoordinatorLost):
             client.ready(1).result()
@@ -376,7 +376,7 @@ client.close()
 def test_hello_reports_running_out_of_file_descriptors() -> None:
     command = [sys.executable, "-c", NO_FILES_LEFT, "127.0.0.1:4711"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=SOON_S)
-    assert "no connection to the coordinator at 127.0.0.1:4711 can be made: Too many open files" in done.stdout, done
+    assert "cannot connect to the coordinator at 127.0.0.1:4711: Too many open files" in done.stdout, done
 
 
 def test_future_times_out_if_the_client_thread_never_resolves_it() -> None:
@@ -437,7 +437,7 @@ def test_frozen_pipeline_is_fenced_and_rejoins() -> None:
         with pytest.raises(Fenced, match="stage 1 was silent"):
             waiting.result(SOON_S)
         assert clients[2].fenced and work.lost[2].get(timeout=SOON_S) == (1, 1)
-        assert clients[2].ready(1).result(SOON_S).reason == "pipeline 1 is not whole"
+        assert clients[2].ready(1).result(SOON_S).reason == "pipeline 1 is incomplete"
         assert [group.members for group in results([client.ready(1) for client in clients[:2]])] == [(0,), (0,)]
         late = clients[3].ready(1)  # it has not learnt of the fencing yet
         resume()

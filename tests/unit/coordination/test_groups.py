@@ -162,7 +162,7 @@ def test_duplicate_or_invalid_events_are_rejected() -> None:
         scheduler.handle(Ready(2, 0, 1), 0.0)
     waiting = GroupScheduler(1, 2, Rules())
     waiting.handle(Ready(0, 0, 1), 0.0)
-    with pytest.raises(ValueError, match="already waits"):
+    with pytest.raises(ValueError, match="is already waiting"):
         waiting.handle(Final(0, 0), 0.0)
 
 

@@ -75,7 +75,7 @@ def test_truncated_record_is_ignored_and_a_corrupt_journal_is_rejected() -> None
     storage.append(list(read_records(whole))[-1].encode()[:-3])
     job.replace()
     assert job.ask(NextBatch(0, 0)) == 0
-    for damaged, text in [(whole.replace(b'"begin"', b'"began"'), "other replies"), (b"", "start with a dump")]:
+    for damaged, text in [(whole.replace(b'"begin"', b'"began"'), "replies that differ"), (b"", "start with a dump")]:
         storage.replace(damaged)
         with pytest.raises(ValueError, match=text):
             job.replace()
@@ -90,7 +90,7 @@ def test_dumps_keep_the_journal_short() -> None:
 
 
 def test_dump_unpickles_only_state_classes() -> None:
-    with pytest.raises(ValueError, match="no part of the coordinator's state"):
+    with pytest.raises(ValueError, match="not part of the coordinator's state"):
         load_state(pickle.dumps(Path("x")), ())
 
 

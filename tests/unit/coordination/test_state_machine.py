@@ -301,11 +301,11 @@ def test_a_stall_of_all_pipelines_costs_only_those_that_do_not_wake_up() -> None
     run_until(job, 1, heard=(1,))
     run_until(job, 80)
     (note,) = job.state_machine.take_notes()
-    assert "the job waits up to 100 s (--timeout) for stage 0 of pipeline 0, stage 0 of pipeline 1" in note
+    assert "the job will wait up to 100 s (--timeout) for stage 0 of pipeline 0, stage 0 of pipeline 1" in note
     run_until(job, 82, heard=(1,))
     run_until(job, 84, heard=(0, 1))
     assert job.state_machine.live == (0, 1)
-    assert job.state_machine.take_notes()[-1] == "the job goes on after 83 s"
+    assert job.state_machine.take_notes()[-1] == "the job continues after 83 s"
 
 
 def test_a_worker_may_be_silent_for_longer_before_training_begins() -> None:
@@ -421,7 +421,7 @@ def test_lost_pipeline_immediately_gets_a_singleton_group() -> None:
     job.lose(1)
     reply = job.reply(job.ready(1, 0))
     assert reply is not None and reply["members"] == [1] and reply["round"] == -1
-    assert reply["reason"] == "pipeline 1 is not whole"
+    assert reply["reason"] == "pipeline 1 is incomplete"
 
 
 def test_too_few_pipelines_stop_the_job_with_the_reasons() -> None:
@@ -708,7 +708,7 @@ def test_losing_the_newest_weights_promotes_an_older_copy() -> None:
     job.lose(0)
     sources = [job.reply(job.send("state source", pipeline, not_from=0)) for pipeline in (1, 2)]
     assert [state_source and state_source["pipeline"] for state_source in sources] == [2, 2]
-    assert any("pipeline 2 goes on with an older copy" in note for note in job.state_machine.take_notes())
+    assert any("pipeline 2 continues with an older copy" in note for note in job.state_machine.take_notes())
     assert job.batch_index(2, 0, segment=1)["batch_index"] == 5
 
 
@@ -901,7 +901,7 @@ def test_gather_timeout_names_the_missing_workers() -> None:
     waiting = job.gather(1, key="score/3", value=1)
     job.tick(100.0)
     assert job.reply(waiting)["text"] == (  # type: ignore[index]
-        "waited 100 s (gather) for stage 0 of pipeline 0, stage 0 of pipeline 2 to give 'score/3'"
+        "waited 100 s (gather) for stage 0 of pipeline 0, stage 0 of pipeline 2 to provide 'score/3'"
     )
 
 

@@ -77,7 +77,7 @@ def test_a_union_is_sent_back_with_each_member_once() -> None:
 
 
 def test_records_of_different_classes_are_not_mixed() -> None:
-    with pytest.raises(ValueError, match="one rank gives Everything and another Other"):
+    with pytest.raises(ValueError, match="one rank sent Everything and another Other"):
         agreed(Everything(), Other(1))
 
 
@@ -87,7 +87,7 @@ def test_a_field_without_a_fold_is_named() -> None:
 
 
 def test_a_result_of_another_type_is_refused() -> None:
-    with pytest.raises(UntrustedMessage, match="make no Other"):
+    with pytest.raises(UntrustedMessage, match="do not form a valid Other"):
         decode_record(Other, ["1"])
 
 
@@ -103,5 +103,5 @@ def test_a_record_inside_another_is_folded_by_its_own_fields():
 @pytest.mark.parametrize("other", [None, encode_record(Everything())], ids=["none", "another class"])
 def test_an_inner_record_that_only_some_ranks_give_is_refused(other):
     carried = agreed(Carrier(encode_record(Other(1))), Carrier(other)).record
-    with pytest.raises(UserError, match="only some give Other"):
+    with pytest.raises(UserError, match="only some of them provide Other"):
         decode_inner_record(Other, carried)

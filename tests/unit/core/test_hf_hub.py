@@ -50,9 +50,9 @@ def test_path_like_strings_are_not_hub_model_ids(given: str) -> None:
 
 def test_unreachable_hub_gives_an_error_with_a_remedy(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("huggingface_hub.constants.ENDPOINT", "http://127.0.0.1:9")
-    with pytest.raises(UserError, match=r"^--init some/model: no such path here, .* give its directory$"):
+    with pytest.raises(UserError, match=r"^--init some/model: no such local path, .* pass its directory$"):
         open_source("some/model")
-    with pytest.raises(UserError, match=r"^--vocab some/model: .* give its directory$"):
+    with pytest.raises(UserError, match=r"^--vocab some/model: .* pass its directory$"):
         read_vocabulary(Path("some/model"))
 
 

@@ -92,7 +92,7 @@ def first_weight(name: str) -> float:
 
 def test_a_revision_can_be_pinned(hub: Hub) -> None:
     assert (first_weight("some/model"), first_weight("some/model@v1")) == (1.0, 2.0)
-    with pytest.raises(UserError, match=r"^--init some/model@v9: some/model has no revision v9; give a branch"):
+    with pytest.raises(UserError, match=r"^--init some/model@v9: some/model has no revision v9; specify a branch"):
         open_source("some/model@v9")
 
 
@@ -114,7 +114,9 @@ def test_only_the_denoiser_of_a_diffusers_pipeline_is_downloaded(hub: Hub, tmp_p
 
 def test_interrupted_download_gives_an_error_with_a_remedy(hub: Hub) -> None:
     hub.breaks_off = True
-    with pytest.raises(UserError, match=r"^--init some/model: .* did not send it .* give its directory$"):
+    with pytest.raises(
+        UserError, match=r"^--init some/model: .* the download from huggingface.co failed .* pass its directory$"
+    ):
         open_source("some/model")
 
 
@@ -125,7 +127,7 @@ def test_cached_model_loads_behind_a_refusing_proxy(hub: Hub, monkeypatch: pytes
     hub.client_options["endpoint"] = hub.client_options["endpoint"].replace("http:", "https:")
     huggingface_hub.close_session()
     assert first_weight("some/model") == 1.0
-    with pytest.raises(UserError, match=r"did not send it \(403 Forbidden\)"):
+    with pytest.raises(UserError, match=r"the download from huggingface.co failed \(403 Forbidden\)"):
         open_source("some/model@v1")
 
 

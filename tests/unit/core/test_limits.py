@@ -82,7 +82,7 @@ def test_file_over_a_limit_gives_a_short_one_line_error(tmp_path, case):
 def test_command_over_a_limit_gives_a_short_one_line_error(capsys, words):
     assert main(words.replace("HUGE", HUGE).split()) == 2
     line = capsys.readouterr().err
-    assert "past the limit of" in line and line.count("\n") == 1 and len(line) < 200
+    assert "exceeds the limit of" in line and line.count("\n") == 1 and len(line) < 200
 
 
 @pytest.mark.parametrize(
@@ -95,12 +95,12 @@ def test_training_option_over_its_limit_gives_a_short_one_line_error(capsys, wor
     with pytest.raises(SystemExit, match="2"):
         parse_resnet(words.replace("LONG", "9" * 400).split())
     line = capsys.readouterr().err
-    assert "past the limit of" in line and line.count("\n") == 1 and len(line) < 250
+    assert "exceeds the limit of" in line and line.count("\n") == 1 and len(line) < 250
 
 
 def test_horovodrun_takes_only_the_slots_that_it_needs():
     assert hosts_of("a:1,b:4000000000000", 3) == ["a", "b", "b"]
-    with pytest.raises(UserError, match="past the limit"):
+    with pytest.raises(UserError, match="exceeds the limit"):
         hosts_of(None, 4_000_000_000)
 
 

@@ -103,7 +103,7 @@ def test_bad_plugin_file_or_name_gives_a_one_line_error_for_every_option(folder:
     make = MAKERS[option]
     write("def one(): ...\nclass Two: ...\nthree = 3\n")
     for given, expected in (
-        ("none.py:x", rf"^{option} none.py:x: there is no file .*none.py; give {option} FILE.py:NAME$"),
+        ("none.py:x", rf"^{option} none.py:x: there is no file .*none.py; use {option} FILE.py:NAME$"),
         ("mine.py:x", rf"^{option} mine.py:x: mine.py has no x; it has one, Two$"),
         ("mine.py:three", rf"^{option} mine.py:three is 3[;,] write a "),
     ):
@@ -130,7 +130,7 @@ def test_bad_plugin_file_or_name_gives_a_one_line_error_for_every_option(folder:
         ("--model", "def f(): return nn.Linear(1, 1)", "return a list of functions"),
         ("--dataset", "def f(): return 3", "returns 3; expected Splits, or one or two data sets whose samples are"),
         ("--dataset", "def f(): return ['ab']", "expected Splits, or one or two data sets whose samples are"),
-        ("--sync", "def f(settings): return settings.seed", "gives 0, which cannot mix"),
+        ("--sync", "def f(settings): return settings.seed", "returns 0, which cannot mix"),
     ],
 )
 def test_plugin_with_wrong_arguments_or_return_type_is_rejected(

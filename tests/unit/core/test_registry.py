@@ -102,7 +102,7 @@ def test_one_registry_entry_adds_a_dataset(monkeypatch: pytest.MonkeyPatch) -> N
 @pytest.mark.parametrize("options", [{"sync_momentum": "reset"}, {"sync_buffers": True}])
 def test_model_averaging_options_are_rejected_with_gradient_averaging(options: dict[str, Any]) -> None:
     for sync in ("allreduce", "ef_sgd"):
-        with pytest.raises(UserError, match=r" does not work with --sync \w+; leave it out, or choose --"):
+        with pytest.raises(UserError, match=r" does not work with --sync \w+; remove it, or choose --"):
             Settings(sync=sync, **options)
 
 
@@ -160,4 +160,4 @@ def test_sync_with_a_conflicting_shorthand_flag_is_rejected(line: str, capsys: p
         parse_resnet(line.split())
     first = " ".join(line.split()[:2])
     second = line.split()[2]
-    assert f"error: {first} and {second} were both given; give one\n" in capsys.readouterr().err
+    assert f"error: {first} and {second} cannot be combined; use only one of them\n" in capsys.readouterr().err

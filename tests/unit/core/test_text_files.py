@@ -33,7 +33,7 @@ def test_byte_order_marks_of_concatenated_files_are_stripped(tmp_path, read):
 @both_readers
 def test_an_undecodable_byte_is_refused_with_its_line(tmp_path, read):
     (tmp_path / "f").write_bytes(b"good line\r\n" * 5000 + "café\n".encode("cp1252"))
-    with pytest.raises(UserError, match=r"^--data .*f: line 5001 is not UTF-8 text; give"):
+    with pytest.raises(UserError, match=r"^--data .*f: line 5001 is not UTF-8 text; use"):
         read(tmp_path / "f", option="--data")
 
 

@@ -141,14 +141,14 @@ def test_traits_classify_the_built_in_topologies() -> None:
 @pytest.mark.parametrize(
     ("name", "pipelines", "words"),
     [
-        ("hypercube", 6, "not defined for 6 replicas; the nearest sizes: 4 and 8"),
-        ("torus", 7, "not defined for 7 replicas; the nearest sizes: 6 and 8"),
-        ("social", 8, "not defined for 8 replicas; the nearest sizes: 32"),
-        ("social", 33, "not defined for 33 replicas; the nearest sizes: 32"),
-        ("expander", 8, "not defined for 8 replicas; the nearest sizes: 7 and 11"),
+        ("hypercube", 6, "not defined for 6 replicas; the nearest valid sizes are 4 and 8"),
+        ("torus", 7, "not defined for 7 replicas; the nearest valid sizes are 6 and 8"),
+        ("social", 8, "not defined for 8 replicas; the nearest valid sizes are 32"),
+        ("social", 33, "not defined for 33 replicas; the nearest valid sizes are 32"),
+        ("expander", 8, "not defined for 8 replicas; the nearest valid sizes are 7 and 11"),
         ("rign", 8, "choose from complete, ring, .*, or a FILE of edges; did you mean ring[?]"),
-        ("ring:3", 8, "ring has no number; give ring"),
-        ("base-k:1", 8, "expected a whole number from 2 on, as in base-k:2"),
+        ("ring:3", 8, "ring takes no parameter; use ring"),
+        ("base-k:1", 8, "expected a whole number of at least 2, as in base-k:2"),
     ],
 )
 def test_invalid_topology_name_or_size_gives_a_one_line_error(name: str, pipelines: int, words: str) -> None:
@@ -198,12 +198,12 @@ def test_edge_file_defines_an_undirected_or_directed_topology(tmp_path: Path) ->
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("0 1\n1 x", ", line 2: '1 x': expected two pipelines, as 0 1 or 0 > 1"),
+        ("0 1\n1 x", ", line 2: '1 x': expected two pipelines, as in 0 1 or 0 > 1"),
         ("0 1 2", ", line 1: '0 1 2': expected two"),
         ("0 1\n3 1", ": pipeline 2 has no edge"),
         ("0 1\n2 3", ": pipelines 0 and 2 are not connected in both directions"),
         ("0 1\n1 > 2\n3 1", ": pipelines 0 and 2 are not connected in both directions"),
-        ("0 1\n1 2", ": it has pipelines 0 to 2, and there are 4"),
+        ("0 1\n1 2", ": it covers pipelines 0 to 2, but the job has 4"),
     ],
 )
 def test_invalid_edge_file_is_rejected_with_the_reason(tmp_path: Path, text: str, words: str) -> None:
@@ -212,7 +212,7 @@ def test_invalid_edge_file_is_rejected_with_the_reason(tmp_path: Path, text: str
     with pytest.raises(UserError) as error:
         read_topology(str(path)).of(4)
     assert str(error.value).startswith(f"--topology {path}{words}")
-    with pytest.raises(UserError, match=r"it cannot be read: .*No such file"):
+    with pytest.raises(UserError, match=r"cannot be read: .*No such file"):
         read_topology("./none")
 
 
@@ -222,5 +222,7 @@ def test_topology_can_be_a_plugin_function(tmp_path: Path, monkeypatch: pytest.M
     Path("mine.py").write_text(text)
     mine: Any = read_topology("mine.py:row")
     assert mine.of(5) == read_topology("chain").of(5) and mine.among([0, 3, 4]) == read_topology("chain").of(3)
-    with pytest.raises(UserError, match=r"^--topology mine.py:far gives \(0, 9\): expected two pipelines of 0 to 3$"):
+    with pytest.raises(
+        UserError, match=r"^--topology mine.py:far returns \(0, 9\): expected two pipeline indices from 0 to 3$"
+    ):
         read_topology("mine.py:far").of(4)

@@ -125,10 +125,10 @@ def test_an_option_that_would_do_nothing_to_these_data_is_refused(option):
     ("words", "message"),
     [
         ("--random-erase 10", "a probability from 0 to 1"),
-        ("--label-smoothing 1", "from 0 to below 1"),
-        ("--ra-magnitude 7", "also give --auto-augment ra"),
-        ("--model-ema-decay 0.9", "also give --model-ema"),
-        ("--model-ema --model-ema-decay 1", "from 0 to below 1"),
+        ("--label-smoothing 1", "that is at least 0 and less than 1"),
+        ("--ra-magnitude 7", "also set --auto-augment ra"),
+        ("--model-ema-decay 0.9", "also set --model-ema"),
+        ("--model-ema --model-ema-decay 1", "that is at least 0 and less than 1"),
     ],
 )
 def test_a_wrong_value_of_the_recipe_is_refused(words, message, capsys):

@@ -185,7 +185,7 @@ def test_every_argument_of_trainer_is_an_option_or_gets_advice():
         except UserError as error:
             unknown |= {name} if "is not an option of heturun" not in str(error) else set()
     assert not unknown
-    with pytest.raises(UserError, match="train_dataset= is not an option of heturun; in its place, give"):
+    with pytest.raises(UserError, match="train_dataset= is not an option of heturun; instead, pass"):
         heturun.fit(linear(), train_dataset=ROWS)
-    with pytest.raises(UserError, match="--max_grad_norm is Trainer's: in its place, give clip_grad_norm="):
+    with pytest.raises(UserError, match="--max_grad_norm is a Trainer option: instead, pass clip_grad_norm="):
         resolve_options({}, ["--max_grad_norm", "1"])

@@ -79,7 +79,7 @@ def test_invalid_emulate_value_is_a_one_line_error(text: str) -> None:
 
 
 def test_compile_with_emulate_is_rejected() -> None:
-    with pytest.raises(UserError, match="--compile with --emulate"):
+    with pytest.raises(UserError, match="--compile cannot be used with --emulate"):
         Settings(emulate="2,3", compile=True)
 
 

@@ -214,7 +214,7 @@ def test_profile_file_error_names_the_entry(text: str, expected: str) -> None:
         ("time_s,speed\n0,2", "a.csv, line 2: speeds are above 0, up to 1"),
         ("time_s,speed\n0,0", "a.csv, line 2: speeds are above 0, up to 1"),
         ("time_s,speed\n0,1\n0,1", "a.csv, line 3: time 0 after 0; sort the lines by time"),
-        ("time_s,speed\n0,1,1", "a.csv, line 2: 3 numbers under 2 names"),
+        ("time_s,speed\n0,1,1", "a.csv, line 2: 3 numbers for 2 columns"),
         ("time_s,speed\n0,full", "a.csv, line 2: 0,full are not numbers"),
         ("time_s,worker=1\n0,1", "column 'worker=1'; call it speed"),
     ],

@@ -209,7 +209,11 @@ def test_jobs_that_differ_in_seed_or_stragglers_are_rounds_and_scenarios(tmp_pat
     assert [(row["run"], row["scenario"], row["reached"]) for row in table(printed)] == [
         ("a-*", "no stragglers", "2 of 2"),
         ("b", "no stragglers", "1 of 1"),
-        ("a-*", "the last pipeline computes three times as slowly from ten minutes on (preset bad_worker)", "1 of 1"),
+        (
+            "a-*",
+            "the last pipeline computes three times as slowly after the first ten minutes (preset bad_worker)",
+            "1 of 1",
+        ),
     ]
     assert "\nb,0,2," in Path("out/compare/validation.csv").read_text(), "it has the seed of the second round"
     assert "- b (no stragglers): the warm-up of 9 steps takes over half" in printed
@@ -286,7 +290,7 @@ def test_the_traffic_of_parameter_servers_includes_their_replies(tmp_path):
         ("exact nowhere", "nowhere: no such file or directory"),
         ("nowhere exact", "nowhere: no such file or directory"),
         ("exact runs", "runs: no training run"),
-        ("exact local --rounds 3", "--rounds with directories: nothing is trained"),
+        ("exact local --rounds 3", "--rounds cannot be used with directories: nothing is trained"),
         ("exact local --target f1=0.5", "the validations of exact have loss, acc;"),
         ("exact/summary.json --target acc=0.5", "--target needs the metrics of exact/summary.json"),
         ("--run preduce exact", "exact is a directory, but --run needs a command"),

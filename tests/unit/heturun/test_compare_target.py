@@ -332,7 +332,7 @@ def test_a_malformed_target_is_refused(launches, text):
 
 
 def test_a_seed_in_the_command_is_refused_since_the_rounds_would_ignore_it(launches):
-    with pytest.raises(UserError, match="--seed after --"):
+    with pytest.raises(UserError, match="--seed cannot be used with --target"):
         run("--target", "acc=0.9", flags=["--seed", "7"])
 
 
@@ -352,7 +352,7 @@ def test_one_round_states_the_times_to_the_target_without_a_winner(launches, cap
 
 def test_stopped_trials_have_no_final_value_and_cannot_serve_another_target(launches, capsys, monkeypatch):
     monkeypatch.setattr("heturun.compare.storage.draw_charts", lambda *_: {})
-    with pytest.raises(UserError, match="--stop-at-target has no target"):
+    with pytest.raises(UserError, match="--stop-at-target needs a target"):
         run("--stop-at-target")
     run("--target", "acc=90%", "--stop-at-target")
     assert all("--env=HETURUN_TRIAL_TARGET=acc >= 0.9" in flags for flags in launches)

@@ -207,7 +207,7 @@ def test_nothing_is_deleted_if_one_of_the_jobs_is_unknown_or_in_use(capsys):
     idle = SavedState.read(stopped(JOB, 1))
     busy = SavedState.read(stopped(OTHER_JOB, 1))
     running = service(OTHER_JOB.run)
-    for name, expected in (("typo", "no such job"), ("", "no such job"), (busy.name, "in use; first end process")):
+    for name, expected in (("typo", "no such job"), ("", "no such job"), (busy.name, "in use; first stop process")):
         assert main(["jobs", "--delete", idle.name, name]) == 2
         (line,) = capsys.readouterr().err.splitlines()
         assert expected in line

@@ -44,11 +44,11 @@ def test_the_program_runs_on_the_first_host(tmp_path):
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        ("--replan python3 train.py", "--replan asks; use --trainer .* or heturun.fit"),
-        ("--min-replicas 1 python3 train.py", "one pipeline.*to train replicas, use --trainer"),
-        ("--trainer python3 train.py", "give one of them"),
+        ("--replan python3 train.py", "a change of hosts; use --trainer .* or heturun.fit"),
+        ("--min-replicas 1 python3 train.py", "one pipeline.*for replicas, use --trainer"),
+        ("--trainer python3 train.py", "use only one of them"),
         ("--max-restarts 1 python3 train.py", "its own resume option"),
-        ("--launcher threads python3 train.py", "one for every stage"),
+        ("--launcher threads python3 train.py", "one per stage"),
         ("torchrun train.py", r"--split: .*launcher of its own \(torchrun\)"),
         ("python3 -c pass", "--split: python3 is given no script"),
     ],

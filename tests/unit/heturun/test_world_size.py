@@ -48,7 +48,7 @@ def test_a_script_whose_barrier_may_depend_on_it_counts_workers(seen_by):
 @pytest.mark.parametrize("division", ["steps //= world", "steps = 16 // (4 * world)", "steps = math.ceil(16 / world)"])
 def test_a_script_that_also_divides_by_it_keeps_its_batch_and_is_warned(seen_by, division):
     size, _, said = seen_by(f"{READ}{division}\nif world > 1: dist.barrier()", "4x1")
-    assert size == 1 and "call that without the condition" in said
+    assert size == 1 and "call it unconditionally" in said
 
 
 def test_a_barrier_in_a_module_beside_the_script_counts_too(seen_by, tmp_path):

@@ -211,13 +211,13 @@ def test_what_a_stream_is_told_is_printed_once(capsys):
     validation_samples(Sharded(of_variables), seed=0)
     validation_samples(Sharded(of_variables), seed=0)
     printed = capsys.readouterr()
-    assert printed.out.count("a stream asks WORLD_SIZE for the number of processes") == 1
+    assert printed.out.count("a stream queried WORLD_SIZE for the number of processes") == 1
     assert printed.err == ""
 
 
 def test_a_stream_that_asks_only_for_its_rank_gets_a_warning(capsys):
     StreamReader(Sharded(lambda: (int(os.environ["RANK"]), 4)), seed=0).read(0, 0)
-    assert "warning: a stream asks RANK for its rank, and is told 0" in capsys.readouterr().err
+    assert "warning: a stream queried RANK for its rank, and got 0" in capsys.readouterr().err
 
 
 class StoresItsSize(IterableDataset):
@@ -246,14 +246,14 @@ def test_a_stream_that_has_stored_its_size_and_asks_the_group_gets_one_warning(a
     reader = StreamReader(StoresItsSize(ask), seed=0)
     assert [reader.read(0, index) for index in range(4)] == [0, 4, 8, 0]
     printed = capsys.readouterr()
-    assert printed.err.count("the rest is never trained") == 1
-    assert "told that it is alone" not in printed.out
+    assert printed.err.count("the other shards are never trained on") == 1
+    assert "and got 1" not in printed.out
 
 
 def test_it_gets_that_warning_before_the_group_exists(capsys):
     with without_group():
         StreamReader(StoresItsSize(guarded_rank), seed=0).read(0, 0)
-    assert "a stream asks torch.distributed for its rank" in capsys.readouterr().err
+    assert "a stream queried torch.distributed for its rank" in capsys.readouterr().err
 
 
 def test_it_gets_no_warning_in_a_job_of_one_process(capsys, monkeypatch):
@@ -271,7 +271,7 @@ def test_it_gets_that_warning_in_a_trainers_loader_process_too(ask, capfd, monke
     hide_rank_from(loader)
     with group_hidden():
         list(loader)
-    assert capfd.readouterr().err.count("the rest is never trained") == 1
+    assert capfd.readouterr().err.count("the other shards are never trained on") == 1
 
 
 @every_way
@@ -305,7 +305,7 @@ def test_a_constructor_that_reads_the_size_but_finds_no_rank_gets_a_warning(caps
     printed = capsys.readouterr()
     assert printed.err.count("WORLD_SIZE was read before training") == 1
     assert 'unittest.mock.patch.dict(os.environ, WORLD_SIZE="1")' in printed.err
-    assert "told that it is alone" not in printed.out
+    assert "and got 1" not in printed.out
 
 
 def test_so_does_a_script_that_does_that_for_its_stream(capsys):

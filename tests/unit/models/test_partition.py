@@ -48,7 +48,7 @@ def test_too_few_blocks_are_refused_with_the_remedy():
 
 
 def test_zero_bandwidth_is_rejected():
-    with pytest.raises(UserError, match="bandwidth of 0 bytes/s moves nothing"):
+    with pytest.raises(UserError, match="bandwidth of 0 bytes/s is not valid"):
         balance([cost(1.0)] * 2, 2, bandwidth_bytes_per_s=0)
 
 

@@ -272,7 +272,7 @@ def test_plan_prints_a_table_a_device_list_and_a_runnable_command(
     train = ["python3", "train_resnet.py", "--batch-size", "32", "--profile", "p.json", "--sync", "allreduce"]
     assert main(["plan", "-c", "c.yml", "--", *train]) == 0
     output = capsys.readouterr().out
-    assert "left out, since it is faster without: w1:gpu1" in output and "its devices compute" in output
+    assert "unused, since the job is faster without them: w1:gpu1" in output and "its devices compute" in output
     command = shlex.split(output.splitlines()[-1])
     layout = load_placement(command[command.index("--placement") + 1], directory=folder)
     assert {str(device) for row in layout.rows for device in row} == {"w0:gpu0", "w0:gpu1", "w1:gpu0"}
@@ -328,9 +328,9 @@ def test_an_interleaved_plan_fits_into_memory_and_is_as_fast_as_its_command_simu
 
     (folder / "c.yml").write_text(cluster.replace("GPU", "{name: a, memory_gb: 1, speed: 1}"))
     assert main(["plan", "-c", "c.yml", "--", *train]) == 2
-    assert "does not fit into these devices' memory" in capsys.readouterr().err
+    assert "does not fit in these devices' memory" in capsys.readouterr().err
     assert main(["plan", "-c", "c.yml", "--", *train, "--stages-per-worker", "99"]) == 2
-    assert "blocks; give a smaller --stages-per-worker" in capsys.readouterr().err
+    assert "blocks; use a smaller --stages-per-worker" in capsys.readouterr().err
 
 
 def test_an_interleaved_plan_is_refused_if_only_the_activations_of_1f1b_would_fit(
@@ -345,7 +345,7 @@ def test_an_interleaved_plan_is_refused_if_only_the_activations_of_1f1b_would_fi
     plan = ["plan", "-c", "c.yml", "--", "train_resnet.py", "--batch-size", "32", "--profile", "p.json"]
     assert main([*plan, "--microbatches", "8", "--pipeline", "1f1b"]) == 0
     assert main([*plan, "--microbatches", "8", "--pipeline", "interleaved"]) == 2
-    assert "does not fit into these devices' memory" in capsys.readouterr().err
+    assert "does not fit in these devices' memory" in capsys.readouterr().err
 
 
 def test_a_schedule_that_has_a_synchroniser_of_its_own_is_kept(
@@ -393,7 +393,7 @@ def test_placement_auto_is_the_best_plan(folder: Path, capsys: pytest.CaptureFix
 def test_unprofiled_device_needs_a_speed(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (folder / "c.yml").write_text(CLUSTER.replace(", speed: 1}", "}"))
     assert main(["plan", "-c", "c.yml", "--profile", "p.json", "--", "train_resnet.py", "--batch-size", "32"]) == 2
-    assert "w1:gpu0 is a old, but the profile has only cpu; give it a speed" in capsys.readouterr().err
+    assert "w1:gpu0 is a old, but the profile has only cpu; set its speed" in capsys.readouterr().err
 
 
 def test_host_profiled_on_a_gpu_is_planned_with_gpus() -> None:

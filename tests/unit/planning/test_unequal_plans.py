@@ -244,7 +244,7 @@ def planned(tmp_path, monkeypatch, capsys):
 @thorough
 def test_a_slow_link_gets_one_pipeline_on_each_side_and_rounds_that_it_can_hide(planned):
     report, chosen, _ = planned(1e8)
-    assert not chosen.streams and "to have it ranked first, give --sync local_sgd" in report, report
+    assert not chosen.streams and "to have it ranked first, pass --sync local_sgd" in report, report
     report, chosen, layout = planned(1e8, "--sync", "local_sgd")
     assert [{device.host for device in each} for each in layout.pipelines] == [{"w0"}, {"w1"}], report
     assert (layout.depths, chosen.partition, chosen.global_batch_size(2)) == ((1, 3), "12/4,4,4", 64)

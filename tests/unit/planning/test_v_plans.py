@@ -84,7 +84,7 @@ def test_an_unmeasured_plan_is_first_only_if_the_user_has_chosen_what_makes_it_i
     assert first == 0
     assert unmeasured_alternative(plans).startswith("plan 3 has 9.0 times the samples/s of plan 1")
     assert ranked((100, 100, 900), efficiencies, chosen={"--sync"})[1] == 0
-    assert unmeasured_alternative(plans).endswith("give --pipeline pipedream --sync preduce")
+    assert unmeasured_alternative(plans).endswith("pass --pipeline pipedream --sync preduce")
     assert ranked((100, 100, 900), efficiencies, chosen={"--pipeline", "--sync"})[1] == 2
 
 

@@ -144,7 +144,7 @@ def test_a_new_record_cannot_bring_an_old_file(hosts, name):
     snapshot = with_old_snapshot(hosts["a"])
     store = hosts["a"].store
     store.commit(snapshot, 0, {name: file_checksum(store.folder(snapshot) / name)})
-    with pytest.raises(PeerLost, match="which is no file of a snapshot"):
+    with pytest.raises(PeerLost, match="which is not a snapshot file"):
         fetch(hosts, snapshot)
 
 

@@ -134,7 +134,7 @@ def test_if_one_replica_cannot_share_all_fall_back_with_one_line(failing, monkey
     before = open_segments()
     assert Job("aabb").connect() == [None] * 4
     (line,) = capsys.readouterr().err.splitlines()
-    assert "in place of shared memory" in line and line.endswith("no room")
+    assert "instead of shared memory" in line and line.endswith("no room")
     assert open_segments() <= before
 
 

@@ -399,17 +399,20 @@ def test_two_bit_compression_matches_mxnet_and_keeps_the_residual() -> None:
 @pytest.mark.parametrize(
     ("options", "complaint"),
     [
-        ("--pipeline hetpipe --preduce", "--preduce and --pipeline hetpipe were both given; give one"),
-        ("--kvstore dist_sync --adpsgd", "--adpsgd and --kvstore dist_sync were both given; give one"),
+        ("--pipeline hetpipe --preduce", "--preduce and --pipeline hetpipe cannot be combined; use only one"),
+        ("--kvstore dist_sync --adpsgd", "--adpsgd and --kvstore dist_sync cannot be combined; use only one"),
         ("--kvstore dits_sync", "--kvstore dits_sync: choose from local, device, nccl, dist_sync, dist_async; did you"),
         ("--gc-type 2bit", "--gc-type 2bit needs --kvstore or --pipeline hetpipe"),
         ("--staleness 2", "--staleness needs --pipeline hetpipe"),
         ("--pipeline hetpipe --staleness 1.5", "--staleness: expected a whole number of waves, 0 or more, or inf"),
         (
             "--pipeline hetpipe --async-rule dc-asgd",
-            "--async-rule dc-asgd with hetpipe: its servers see updates and no",
+            "--async-rule dc-asgd cannot be used with hetpipe: its servers see updates, not",
         ),
-        ("--sync hetpipe --pipeline gpipe", "--pipeline gpipe with hetpipe, whose pipelines run PipeDream"),
+        (
+            "--sync hetpipe --pipeline gpipe",
+            "--pipeline gpipe cannot be used with hetpipe, whose pipelines run PipeDream",
+        ),
     ],
 )
 def test_incompatible_options_exit_with_a_one_line_error(

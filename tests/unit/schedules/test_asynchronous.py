@@ -68,7 +68,7 @@ def test_extra_batches_in_flight_add_weight_versions_from_the_first_stage_on_and
         ordered = replace(spec, ties=((0, 3), (1, 2)), ordered=True, norm=True, lagged_norm=True, **more)
         for batches in (1, 5, 16):
             validate(SCHEDULES["pipedream"], ordered, batches)
-    with pytest.raises(UserError, match=f"--extra-in-flight {extra} with --pipeline 1f1b"):
+    with pytest.raises(UserError, match=f"--extra-in-flight {extra} cannot be used with --pipeline 1f1b"):
         Settings(pipeline="1f1b", extra_in_flight=extra)
 
 
@@ -83,7 +83,7 @@ def test_in_flight_sets_the_first_stages_batches_and_spreads_them_over_the_bound
         ordered = replace(spec, tie=(0, spec.workers - 1), ordered=True, norm=True, lagged_norm=True, **more)
         for batches in (1, 5, 30):
             validate(schedule, ordered, batches)
-    with pytest.raises(UserError, match=f"--in-flight {in_flight} with --pipeline 1f1b"):
+    with pytest.raises(UserError, match=f"--in-flight {in_flight} cannot be used with --pipeline 1f1b"):
         Settings(pipeline="1f1b", in_flight=in_flight)
 
 
@@ -105,9 +105,9 @@ def test_the_validator_finds_a_norm_that_is_never_sent():
 @pytest.mark.parametrize(
     ("values", "message"),
     [
-        ({"pipeline": "1f1b", "norm_rule": "lagged"}, "--norm-rule lagged with --pipeline 1f1b"),
-        ({"pipeline": "2bw", "batchnorm": "deferred"}, "--batchnorm deferred with --pipeline 2bw"),
-        ({"pipeline": "2bw", "sync": "hetpipe"}, "--pipeline 2bw with hetpipe"),
+        ({"pipeline": "1f1b", "norm_rule": "lagged"}, "--norm-rule lagged cannot be used with --pipeline 1f1b"),
+        ({"pipeline": "2bw", "batchnorm": "deferred"}, "--batchnorm deferred cannot be used with --pipeline 2bw"),
+        ({"pipeline": "2bw", "sync": "hetpipe"}, "--pipeline 2bw cannot be used with hetpipe"),
     ],
 )
 def test_conflicting_options_are_refused(values, message):

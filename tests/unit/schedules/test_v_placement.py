@@ -38,7 +38,10 @@ def test_worker_zero_holds_the_first_and_the_last_stage() -> None:
     spec = Settings(pipeline="zb-v").stage_placement(3)
     assert [list(spec.stages_of(worker).values()) for worker in range(3)] == [[0, 5], [1, 4], [2, 3]]
     assert (spec.last_worker, Settings(pipeline="interleaved").stage_placement(3).last_worker) == (0, 2)
-    with pytest.raises(UserError, match="--stages-per-worker 3 with --pipeline zb-v: a worker holds two stages"):
+    with pytest.raises(
+        UserError,
+        match="--stages-per-worker 3 cannot be used with --pipeline zb-v, under which a worker holds two stages",
+    ):
         Settings(pipeline="zb-v", stages_per_worker=3)
 
 

@@ -58,7 +58,9 @@ def test_all_reduce_drops_the_compressor_of_a_preset_and_says_so(tmp_path, line,
     (tmp_path / "mine.yml").write_text(f"compressor: int8\n{line}\n")
     settings = parse_resnet(["--preset", str(tmp_path / "mine.yml"), *flags.split()])
     assert (settings.synchroniser, settings.compressor) == ("allreduce", None)
-    assert any(note.startswith("dropped --compressor int8: all-reduce is exact") for note in settings.preset_notes)
+    assert any(
+        note.startswith("dropped --compressor int8: all-reduce is uncompressed") for note in settings.preset_notes
+    )
 
 
 def test_chocosgds_centralised_sgd_ignores_its_comm_op():

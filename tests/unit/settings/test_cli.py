@@ -127,23 +127,29 @@ def test_misspelt_switch_is_rejected_with_a_suggestion(capsys: pytest.CaptureFix
 @pytest.mark.parametrize(
     ("line", "expected"),
     [
-        ("--local-sgd --preduce", "--local-sgd and --preduce were both given; give one"),
+        ("--local-sgd --preduce", "--local-sgd and --preduce cannot be combined; use only one"),
         ("--overlap-sync", "--overlap-sync needs --preduce"),
-        ("--local-steps 8", "--local-steps does not work with all-reduce; leave it out, or choose --local-sgd"),
-        ("--min-replicas 2", "--min-replicas does not work with all-reduce; leave it out, or choose --preduce or"),
+        ("--local-steps 8", "--local-steps does not work with all-reduce; remove it, or choose --local-sgd"),
+        ("--min-replicas 2", "--min-replicas does not work with all-reduce; remove it, or choose --preduce or"),
         (
             "--local-sgd --outer-momentum 0.5",
-            "--outer-momentum needs an outer optimiser; give --outer, such as --outer diloco",
+            "--outer-momentum needs an outer optimiser; set --outer, such as --outer diloco",
         ),
         ("--local-sgd --outer slowmo --outer-momentum -1", "--outer-momentum -1.0: expected 0 or more"),
-        ("--local-sgd --local-steps 4 --host-steps 3", "give a divisor"),
+        ("--local-sgd --local-steps 4 --host-steps 3", "use a divisor"),
         ("--preduce --max-group 1", "--max-group 1: expected 2 or more"),
-        ("--sync dist_sync --amp fp16", "--amp fp16 with --kvstore dist_sync"),
-        ("--local-sgd --team 2 --amp fp16", "--amp fp16 with --local-sgd --team 2"),
+        ("--sync dist_sync --amp fp16", "--amp fp16 cannot be used with --kvstore dist_sync"),
+        ("--local-sgd --team 2 --amp fp16", "--amp fp16 cannot be used with --local-sgd --team 2"),
         ("--adpsgd --sync-momentum average", "add --adpsgd-matching sync"),
-        ("--preduce --overlap-sync --sync-momentum quasi-global", "quasi-global with --overlap-sync: averages come"),
-        ("--local-sgd --sync-momentum quasi-global", "with --local-steps 4: it needs an average right after every"),
-        ("--sync osgp --overlap-steps 2 --sync-momentum quasi-global", "with --overlap-steps 2: it needs an average"),
+        (
+            "--preduce --overlap-sync --sync-momentum quasi-global",
+            "quasi-global cannot be used with --overlap-sync, which averages asynchronously",
+        ),
+        ("--local-sgd --sync-momentum quasi-global", "with --local-steps 4: the replicas must average after every"),
+        (
+            "--sync osgp --overlap-steps 2 --sync-momentum quasi-global",
+            "with --overlap-steps 2: the replicas must average",
+        ),
         ("--hetero lots", "--hetero lots"),
         ("--emulate fast", "--emulate fast"),
     ],
@@ -170,34 +176,43 @@ def test_task_specific_options_are_unknown_to_the_other_task(capsys: pytest.Capt
     ("line", "expected"),
     [
         ("--pipeline zbv", "--pipeline zbv: choose from gpipe, 1f1b, interleaved, zb-h1, zb-h2, zb-interleaved"),
-        ("--pipeline zb-h1 --compile", "--compile with --pipeline zb-h1: a compiled backward cannot be split"),
-        ("--pipeline zb-h1 --stages-per-worker 2", "one stage there; choose interleaved or zb-interleaved"),
+        (
+            "--pipeline zb-h1 --compile",
+            "--compile cannot be used with --pipeline zb-h1: a compiled backward pass cannot be split",
+        ),
+        ("--pipeline zb-h1 --stages-per-worker 2", "one stage; choose interleaved or zb-interleaved"),
         ("--epochs many", "argument --epochs: 'many' is not a whole number"),
         ("--epochs 0", "--epochs 0: expected 1 or more"),
         ("--learning-rate nan", "--learning-rate nan: expected 0 or more"),
         ("--learning-rate inf", "--learning-rate inf: expected 0 or more"),
-        ("--momentum 1", "--momentum 1: expected a number from 0 to below 1"),
-        ("--test-io 2", "--test-io 2: give 0"),
+        ("--momentum 1", "--momentum 1: expected a number that is at least 0 and less than 1"),
+        ("--test-io 2", "--test-io 2: expected 0"),
         ("--microbatches 4", "choose gpipe or 1f1b"),
-        ("--stages-per-worker 2 --pipeline 1f1b", "a worker holds one stage there; choose interleaved"),
+        ("--stages-per-worker 2 --pipeline 1f1b", "a worker holds one stage; choose interleaved"),
         ("--stages-per-worker 0 --pipeline interleaved", "--stages-per-worker 0: expected 1 or more"),
-        ("--pipeline gpipe --batch-size 2 --microbatches 3", "give fewer micro-batches"),
+        ("--pipeline gpipe --batch-size 2 --microbatches 3", "use fewer micro-batches"),
         ("--batchnorm deferred", "choose gpipe or 1f1b"),
         ("--optimizer adamw --nesterov", "--nesterov needs --optimizer sgd"),
         ("--optimizer adamw --adam-betas 0.9", "argument --adam-betas: expected two numbers separated by a comma"),
-        ("--optimizer adamw --adam-betas 0.9,1", "--adam-betas 0.9,1: expected two numbers from 0 to below 1"),
+        (
+            "--optimizer adamw --adam-betas 0.9,1",
+            "--adam-betas 0.9,1: expected two numbers that are at least 0 and less than 1",
+        ),
         ("--optimizer adamw --adam-eps 0", "--adam-eps 0: expected a number above 0"),
         ("--adam-betas 0.9,0.98", "--adam-betas needs --optimizer adamw"),
         ("--adam-eps 1e-6", "--adam-eps needs --optimizer adamw or lamb"),
         ("--optimizer lbnag", "--optimizer lbnag: choose from sgd, adamw, lars, lamb, lbsgd"),
-        ("--lr-power 3", "--lr-power with --lr-schedule reference: only poly uses it"),
+        ("--lr-power 3", "--lr-power has no effect with --lr-schedule reference: only poly uses it"),
         ("--macrobatch-size 512", "--macrobatch-size needs --optimizer lbsgd"),
         ("--optimizer lars --warmup-strategy sqrt", "--warmup-strategy needs --optimizer lbsgd"),
         ("--optimizer lbsgd --warmup-strategy cubic", "choose from linear, power2, sqrt, lars"),
-        ("--optimizer lbsgd --macrobatch-size 512 --accumulate 2", "both set the number of samples per step; give one"),
-        ("--optimizer lbsgd --scale-lr linear", "which scales the learning rate itself; leave it out"),
-        ("--optimizer lbsgd --warmup-strategy lars --warmup-epochs 2", "which has no warm-up; leave it out"),
-        ("--warmup-steps 1 --warmup-epochs 1", "give one"),
+        (
+            "--optimizer lbsgd --macrobatch-size 512 --accumulate 2",
+            "both set the number of samples per step; use only one",
+        ),
+        ("--optimizer lbsgd --scale-lr linear", "which scales the learning rate itself; remove it"),
+        ("--optimizer lbsgd --warmup-strategy lars --warmup-epochs 2", "which has no warm-up; remove it"),
+        ("--warmup-steps 1 --warmup-epochs 1", "use only one"),
         ("--lr-milestones 3,6", "only step uses it"),
         ("--lr-schedule step --lr-milestones 6,3", "--lr-milestones 6,3: expected increasing epochs"),
         (
@@ -262,7 +277,9 @@ def test_help_shows_every_option_and_default() -> None:
     assert "--batch-size N" in text and "(default: 128)" in text and "{gpipe,1f1b," in text
     markdown = flags_as_markdown()
     assert all(f"`{option(flag.field)}`" in markdown for flags in GROUPS.values() for flag in flags)
-    described = "batch size per pipeline; under all-reduce and local SGD also one for each, as in 64,64,16"
+    described = (
+        "batch size per pipeline; under all-reduce and local SGD you can also set one per pipeline, as in 64,64,16"
+    )
     assert f"| `--batch-size` | 128 / 64 | {described} |" in markdown
 
 
@@ -317,9 +334,7 @@ def test_each_config_stands_alone_with_the_defaults_of_the_settings(config: type
 def test_a_config_checks_its_own_options() -> None:
     with pytest.raises(UserError, match="--nesterov needs --optimizer sgd"):
         OptimizerConfig(optimizer="adamw", nesterov=True)
-    with pytest.raises(
-        UserError, match="--topology does not work with all-reduce; leave it out, or choose --sync d_psgd"
-    ):
+    with pytest.raises(UserError, match="--topology does not work with all-reduce; remove it, or choose --sync d_psgd"):
         GossipConfig(topology="ring")
 
 
@@ -389,5 +404,5 @@ def test_settings_round_trip_through_json() -> None:
     settings = parse_resnet(arguments.split())
     text = json.dumps(settings.to_values(), allow_nan=False)
     assert from_values(Settings, json.loads(text)) == settings and settings.staleness == math.inf
-    with pytest.raises(UserError, match="settings of another version: staleness"):
+    with pytest.raises(UserError, match="settings come from a different version: staleness"):
         from_values(Settings, {name: value for name, value in json.loads(text).items() if name != "staleness"})

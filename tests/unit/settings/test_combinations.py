@@ -41,17 +41,35 @@ def test_under_diloco_the_compressor_still_takes_the_changes_of_the_weights():
 @pytest.mark.parametrize(
     ("flags", "expected"),
     [
-        ("--preduce --compressor top-k", "--compressor top-k with --preduce, which takes bf16 or int8"),
-        ("--adpsgd --compressor fp16", "--compressor fp16 with --adpsgd, which takes bf16 or int8"),
-        ("--preduce --compressor int8 --replica-transport nccl", "with --preduce and --replica-transport nccl, which"),
-        ("--local-sgd --compressor int8 --batch-size 8,24", "--compressor int8 with --local-sgd and --batch-size 8,24"),
-        ("--local-sgd --compressor bf16 --microbatches 3,5", "with --local-sgd and --microbatches 3,5, under which"),
-        ("--local-sgd --compressor int8 --team 2", "with --local-sgd and --team 2, under which all replicas must"),
-        ("--local-sgd --compressor int8 --outer slowmo", "leave out one of the two options, or give --outer diloco"),
-        ("--preduce --compressor int8 --sync-momentum quasi-global", "and --sync-momentum quasi-global, under which"),
-        ("--preduce --microbatches 3,5", "--microbatches 3,5 with --preduce: "),
-        ("--sync d_psgd --compressor sign", "with --sync d_psgd; leave it out, or choose --sync parallel_choco or"),
-        ("--sync signum --compressor sign", "with --sync signum; leave it out, or choose --sync ef_sgd or"),
+        (
+            "--preduce --compressor top-k",
+            "--compressor top-k is not supported with --preduce, which accepts bf16 or int8",
+        ),
+        ("--adpsgd --compressor fp16", "--compressor fp16 is not supported with --adpsgd, which accepts bf16 or int8"),
+        (
+            "--preduce --compressor int8 --replica-transport nccl",
+            "with --preduce cannot be used with --replica-transport nccl, which",
+        ),
+        (
+            "--local-sgd --compressor int8 --batch-size 8,24",
+            "--compressor int8 with --local-sgd cannot be used with --batch-size 8,24",
+        ),
+        (
+            "--local-sgd --compressor bf16 --microbatches 3,5",
+            "with --local-sgd cannot be used with --microbatches 3,5, under which",
+        ),
+        (
+            "--local-sgd --compressor int8 --team 2",
+            "with --local-sgd cannot be used with --team 2, under which all replicas must",
+        ),
+        ("--local-sgd --compressor int8 --outer slowmo", "remove one of the two options, or use --outer diloco"),
+        (
+            "--preduce --compressor int8 --sync-momentum quasi-global",
+            "cannot be used with --sync-momentum quasi-global, under which",
+        ),
+        ("--preduce --microbatches 3,5", "--microbatches 3,5 cannot be used with --preduce: "),
+        ("--sync d_psgd --compressor sign", "with --sync d_psgd; remove it, or choose --sync parallel_choco or"),
+        ("--sync signum --compressor sign", "with --sync signum; remove it, or choose --sync ef_sgd or"),
         ("--adpsgd --overlap-sync", "--overlap-sync needs --preduce or --pipeline hetpipe, not --adpsgd"),
     ],
 )
@@ -74,7 +92,7 @@ def test_every_synchroniser_that_refuses_an_option_names_at_most_three_that_take
             Settings(sync=name, **{field: value})
         named = REMEDY.findall(str(refusal.value))
         named.remove(f"--sync {name}")
-        assert 1 <= len(named) + ("leave it out" in str(refusal.value)) <= 3
+        assert 1 <= len(named) + ("remove it" in str(refusal.value)) <= 3
         for remedy in named:
             chosen = remedy.split()[-1].removeprefix("--").replace("-", "_")
             assert getattr(Settings(sync=chosen, **{field: value}), field) == value

@@ -138,7 +138,7 @@ def test_layout_loads_from_a_custom_file_that_imports_sibling_modules(tmp_path: 
         ("\nb = [[nix(0)]]", "b", r"device_list.py, line 3: NameError: name 'nix' is not defined"),
         ("b = [[gpu('x')]]", "b", r"device_list.py: device 'x' of localhost: expected a whole number"),
         ("b = [[gpu(0)]]", None, r"layout my_device: .* has no my_device; it has b"),
-        ("b = [[gpu(0)]]", "other.py:b", r"--placement other.py:b: there is no file .*other.py; give --placement"),
+        ("b = [[gpu(0)]]", "other.py:b", r"--placement other.py:b: there is no file .*other.py; use --placement"),
         ("b = [[gpu(0)]]", "other.py", r"there is no file .*other.py"),
     ],
 )

@@ -214,7 +214,7 @@ def test_a_run_does_not_start_afresh_beside_checkpoints_under_the_literal_name(p
 
 def test_moved_checkpoints_end_the_refusal(tmp_path):
     save_in("~/saved")
-    with pytest.raises(UserError, match="an earlier release has left some"):
+    with pytest.raises(UserError, match="an earlier release left checkpoints"):
         over_keywords({"checkpoint": "~/saved"}, [])
     save_in("home/saved")
     assert over_keywords({"checkpoint": "~/saved"}, []).checkpoint == f"{tmp_path}/home/saved"

@@ -98,7 +98,7 @@ def test_a_flag_that_does_not_suit_the_command_is_dropped_with_a_line(preset, ty
 def test_an_optimiser_with_rates_of_another_size_needs_a_typed_rate(preset, optimizer, capsys):
     with pytest.raises(SystemExit, match="2"):
         preset(f"--optimizer {optimizer}")
-    assert "also give --learning-rate, such as" in capsys.readouterr().err
+    assert "also set --learning-rate, such as" in capsys.readouterr().err
     assert preset(f"--optimizer {optimizer} --learning-rate 0.003").learning_rate == 0.003
 
 
@@ -221,9 +221,9 @@ def test_a_users_file_is_read_as_people_write_it(encoding):
         ("extra-in-flight: -1", "expected 0 or more"),
         ("label-smoothing: 3", "--label-smoothing 3"),
         ("nesterov: 3", "expected true or false"),
-        ("top-k: 2\ntop_k: 3", "given twice"),
+        ("top-k: 2\ntop_k: 3", "appears twice"),
         ("preset: resnet50-imagenet", "cannot include another"),
-        ("sequence-length: 128", "give this preset to train_bert.py"),
+        ("sequence-length: 128", "use this preset with train_bert.py"),
         ("--epochs 3", "expected a flag and its value on each line"),
     ],
 )

@@ -137,8 +137,8 @@ def test_the_report_names_what_a_flag_or_a_preset_gives_and_the_simulation_leave
     (tmp_path / "own.yml").write_text("compile: false\namp: bf16\nlearning-rate: 0.5\nworkers: 2\n")
     assert simulate("")["notes"] == []
     assert simulate("--preset own.yml --no-shared-memory")["notes"] == [
-        "the blocks' times are those of --emulate, and are not adjusted for --amp",
-        "a real run's time also depends on --workers, --no-shared-memory, which the prediction leaves out",
+        "the block timings come from --emulate, and are not adjusted for --amp",
+        "a real run's time also depends on --workers, --no-shared-memory, which the prediction ignores",
     ]
 
 

@@ -231,7 +231,7 @@ def test_checkpoints_that_do_not_fit_are_refused():
     ("options", "message"),
     [
         ({"pipeline": "pipedream"}, "does not flush"),
-        ({"sync": "powersgd"}, "--sync powersgd does not work in a loop of your own"),
+        ({"sync": "powersgd"}, "--sync powersgd does not work in a custom training loop"),
         ({"checkpoint": "saved"}, r"call pipe.save\(directory\)"),
         ({"argv": ["--accumulate", "2"]}, "multiply --batch-size"),
         ({"learning_rate": 0.1}, "beside an optimiser object"),
@@ -251,7 +251,7 @@ def test_mistakes_in_the_loop_are_named():
     with pytest.raises(UserError, match="stream without a length"):
         loop.pipe.batches(Endless())
     loop.pipe.close()
-    with pytest.raises(UserError, match="is closed"):
+    with pytest.raises(UserError, match="was closed"):
         loop.pipe.evaluate(HELD_OUT)
 
 

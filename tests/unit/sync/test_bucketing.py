@@ -65,10 +65,10 @@ def test_bucketing_changes_the_result_and_resumes_bitwise(tmp_path: Path, name: 
 
 @pytest.mark.parametrize("name", [name for name in SYNCHRONISERS if name not in BUCKETING])
 def test_synchronisers_without_bucketing_reject_the_flag(name: str) -> None:
-    with pytest.raises(UserError, match=r"^--compress-together does not work with .*; leave it out, or choose --"):
+    with pytest.raises(UserError, match=r"^--compress-together does not work with .*; remove it, or choose --"):
         Settings(sync=name, compress_together=100)
 
 
 def test_bucketing_rejects_low_rank_compression() -> None:
-    with pytest.raises(UserError, match="no rows and columns; leave one of them out"):
+    with pytest.raises(UserError, match="no rows and columns; remove one of them"):
         Settings(sync="ef_sgd", compressor="low-rank:2", compress_together=100)

@@ -140,12 +140,18 @@ def test_non_finite_gradient_is_reported_by_parameter_name() -> None:
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        ({"compressor": "sign"}, "--compressor sign with all-reduce, which takes bf16 or int8; give one of these"),
-        ({"sync": "preduce", "compressor": "sign"}, "--compressor sign with --sync preduce, which takes bf16 or"),
+        (
+            {"compressor": "sign"},
+            "--compressor sign is not supported with all-reduce, which accepts bf16 or int8; use one of these",
+        ),
+        (
+            {"sync": "preduce", "compressor": "sign"},
+            "--compressor sign is not supported with --sync preduce, which accepts bf16 or",
+        ),
         ({"sync": "ef_sgd", "compressor": "sing"}, "--compressor sing: choose from none, .*; did you mean sign?"),
-        ({"sync": "ef_sgd", "compressor": "sign:3"}, "--compressor sign:3: sign has no number; give sign"),
-        ({"sync": "ef_sgd", "compressor": "top-k:x"}, "--compressor top-k:x: 'x' is not a number; give one as in"),
-        ({"sync": "ef_sgd", "compressor": "top-k:"}, "--compressor top-k:: '' is not a number; give one as in"),
+        ({"sync": "ef_sgd", "compressor": "sign:3"}, "--compressor sign:3: sign takes no parameter; use sign"),
+        ({"sync": "ef_sgd", "compressor": "top-k:x"}, "--compressor top-k:x: 'x' is not a number; use a number, as in"),
+        ({"sync": "ef_sgd", "compressor": "top-k:"}, "--compressor top-k:: '' is not a number; use a number, as in"),
         ({"sync": "ef_sgd", "compressor": "top-k:2"}, "--compressor top-k:2: expected the fraction to send, above 0"),
         ({"sync": "ef_sgd", "compressor": "top-k:nan"}, "--compressor top-k:nan: expected the fraction to send"),
     ],
@@ -162,7 +168,7 @@ def test_custom_compressor_is_loaded_from_a_file_and_validated(tmp_path: Path, m
     )
     assert round_trip(named("mine.py:Mine"), torch.ones(4))[0][0].dtype == torch.bfloat16
     assert Settings(sync="ef_sgd", compressor="mine.py:Mine").compressor == "mine.py:Mine"
-    with pytest.raises(UserError, match=r"^--compressor mine.py:nothing gives \{\}, which cannot encode"):
+    with pytest.raises(UserError, match=r"^--compressor mine.py:nothing returns \{\}, which cannot encode"):
         named("mine.py:nothing")
 
 

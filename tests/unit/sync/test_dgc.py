@@ -171,11 +171,14 @@ def test_state_round_trip_gives_the_same_next_update() -> None:
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        ({"compressor": "sign"}, "--compressor sign with --sync dgc: .*; give top-k:PART or random-k:PART"),
-        ({"compressor": "random-k-unbiased"}, "--compressor random-k-unbiased with --sync dgc"),
-        ({"optimizer": "adamw"}, "--optimizer adamw with --sync dgc: it compresses SGD's momentum"),
-        ({"optimizer": "lbsgd", "warmup_strategy": "lars"}, "--warmup-strategy lars with --sync dgc"),
-        ({"clip_grad_norm": 1.0}, "--clip-grad-norm with --sync dgc"),
+        (
+            {"compressor": "sign"},
+            "--compressor sign is not supported with --sync dgc, .*; use top-k:PART or random-k:PART",
+        ),
+        ({"compressor": "random-k-unbiased"}, "--compressor random-k-unbiased is not supported with --sync dgc"),
+        ({"optimizer": "adamw"}, "--optimizer adamw is not supported with --sync dgc, which compresses SGD's momentum"),
+        ({"optimizer": "lbsgd", "warmup_strategy": "lars"}, "--warmup-strategy lars is not supported with --sync dgc"),
+        ({"clip_grad_norm": 1.0}, "--clip-grad-norm cannot be used with --sync dgc"),
     ],
 )
 def test_incompatible_options_are_rejected(options: dict[str, Any], words: str) -> None:

@@ -79,5 +79,5 @@ def test_sync_point_restarts_all_replicas_including_those_that_skipped_an_update
 
 
 def test_non_contractive_compressor_is_rejected() -> None:
-    with pytest.raises(UserError, match=r"^--compressor qsgd:4 is not contractive: .* give a contractive one"):
+    with pytest.raises(UserError, match=r"^--compressor qsgd:4 is not contractive: .* use a contractive one"):
         make_synchroniser(Settings(sync="ef21", compressor="qsgd:4"))

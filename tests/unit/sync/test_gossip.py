@@ -262,9 +262,9 @@ def test_state_appended_to_the_weights_is_mixed_uncompressed() -> None:
 def test_start_up_message_reports_the_consensus_rate() -> None:
     output = {name: quality(read_topology(name).of(8)) for name in ("complete", "ring", "base-k", "binary-trees")}
     assert output == {
-        "complete": "all agree after every step",
+        "complete": "exact consensus after every step",
         "ring": "spectral gap 0.195",
-        "base-k": "all agree after 3 steps",
+        "base-k": "exact consensus after 3 steps",
         "binary-trees": "spectral gap 0.304 in 2 steps",
     }
     assert DPsgd(read_topology("ring")).describe(stages=2, pipelines=8) == "ring of 8: spectral gap 0.195"
@@ -280,8 +280,8 @@ def test_start_up_message_reports_the_consensus_rate() -> None:
             "CHOCO-SGD needs a static graph and an undirected graph; for 8 replicas use "
             "complete, ring, torus, star, chain, hypercube, random-regular",
         ),
-        ("d_psgd", "torus:2", "torus has no number; give torus"),
-        ("d_psgd", "social", "not defined for 8 replicas; the nearest sizes: 32"),
+        ("d_psgd", "torus:2", "torus takes no parameter; use torus"),
+        ("d_psgd", "social", "not defined for 8 replicas; the nearest valid sizes are 32"),
     ],
 )
 def test_unsuitable_topology_is_rejected(sync: str, topology: str, words: str) -> None:
@@ -312,7 +312,7 @@ def test_jobs_gossip_on_a_ring_and_report_bytes_sent(tmp_path: Path, monkeypatch
     assert "ring of 4: spectral gap 0.667, consensus step size 0.46" in output
     options |= {"launcher": "threads", "sync": "parallel_choco"}
     output = heturun(tmp_path / "auto", "local_1x4", consensus_stepsize="auto", local_steps=2, **options)
-    assert "ring of 4: spectral gap 0.667, consensus step size to be found" in output
+    assert "ring of 4: spectral gap 0.667, consensus step size to be tuned" in output
     heturun(tmp_path / "led", "local_1x4", sync_momentum="quasi-global", momentum=0.9, **options)
     sent = [summary(tmp_path / name)["ranks"][0]["mixing"]["mixed_bytes"] for name in ("ring", "choco")]
     assert sent[1] < sent[0]

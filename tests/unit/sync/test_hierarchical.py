@@ -87,7 +87,9 @@ def test_start_up_message_describes_the_topology_of_teams() -> None:
 
 def test_teams_are_rejected_for_algorithms_without_lockstep() -> None:
     for name in ("preduce", "adpsgd", "dist_sync"):
-        with pytest.raises(UserError, match=f"--team 2 with --sync {name}: teams need an algorithm in which all rep"):
+        with pytest.raises(
+            UserError, match=f"--team 2 cannot be used with --sync {name}: teams need an algorithm in which all rep"
+        ):
             make_synchroniser(Settings(sync=name, team=2))
 
 

@@ -137,10 +137,10 @@ def in_trainer():
     ("use", "refusal", "properties"),
     [
         (lambda: check_unequal(Settings(sync="half_way"), of_depths([1, 2])), "unequal pipelines", {"sectioned": True}),
-        (lambda: Settings(sync="half_way", batch_sizes=(128, 4)), "one number for all", {"weighted": True}),
+        (lambda: Settings(sync="half_way", batch_sizes=(128, 4)), "a single value for all", {"weighted": True}),
         (lambda: Settings(sync="half_way", max_group=4), "needs --preduce", {"options": ("max_group",)}),
         (lambda: relaunched(Settings(sync="half_way"), 3), "--replan with --sync half_way", {"replans": True}),
-        (in_own_loop, "a loop of your own", {"stepped": True}),
+        (in_own_loop, "a custom training loop", {"stepped": True}),
         (in_trainer, "heturun.Trainer", {"stepped": True, "weighted": True}),
     ],
     ids=["unequal", "shares", "option", "replan", "Pipeline", "Trainer"],

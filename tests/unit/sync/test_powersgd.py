@@ -171,7 +171,9 @@ def test_state_round_trip_gives_the_same_next_update() -> None:
 
 
 def test_other_compressors_are_rejected() -> None:
-    with pytest.raises(UserError, match=r"^--compressor sign with --sync powersgd: .*; give low-rank:RANK$"):
+    with pytest.raises(
+        UserError, match=r"^--compressor sign is not supported with --sync powersgd, .*; use low-rank:RANK$"
+    ):
         make_synchroniser(Settings(sync="powersgd", compressor="sign"))
 
 

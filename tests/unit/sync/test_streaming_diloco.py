@@ -191,7 +191,7 @@ def test_every_fragment_is_due_once_in_every_period() -> None:
     ("flags", "message"),
     [
         ("--fragments 2", "--fragments needs --local-sgd"),
-        ("--local-sgd --compressor top-k", "which takes bf16 or int8; give one of these, or give --outer diloco"),
+        ("--local-sgd --compressor top-k", "which accepts bf16 or int8; use one of these, or use --outer diloco"),
         ("--local-sgd --outer slowmo --fragments 2", "needs --outer diloco or --outer sparseloco"),
         ("--local-sgd --outer diloco --fragments 8", "--fragments 8 with --local-steps 4: expected at most 4"),
         ("--local-sgd --outer diloco --overlap-steps 5", "--overlap-steps 5 with --local-steps 4"),

@@ -37,13 +37,13 @@ def test_reports_when_no_step_size_converges(tmp_path: Path, capsys: pytest.Capt
         (["--topology", "base-k"], "--topology base-k: CHOCO-SGD needs a static graph"),
         (["--compressor", "qsgd:4"], "--compressor qsgd:4 is not contractive"),
         (["--compressor", "sgn"], "--compressor sgn: choose from "),
-        (["--stepsizes", "0.5,x"], "--stepsizes 0.5,x: expected numbers, as 0.5,0.2,0.1"),
+        (["--stepsizes", "0.5,x"], "--stepsizes 0.5,x: expected numbers, as in 0.5,0.2,0.1"),
         (["--stepsizes", "-1"], "--consensus-stepsize -1: expected a number above 0"),
         (
             ["--out", "/dev/null/x.png"],
             "--out /dev/null/x.png: cannot be written (Not a directory); give a writable path",
         ),
-        (["-n", "1"], "1 replicas, 100 rounds: give at least -n 2 and --rounds 1"),
+        (["-n", "1"], "1 replicas, 100 rounds: expected at least -n 2 and --rounds 1"),
     ],
 )
 def test_invalid_option_exits_with_a_usage_error(

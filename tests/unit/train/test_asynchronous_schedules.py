@@ -85,7 +85,7 @@ def test_2bw_resumes_from_one_version_as_the_uninterrupted_run_continues(tmp_pat
 
 
 def test_2bw_refuses_fewer_microbatches_than_stages(tmp_path):
-    with pytest.raises(UserError, match=r"2bw with 2 micro-batches on 3 stages: .* give --microbatches 3 or more"):
+    with pytest.raises(UserError, match=r"2bw with 2 micro-batches on 3 stages: .* use --microbatches 3 or more"):
         train_here(tmp_path, pipelines=1, stages=3, task={}, pipeline="2bw", microbatches=2)
 
 

@@ -52,7 +52,7 @@ def test_batch_size_stays_an_int_and_the_sizes_are_stored():
     [
         ({"batch_size": (8, 0)}, "1 or more for each"),
         ({"batch_size": (8, 2), "preduce": True}, "only all-reduce"),
-        ({"batch_size": (8, 2), "pipeline": "1f1b", "microbatches": 4}, "a micro-batch needs a sample"),
+        ({"batch_size": (8, 2), "pipeline": "1f1b", "microbatches": 4}, "each micro-batch needs at least one sample"),
     ],
 )
 def test_impossible_sizes_are_refused(options, message):

@@ -47,7 +47,7 @@ def test_all_parts_of_a_plan_follow_a_checkpoint_that_is_loaded_later():
 
 
 def test_a_decision_is_checked_like_an_option():
-    with pytest.raises(UserError, match="a micro-batch needs a sample"):
+    with pytest.raises(UserError, match="each micro-batch needs at least one sample"):
         Decisions(fit_settings({"batch_size": 2})).add(microbatches=3)
 
 

@@ -253,7 +253,7 @@ def test_the_profile_times_newton_schulz_only_on_hidden_matrices(monkeypatch):
     ("options", "message"),
     [
         ({"sync": "dist_async"}, "--optimizer muon cannot run on parameter servers; choose --sync dist_sync"),
-        ({"sync": "dgc"}, "--optimizer muon with --sync dgc"),
+        ({"sync": "dgc"}, "--optimizer muon is not supported with --sync dgc"),
         ({"sync": "preduce", "sync_momentum": "quasi-global"}, "needs --optimizer sgd"),
     ],
 )

@@ -86,7 +86,7 @@ def test_validations_during_warmup_or_at_max_steps_do_not_count(tmp_path: Path) 
     ("given", "expected"),
     [
         ({"lr_patience": 3}, "only plateau uses it"),
-        ({**PLATEAU, "validate_every": 0}, "it follows the validation loss"),
+        ({**PLATEAU, "validate_every": 0}, "needs the validation loss"),
         ({**PLATEAU, "lr_factor": 10.0}, "the learning rate would not fall"),
     ],
 )

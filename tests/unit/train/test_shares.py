@@ -42,12 +42,12 @@ def test_counts_divide_the_global_batch_and_keep_the_learning_rate():
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"preduce": True}, "--microbatches 24,8 with --preduce: only all-reduce and local SGD"),
+        ({"preduce": True}, "--microbatches 24,8 cannot be used with --preduce: only all-reduce and local SGD"),
         ({"sync": "powersgd"}, "only all-reduce and local SGD"),
         ({"local_sgd": True, "team": 2}, "--team 2"),
         ({"batch_size": 8}, "or --batch-size 16 or more"),
-        ({"batch_size": (60, 4)}, "a micro-batch needs a sample"),
-        ({"batch_size": (64, 64, 16)}, "one count for each pipeline"),
+        ({"batch_size": (60, 4)}, "each micro-batch needs at least one sample"),
+        ({"batch_size": (64, 64, 16)}, "one count per pipeline"),
         ({"microbatches": (4, 0)}, "expected 1 or more"),
         ({"pipeline": "pipedream"}, "does not split"),
     ],

@@ -109,7 +109,7 @@ def test_a_fallback_is_logged_once(monkeypatch, capsys):
     monkeypatch.setattr(shared_memory, "_fallback_logged", threading.Lock())
     log_fallback("first")
     log_fallback("second")
-    assert capsys.readouterr().err == "warning: using sockets in place of shared memory: first\n"
+    assert capsys.readouterr().err == "warning: using sockets instead of shared memory: first\n"
 
 
 def test_a_killed_owner_is_noticed_before_it_is_reaped_and_its_data_stay_readable():

@@ -245,7 +245,7 @@ def test_auto_selects_the_fastest_available_backend(
     ("backend", "device", "message"),
     [
         ("nccl", "cpu", "--backend nccl needs a GPU for every rank; .* choose mpi or gloo"),
-        ("nccl", "cuda", "--backend nccl needs a GPU of its own for every rank; choose mpi or gloo"),
+        ("nccl", "cuda", "--backend nccl needs a separate GPU for every rank; choose mpi or gloo"),
         ("mpi", "cpu", "--backend mpi needs an MPI world: .* or choose gloo"),
     ],
 )
@@ -255,7 +255,7 @@ def test_a_backend_that_cannot_work_is_refused_with_a_remedy(backend: str, devic
 
 
 def test_nccl_is_refused_under_the_relay() -> None:
-    with pytest.raises(UserError, match="--backend nccl cannot cross hosts under --relay; leave it out"):
+    with pytest.raises(UserError, match="--backend nccl cannot cross hosts under --relay; remove it"):
         resolve_backend("nccl", fake_world("cuda", mpi=False, uses_nccl=False, uses_relay=True))
 
 

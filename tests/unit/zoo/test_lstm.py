@@ -307,9 +307,13 @@ def test_a_plain_loop_has_the_same_losses_and_perplexity(tmp_path: Path, monkeyp
 @pytest.mark.parametrize(
     ("flags", "places", "expected"),
     [
-        ({}, 0, "--dataset wiki with --model lstm-2-200: give --dataset wikitext2 or ptb"),
-        ({"model": "bert-base", "dataset": "ptb"}, 4, "--dataset ptb with --model bert-base: give --dataset wiki"),
-        ({"recompute": True}, 4, "--recompute with --model lstm-2-200, which does not support it; leave it out"),
+        ({}, 0, "--dataset wiki cannot be used with --model lstm-2-200; use --dataset wikitext2 or ptb"),
+        (
+            {"model": "bert-base", "dataset": "ptb"},
+            4,
+            "--dataset ptb cannot be used with --model bert-base; use --dataset wiki",
+        ),
+        ({"recompute": True}, 4, "--model lstm-2-200 does not support --recompute; remove it"),
     ],
 )
 def test_incompatible_lstm_options_are_rejected(flags: dict[str, object], places: int, expected: str) -> None:
