@@ -17,6 +17,7 @@ calls `logging.warning` adds one, as does pytest, and the progress lines must no
 
 from __future__ import annotations
 
+import copy
 import logging
 import os
 import sys
@@ -61,7 +62,7 @@ class Logger:
             return
         if level == logging.WARNING or NOT_COMPRESSED.match(str(message)):
             record_warning(message % args if args else message)
-        logger = logging.getLogger(self._name)
+        logger = _plain_logger(self._name)
         configured = _configured_ancestors(logger)
         threshold = next((candidate.level for candidate in configured if candidate.level), logging.INFO)
         if level < threshold or level <= logger.manager.disable or logger.disabled:
@@ -90,12 +91,12 @@ def get_logger(name: str, *, rank_zero_only: bool = False) -> Logger:
 def set_log_level(level: str | None) -> None:
     """Set the level of all `pipeline` loggers by name, such as "warning"; None changes nothing."""
     if level is not None:
-        logging.getLogger("pipeline").setLevel(level.upper())
+        _plain_logger("pipeline").setLevel(level.upper())
 
 
 def ignore_root_logger() -> None:
     """Print all lines, whatever a program that knows nothing of heturun does with its own log."""
-    logger = logging.getLogger("pipeline")
+    logger = _plain_logger("pipeline")
     logger.propagate = False
 
 
@@ -112,6 +113,22 @@ def logging_rank(rank: int) -> Iterator[None]:
 def muted() -> AbstractContextManager[None]:
     """Drop the current thread's `rank_zero_only` records, as when a run is planned only to check it."""
     return logging_rank(-1)
+
+
+def _plain_logger(name: str) -> logging.Logger:
+    """Like `logging.getLogger`, but a new logger is not of the class that the program has installed.
+
+    Such a class may filter the lines of all other libraries, as Axolotl's does.
+    """
+    manager = logging.root.manager
+    logger = manager.loggerDict.get(name)
+    if isinstance(logger, logging.Logger):
+        return logger
+    plain_manager = copy.copy(manager)  # it shares the loggers, and other threads keep the program's class
+    plain_manager.setLoggerClass(logging.Logger)
+    logger = plain_manager.getLogger(name)
+    logger.manager = manager
+    return logger
 
 
 def _configured_ancestors(logger: logging.Logger) -> list[logging.Logger]:

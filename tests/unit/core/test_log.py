@@ -71,3 +71,20 @@ def test_rank_zero_loggers_follow_the_rank_of_their_thread(capsys: pytest.Captur
         rank_zero_logger.info("rank 1")
         logger.info("any rank")
     assert capsys.readouterr().out == "rank 0\nany rank\n"
+
+
+def test_the_programs_logger_class_filters_no_line_but_a_level_does(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Quiet(logging.Logger):
+        def __init__(self, name: str) -> None:
+            super().__init__(name, logging.WARNING)
+            self.addFilter(lambda record: record.levelno >= logging.WARNING)
+
+    monkeypatch.setattr(logging, "_loggerClass", Quiet)
+    late = get_logger("pipeline.first_used_late")
+    late.info("placement")
+    logging.getLogger("pipeline").setLevel(logging.WARNING)
+    late.info("progress")
+    assert capsys.readouterr().out == "placement\n"
+    assert type(logging.getLogger("a_library_of_the_program")) is Quiet
