@@ -60,6 +60,7 @@ __all__ = [
     "is_in_backward",
     "is_jit_tracing",
     "is_profiling",
+    "loader_fetch_functions",
     "loader_worker",
     "parse_to",
     "preserving_versions",
@@ -256,6 +257,16 @@ def forcing_eager() -> AbstractContextManager[object]:
         return nullcontext()
     stance: AbstractContextManager[object] = torch.compiler.set_stance("force_eager")
     return stance
+
+
+# --- loaders
+
+
+def loader_fetch_functions(*, is_stream: bool) -> list[Any]:
+    """Return the functions that make a `DataLoader`'s fetcher and that fetch a batch. A program may replace them."""
+    name = "_IterableDatasetFetcher" if is_stream else "_MapDatasetFetcher"
+    fetcher = private(import_module("torch.utils.data._utils.fetch"), name)
+    return [private(torch.utils.data.dataloader, "_DatasetKind").create_fetcher, getattr(fetcher, "fetch", None)]
 
 
 # --- devices and process groups

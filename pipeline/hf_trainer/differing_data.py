@@ -171,7 +171,7 @@ def judge(
     if have_same_samples:
         finding = "make different batches of their training samples"
     elif are_complete and not have_common_samples:
-        finding = "have no training sample in common"
+        finding = "have no identical training sample, because their data differ or a transform is random"
     elif are_complete:
         finding = "have different training samples"
     else:

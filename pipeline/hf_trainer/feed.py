@@ -19,7 +19,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from pipeline.hf_trainer.batches import Batch, Shares, Step, Usage, without_samples
+from pipeline.hf_trainer.batches import ROWS_REMEDY, Batch, Shares, Step, Usage, without_samples
 from pipeline.hf_trainer.checks import is_overridden
 from pipeline.hf_trainer.exchange import digest
 from pipeline.hf_trainer.jobs import Jobs
@@ -30,6 +30,7 @@ from pipeline.hf_trainer.row_reading import (
     collate_of,
     drawing_from,
     has_stream,
+    is_code_of,
     is_prepared,
     on_device_of,
     prepared_like,
@@ -73,10 +74,13 @@ class Feed:
 
     Attributes:
         batches: the batches of the current update that have reached `training_step`.
+        has_own_resume: whether the program has replaced `get_resumed_dataloader`, which gets the loop's loader.
     """
 
     def __init__(self, trainer: Any, jobs: Jobs, run: int = 0) -> None:
         self.batches: list[Batch] = []
+        resume = getattr(trainer, "get_resumed_dataloader", None)  # older releases of transformers lack the method
+        self.has_own_resume = resume is not None and not is_code_of("transformers", resume)
         self._trainer = trainer
         self._jobs = jobs
         self._run = run
@@ -93,6 +97,7 @@ class Feed:
         self._why_whole: str | None = None
         self._has_made_step = False
         self._is_packed = False
+        self._short_updates = 0  # updates in a row whose whole batches have fewer rows than there are pipelines
 
         # State of the current update:
         self._shares: list[_Share] = []
@@ -133,6 +138,8 @@ class Feed:
             self._why_whole = "the stream yields whole batches"
         if self._has_own_sampling:
             self._why_whole = f"{type(trainer).__name__} overrides get_batch_samples"
+        if self.has_own_resume:
+            self._why_whole = f"{type(trainer).__name__} overrides get_resumed_dataloader"
         if self._why_whole is not None:
             return None
         if has_stream(loader):
@@ -305,6 +312,17 @@ class Feed:
         if reason is not None and pipelines > 1:
             self._jobs.running.peers.inform_once(
                 f"each of the {pipelines} pipelines reads the whole global batch, and not only its rows, since {reason}"
+            )
+        if self._why_whole is not None:
+            self._warn_of_idle_pipelines()
+
+    def _warn_of_idle_pipelines(self) -> None:
+        pipelines = self._jobs.world.num_pipelines
+        is_short = all(batch.size < pipelines for batch in self.batches)
+        self._short_updates = self._short_updates + 1 if is_short else 0
+        if self._short_updates > 1:  # an epoch's last batch may well be short
+            self._jobs.running.peers.warn_once(
+                f"a global batch has fewer rows than the {pipelines} pipelines, so some of them idle; {ROWS_REMEDY}"
             )
 
     @property

@@ -20,7 +20,7 @@ from pipeline.errors import PeerLost, UserError
 from pipeline.export.model_files import ModelFiles
 from pipeline.frontend.options import resolve_options
 from pipeline.frontend.start import describe_batch
-from pipeline.hf_trainer.batches import Batch, Step, microbatch
+from pipeline.hf_trainer.batches import ROWS_REMEDY, Batch, Step, microbatch
 from pipeline.hf_trainer.checks import options_of
 from pipeline.hf_trainer.differing_data import SEED_REMEDY, TrainingData
 from pipeline.hf_trainer.exchange import sendable
@@ -222,7 +222,7 @@ class TrainerJob:
             if mean is Mean.NONE and has_other_rows and world.num_pipelines > 1:
                 raise UserError(
                     "the batches have no row per sample, so they cannot be divided among the pipelines; let the loader "
-                    "use the trainer's data_collator, or use one pipeline"
+                    f"use the trainer's data_collator, or {ROWS_REMEDY}, or use one pipeline"
                 )
             may_keep_records = self._may_keep_records(test, batch)
             data = self._data_of(batch, test.labels, count_items)

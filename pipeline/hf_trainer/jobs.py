@@ -17,6 +17,7 @@ from pipeline.core.log import logging_rank
 from pipeline.errors import UserError
 from pipeline.frontend.job import join_job
 from pipeline.frontend.options import resolve_options
+from pipeline.frontend.own_module import replaced
 from pipeline.hf_trainer import checks
 from pipeline.hf_trainer.batches import Batch, KeepingCollator
 from pipeline.hf_trainer.identity import TrainerLoaders, describe_trainer
@@ -47,6 +48,7 @@ class Jobs:
         self._model_size: int | None = None  # number of the model's parameters, without the embeddings
         self.identify: Callable[[], None]
         self._trainer = trainer
+        self._is_making_loader = False  # whether the arguments show the global batch's size
         self._inherited: set[str]
 
     def begin_identifying(self, args: Any, inherited: set[str]) -> None:
@@ -163,9 +165,12 @@ class Jobs:
     def global_loader(self, make_loader: Any) -> Any:
         """Return the loader that a single process would have for the batches of all pipelines."""
         trainer = self._trainer
+        if self._is_making_loader:  # the program's `get_resumed_dataloader` has called `get_train_dataloader`
+            return make_loader()
         size = self.running.settings.global_batch_size(self.world.num_pipelines)
         collator = KeepingCollator(trainer.data_collator, seals=isinstance(trainer.train_dataset, IterableDataset))
         with (
+            replaced(self, _is_making_loader=True),
             patches.GLOBAL_LOADER.applied(trainer.args, per_device_train_batch_size=size),
             patches.AS_PROCESS_ZERO.applied(trainer.args.distributed_state, process_index=0),
             patches.GLOBAL_LOADER.applied(trainer, _train_batch_size=size, data_collator=collator),
@@ -176,6 +181,8 @@ class Jobs:
 
     def samples_per_update(self, args: Any) -> int:
         """Return the number of samples in an update over all pipelines, even before there is a job."""
+        if self._is_making_loader:
+            return int(self._trainer._train_batch_size * args.gradient_accumulation_steps)
         settings = for_this_attempt(resolve_options(checks.options_of(args, self.world), []).settings, self.world)
         return int(settings.global_batch_size(self.world.num_pipelines) * args.gradient_accumulation_steps)
 

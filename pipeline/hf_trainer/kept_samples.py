@@ -46,7 +46,7 @@ def copies_of(samples: Sequence[Any]) -> list[Any]:
 
 def _copy_of(sample: Any) -> Any:
     if not isinstance(sample, Mapping):
-        return sample
+        return _copy_of_containers(sample)  # a pack of samples is a list of dicts
     values = {key: _copy_of_containers(value) for key, value in sample.items()}
     if isinstance(sample, UserDict):  # such as a tokenizer's output, whose methods a collator may use
         return mapping_like(sample, values)

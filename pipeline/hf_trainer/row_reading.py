@@ -30,6 +30,7 @@ from pipeline.hf_trainer.exchange import digest
 from pipeline.loading.copies import sample_digest
 from pipeline.models.global_rng import kept_torch_generators, seeded
 from pipeline.models.python_state import GENERATORS, PythonState, Reachable
+from pipeline.torch_internals import loader_fetch_functions
 
 logger = get_logger(__name__)
 
@@ -48,7 +49,14 @@ def why_whole(loader: Any, *, is_elastic: bool) -> str | None:
     is_plain = type(loader) is DataLoader or is_prepared(loader)
     if not is_plain or loader.batch_sampler is None or isinstance(loader.sampler, BatchSampler):
         return "the loader is no plain DataLoader with a batch_size or a batch_sampler"
+    if not all(is_code_of("torch", each) for each in loader_fetch_functions(is_stream=has_stream(loader))):
+        return "the program has replaced torch's fetcher of batches"  # which would get or return a `Request`
     return None
+
+
+def is_code_of(package: str, function: Any) -> bool:
+    """Whether a function is defined in a package. Its `__module__` would not tell, since `wraps` copies that."""
+    return str(getattr(function, "__globals__", {}).get("__name__")).startswith(f"{package}.")
 
 
 def has_stream(loader: Any) -> bool:

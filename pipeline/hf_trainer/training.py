@@ -9,7 +9,7 @@ from __future__ import annotations
 import inspect
 import math
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
 from functools import cache
 from typing import Any, NoReturn
 
@@ -181,6 +181,7 @@ class Training:
             patches.ONE_OPTIMIZER.applied(trainer, create_optimizer=lambda *_: trainer.optimizer),
             replaced(self, _data_of_run=TrainingData(trainer), _feed=feed, _is_first_loss_due=True, _is_loss_due=False),
             patches.TRAINING_LOG.applied(trainer, _maybe_log_save_evaluate=log_save_evaluate),
+            self._resuming_global_batches(feed),
             self._guarding_gradients(),
             self._lending_weights(),
             closing(feed),
@@ -189,6 +190,17 @@ class Training:
             if self._jobs.is_started:
                 self._jobs.running.synchronise()
         return result
+
+    def _resuming_global_batches(self, feed: Feed) -> AbstractContextManager[None]:
+        """Return a context in which an override that seeks or makes a new loader finds the global batch's size."""
+        if not feed.has_own_resume:
+            return nullcontext()
+        resume = self._trainer.get_resumed_dataloader
+
+        def get_resumed_dataloader(*more: Any, **named: Any) -> Any:
+            return self._jobs.global_loader(lambda: resume(*more, **named))
+
+        return replaced(self._trainer, get_resumed_dataloader=get_resumed_dataloader)
 
     def _has_own_callback(self, event: str) -> bool:
         """Whether this event runs code that is neither transformers' nor heturun's."""

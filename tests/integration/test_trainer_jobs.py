@@ -241,7 +241,7 @@ def test_data_divided_by_rank_are_refused_before_the_first_step(outcome):
 def test_data_that_may_be_divided_by_rank_train_with_a_warning(outcome):
     assert seen(outcome.folder, 0)["list"] == (None, 3)
     (warning,) = outcome.warnings
-    assert "the ranks have no training sample in common" in warning and "do not divide them by RANK" in warning
+    assert "the ranks have no identical training sample" in warning and "do not divide them by RANK" in warning
 
 
 @in_jobs("gradients")
