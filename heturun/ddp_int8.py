@@ -11,6 +11,8 @@ import sys
 import threading
 import time
 from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 from heturun.worker.program import check_interpreter, find_program
@@ -28,6 +30,7 @@ AUTOMATIC_HOOKS = RegistryEntry(entry_point="pipeline.api.ddp_automatic:Automati
 WHEN_WRAPPING = RegistryEntry(entry_point="pipeline.api.ddp_wrappers:when_wrapping", help="runs in the workers")
 PATIENCE_S = 60.0  # how long to wait for a DDP model, once the program seems to train without DDP
 POLL_S = 1.0
+GROUP_THREADS = ("pt_gloo_", "pt_nccl_")  # how the names of a process group's threads begin
 
 
 class ModelWatch:
@@ -55,10 +58,10 @@ class ModelWatch:
         self._has_stepped = True
 
     def wait_for_a_model(self) -> None:
-        """Warn if the program steps an optimiser or has child processes for too long without a model. This blocks."""
+        """Warn if the program steps an optimiser or has ranks of its own for too long without a model. It blocks."""
         waited_s = 0.0
         while self._may_warn and self._hooks is None:
-            waited_s = waited_s + POLL_S if self._has_stepped or _has_children() else 0.0
+            waited_s = waited_s + POLL_S if self._has_stepped or _has_own_ranks() else 0.0
             if waited_s > PATIENCE_S:
                 self.warn_if_unused(" so far")
             time.sleep(POLL_S)
@@ -70,18 +73,19 @@ class ModelWatch:
         logger.warning(
             f"warning: --compressor int8 has had no effect{when}, since {self._program_name} has trained no "
             "DistributedDataParallel model in its own process; FSDP, DeepSpeed and ranks that the program starts "
-            "itself are not covered"
+            "itself are not covered, and replicas that nothing has wrapped exchange no gradients"
         )
 
 
-def _has_children() -> bool:
-    if not hasattr(os, "waitid"):  # macOS
-        return False
-    try:
-        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)  # neither blocks nor reaps
-    except ChildProcessError:
-        return False
-    return True
+def _has_own_ranks() -> bool:
+    """Return whether a child process has made a process group, which a tracker's or a loader's does not. Linux only."""
+    with suppress(OSError):  # a process or thread has ended meanwhile
+        for children in Path("/proc/self/task").glob("*/children"):
+            for pid in children.read_text().split():
+                threads = Path(f"/proc/{pid}/task").glob("*/comm")
+                if any(name.read_text(errors="replace").startswith(GROUP_THREADS) for name in threads):
+                    return True
+    return False
 
 
 def main(words: Sequence[str]) -> None:

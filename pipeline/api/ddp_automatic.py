@@ -60,6 +60,7 @@ class AutomaticHooks:
         wrapper.register_forward_pre_hook(_before_forward, with_kwargs=True)
         reference = weakref.ref(wrapper)
 
+        @without_dynamo
         def on_first_gradient(_: Tensor) -> None:
             for handle in handles:
                 handle.remove()

@@ -15,13 +15,16 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed import GradBucket  # type: ignore[attr-defined]
 from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_post_hook
 from typing_extensions import override
 
 from pipeline.api.ddp_buckets import Int8Buckets, is_capturing
 from pipeline.api.ddp_connection import connect, gather_from_ranks
 from pipeline.api.ddp_report import WeightWatch
 from pipeline.api.ddp_sampler import ShareSampler
-from pipeline.api.ddp_wrappers import existing_wrappers, may_join, trained_parameters, when_wrapping
+from pipeline.api.ddp_training import TrainingWatch, follow_step, watches
+from pipeline.api.ddp_wrappers import existing_wrappers, trained_parameters, when_wrapping
 from pipeline.core.all_reduce_codecs import INT8
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
@@ -53,6 +56,8 @@ class HookState:
     _world: weakref.ref[Any] | None = None  # the default group under which the ranks have connected
     _group: weakref.ref[Any] | None = None  # the wrapper's group
     _weights: WeightWatch | None = None
+    _last_index: int | None = None  # the index of the last bucket
+    _factor = 1.0  # the factor on this rank's gradients in the exchange under way
 
     def __init__(self, model: nn.Module, *, compressor: str | None = INT8, sampler: ShareSampler | None = None) -> None:
         if not isinstance(model, nn.Module):
@@ -74,14 +79,14 @@ class HookState:
             wrappers = existing_wrappers()
             _watch_later_wrappers()
         for wrapper in wrappers:
-            _watch(wrapper)
+            _watch(wrapper, wrapper.module)
 
     @override
     def __getstate__(self) -> dict[str, Any]:
         """Leave out the connections and the sampler's data, since DDP is copied and pickled with its hook."""
         is_for_a_new_rank = get_spawning_popen() is not None  # as under Lightning's ddp_spawn
         sampler = self.sampler if is_for_a_new_rank else None
-        left_out = dict.fromkeys(["_wrapper", "_world", "_group", "_weights", "_int8"])
+        left_out = dict.fromkeys(["_wrapper", "_world", "_group", "_weights", "_int8", "_last_index"])
         return {**vars(self), **left_out, "_sampler": sampler}
 
     @property
@@ -103,31 +108,37 @@ class HookState:
         return 0 if self._int8 is None else self._int8.bytes_between_hosts
 
     def before_forward(self, wrapper: DistributedDataParallel) -> None:
-        """Check the wrapper before a pass with gradients, and sample its weights if a sample is due."""
+        """Check the wrapper before a pass with gradients."""
         _check_wrapper(wrapper)
         self._wrapper = weakref.ref(wrapper)
         if wrapper.training:
             self._check_shares()
-        if weights := self._weight_watch():
-            weights.sample_if_due()
 
     def _average(self, bucket: GradBucket) -> torch.futures.Future[Tensor]:
         buffer = bucket.buffer()
         if self._world is None or self._world() is not dist.group.WORLD:
             self._connect(bucket)
-        weight = self._weight()
-        if bucket.is_last():
+        # Buckets come in order, but `skip_all_reduce_unused_params` may leave out any, even the first or the last.
+        is_first = self._last_index is None or bucket.index() <= self._last_index
+        self._last_index = bucket.index()
+        if is_first:
+            self._factor = self._weight()
             self._updates += 1
+        if (wrapper := self._seen_wrapper()) is not None:
+            if wrapper not in watches:  # the state has been unpickled, or was made for an earlier wrapper
+                _watch(wrapper, wrapper.module)
+            watches[wrapper].weights = self._weights
+            watches[wrapper].on_bucket(bucket, is_first=is_first)
 
         earlier_bytes = self.bytes_between_hosts
         if self._int8 is not None and not buffer.is_sparse and not bucket.parameters()[0].is_complex():
             stock_bytes = self._int8.stock_bytes(buffer)
-            mean = self._int8.start(bucket, weight)
+            mean = self._int8.start(bucket, self._factor)
         else:
             stock_bytes = 0
-            mean = self._average_exactly(buffer, weight)
-        if weights := self._weight_watch():
-            weights.on_bucket(self.bytes_between_hosts - earlier_bytes, stock_bytes, is_last=bucket.is_last())
+            mean = self._average_exactly(buffer, self._factor)
+        if self._weights is not None and not is_capturing(buffer.device):
+            self._weights.on_bucket(self.bytes_between_hosts - earlier_bytes, stock_bytes, is_first=is_first)
         return mean
 
     def _average_exactly(self, buffer: Tensor, weight: float) -> torch.futures.Future[Tensor]:
@@ -144,13 +155,6 @@ class HookState:
 
     def _seen_wrapper(self) -> DistributedDataParallel | None:
         return None if self._wrapper is None else self._wrapper()
-
-    def _weight_watch(self) -> WeightWatch | None:
-        """Return the watch, unless a rank that has joined may keep old weights, or a CUDA graph is being captured."""
-        wrapper = self._seen_wrapper()
-        if wrapper is None or may_join(wrapper) or is_capturing(wrapper.device):
-            return None
-        return self._weights
 
     def _connect(self, bucket: GradBucket) -> None:
         """Prepare the exchange at the model's first bucket under this default group."""
@@ -172,7 +176,7 @@ class HookState:
                 self._int8 = Int8Buckets(self._model, trained, connection)
             elif dist.get_rank() == 0:
                 logger.info("heturun's hook compresses nothing, since all ranks share one host")
-            if group.size() > 1:
+            if group.size() > 1 and wrapper is not None:
                 self._weights = WeightWatch(trained, self._model.__class__.__name__, connection.new_store_key())
         self._group = weakref.ref(group)
         self._world = weakref.ref(dist.group.WORLD)
@@ -213,6 +217,7 @@ class HookState:
         return self.sampler.take_weight(self._updates)
 
 
+@without_dynamo  # a compiled training step includes the backward pass
 def comm_hook(state: HookState, bucket: GradBucket) -> torch.futures.Future[Tensor]:
     """Average a bucket of gradients over all ranks: exactly inside each host, and as int8 between hosts.
 
@@ -245,20 +250,42 @@ def _checked_wrapper_of(parameter: Tensor) -> DistributedDataParallel | None:
 
 @cache
 def _watch_later_wrappers() -> None:
-    when_wrapping(lambda wrapper, _: _watch(wrapper))
+    when_wrapping(_watch)
 
 
-def _watch(wrapper: DistributedDataParallel) -> None:
+@cache
+def _watch_steps() -> None:
+    register_optimizer_step_post_hook(_after_step)
+
+
+def _watch(wrapper: DistributedDataParallel, model: nn.Module) -> None:
     trained_parameters(wrapper)
     if not private(wrapper, "_use_python_reducer") and _before_forward not in wrapper._forward_pre_hooks.values():
         wrapper.register_forward_pre_hook(_before_forward)
+    _watch_steps()
+    if wrapper not in watches:
+        watches[wrapper] = TrainingWatch(wrapper, type(model).__name__)
+
+
+def _states_of(wrapper: DistributedDataParallel) -> list[HookState]:
+    return [state for _, state in getattr(wrapper, "_comm_hooks", ()) if isinstance(state, HookState)]
 
 
 @without_dynamo
 def _before_forward(wrapper: DistributedDataParallel, _: Any) -> None:
     """Call `HookState.before_forward`. This is not a method, since copies of the wrapper take their hooks along."""
-    if not torch.is_grad_enabled():
-        return
-    for _hook, state in getattr(wrapper, "_comm_hooks", ()):
-        if isinstance(state, HookState):
+    watch = watches.get(wrapper)
+    if torch.is_grad_enabled():
+        for state in _states_of(wrapper):
             state.before_forward(wrapper)
+        if watch is not None:
+            watch.on_call()
+    elif watch is not None and wrapper.training:  # a method without a backward pass; an evaluation does not count
+        watch.note_use()
+
+
+@without_dynamo
+def _after_step(optimizer: Optimizer, *_: object) -> None:
+    # A watch that has seen an exchange may belong to the program's own hook, which calls ours.
+    if hooked := [watch for wrapper, watch in watches.items() if watch.exchanges or _states_of(wrapper)]:
+        follow_step(optimizer, hooked)

@@ -4,6 +4,9 @@ Each rank samples a model's weights in its first exchange, and again after 1, 2,
 sums of each sample in the store, and rank 0 compares them once all have arrived, or at its exit. So no rank waits for
 another rank, and no host waits for its GPU.
 
+Healthy replicas may differ for a part of each update: before a forward pass under weight noise or SAM, and after the
+step if the program then averages or broadcasts weights. So a sample is taken at both moments, and both must differ.
+
 The sums have random signs, so two ranks' sums differ by about the distance between their samples. Different processors
 round differently, so that distance is measured against how far the weights have moved.
 """
@@ -15,8 +18,9 @@ import math
 import os
 import weakref
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from enum import Enum
 from typing import NamedTuple
 
 import torch
@@ -78,15 +82,28 @@ def are_equal(fingerprints: Sequence[Fingerprint]) -> bool:
     return all(first.distance(other) < TOLERANCE * first.moved for other in fingerprints)
 
 
+class _Moment(Enum):
+    """When in an update a sample is taken."""
+
+    AFTER_STEP = "after the step"
+    BEFORE_FORWARD = "before the next forward pass"
+    WITHOUT_STEP = "before a forward pass, without a torch optimiser"
+
+
 class _Sample(NamedTuple):
     """A model's first and current sample on the host, which are valid once the event `copied` has happened."""
 
-    key: str
+    model_key: str
     model_name: str
     exchanges: int
+    moment: _Moment
     values: Tensor
     epsilon: float
     copied: torch.cuda.Event | None
+
+    @property
+    def key(self) -> str:
+        return f"{self.model_key}/{self.exchanges}/{self.moment.name}"
 
 
 class Report:
@@ -102,7 +119,9 @@ class Report:
         self._rank = dist.get_rank()
         self._ranks = dist.get_world_size()
         self._pid = os.getpid()
-        self._has_seen_equal = False
+        self._last_equal: _Sample | None = None
+        self._suspects: dict[str, tuple[_Sample, int]] = {}  # model's key -> a sample after a step, a rank that differs
+        self._equalised: set[str] = set()  # keys of the models whose replicas have become equal again after a step
 
     @staticmethod
     def current() -> Report:
@@ -129,6 +148,12 @@ class Report:
 
     def poll(self) -> None:
         """Publish the samples that have reached the host, and judge the samples that all ranks have published."""
+        if not self.has_ended:
+            with self.ending_on_errors():
+                self._publish()
+                self._judge_published()
+
+    def _publish(self) -> None:
         while self.unpublished:
             sample = self.unpublished[0]
             if sample.copied is not None and not sample.copied.query():  # type: ignore[no-untyped-call]
@@ -138,6 +163,8 @@ class Report:
             self._store.set(f"{sample.key}/{self._rank}", json.dumps(fingerprint))
             if self._rank == 0:
                 self._unjudged.append(sample)
+
+    def _judge_published(self) -> None:
         while self._unjudged:
             keys = [f"{self._unjudged[0].key}/{rank}" for rank in range(self._ranks)]
             if not self._store.check(keys):
@@ -151,26 +178,41 @@ class Report:
             return
         with self.ending_on_errors():
             self.poll()
-            if self._has_seen_equal:
-                self._say_gain("are equal")
+            for key, (sample, rank) in self._suspects.items():  # no forward pass has followed the last step
+                if key not in self._equalised:
+                    self._say_diverged(sample, rank)
+            if self._last_equal is not None:
+                self._say_gain(_verdict("were equal", self._last_equal))
             elif self._rank == 0 and self.exchanges:
-                self._say_gain("could not be compared yet")
+                self._say_gain("could not be compared")
         self._store = None
 
     def _judge(self, sample: _Sample, fingerprints: Sequence[Fingerprint]) -> None:
         rank = parted_rank(fingerprints)
-        if rank is None and are_equal(fingerprints):
-            self._has_seen_equal = True
-            if sample.exchanges >= MIN_EXCHANGES:
-                self._say_gain("are equal")
-        elif rank is not None and "parting" not in _said:
-            _said.add("parting")
-            self._say_gain("differ")
-            logger.warning(
-                f"warning: the replicas have parted: the weights of {sample.model_name} differ between rank 0 and rank "
-                f"{rank} after {plural(sample.exchanges, 'exchange')} of gradients. The usual causes are environment "
-                "variables or a script that differ between hosts; give all hosts the same"
-            )
+        was_suspect = self._suspects.pop(sample.model_key, None) is not None
+        if rank is None:
+            if was_suspect:
+                self._equalised.add(sample.model_key)
+            if are_equal(fingerprints):
+                self._last_equal = sample
+                if sample.exchanges >= MIN_EXCHANGES:
+                    self._say_gain(_verdict("were equal", sample))
+        elif sample.moment is _Moment.AFTER_STEP:
+            self._suspects[sample.model_key] = (sample, rank)
+        elif was_suspect or sample.moment is _Moment.WITHOUT_STEP:
+            self._say_diverged(sample, rank)
+
+    def _say_diverged(self, sample: _Sample, rank: int) -> None:
+        if "diverged" in _said:
+            return
+        _said.add("diverged")
+        self._say_gain(_verdict("differed", sample))
+        logger.warning(
+            f"warning: the replicas have diverged: the weights of {sample.model_name} differ between rank 0 and rank "
+            f"{rank} after {plural(sample.exchanges, 'exchange')} of gradients. Look for what the ranks do "
+            "differently: a learning rate, a loaded checkpoint, a forward pass that changes weights, as "
+            "Embedding(max_norm=) does, or environment variables or a script that differ between hosts"
+        )
 
     def _say_gain(self, verdict: str) -> None:
         if "gain" in _said:
@@ -183,8 +225,13 @@ class Report:
         logger.info(f"int8 has sent {gain}, in {exchanges} of gradients; the replicas' weights {verdict}")
 
 
+def _verdict(finding: str, sample: _Sample) -> str:
+    exchanges = plural(sample.exchanges, "exchange")
+    return f"{finding} after {exchanges}, in a sample of those that DDP averages in {sample.model_name}"
+
+
 class WeightWatch:
-    """Samples the trained weights of one model for the report. Do not call it under `join` or a graph's capture."""
+    """Samples the averaged weights of one model for the report. Let it not sample under `join` or a graph's capture."""
 
     def __init__(self, parameters: Sequence[Tensor], model_name: str, key: str) -> None:
         self._parameters = [parameter for parameter in parameters if parameter.is_floating_point()]
@@ -193,36 +240,45 @@ class WeightWatch:
         self._report = Report.current()
         self._first: Tensor | None = None
         self._exchanges = 0
-        self._due = 0  # the number of exchanges after which the next sample is taken
+        self._due = 1  # the number of exchanges after which the next sample is taken
+        self._has_sampled_step = False  # whether the last sample was taken after a step
 
-    def sample_if_due(self) -> None:
-        """Call this before a forward pass: by an update's later passes, SAM has given each rank different weights."""
-        if self._exchanges < self._due or self._report.has_ended:
+    def before_forward(self, uses_optimizer: Callable[[], bool]) -> None:
+        if self._first is None:
+            with self._report.ending_on_errors():
+                self._first = self._sample()
+        elif self._has_sampled_step:
+            self._submit(_Moment.BEFORE_FORWARD)
+        elif self._exchanges >= self._due and not uses_optimizer():
+            self._submit(_Moment.WITHOUT_STEP)
+
+    def after_step(self) -> None:
+        if self._exchanges >= self._due:
+            self._submit(_Moment.AFTER_STEP)
+
+    def on_bucket(self, sent_bytes: int, stock_bytes: int, *, is_first: bool) -> None:
+        """Count a bucket whose exchange has begun."""
+        if is_first:
+            self._report.poll()  # before the counts change, so that a report covers only whole exchanges
+            self._exchanges += 1
+            self._report.exchanges += 1
+        self._report.sent_bytes += sent_bytes
+        self._report.stock_bytes += stock_bytes
+
+    def _submit(self, moment: _Moment) -> None:
+        self._due = 2 ** self._exchanges.bit_length()
+        self._has_sampled_step = moment is _Moment.AFTER_STEP
+        if self._first is None or self._report.has_ended:
             return
-        self._due = max(1, 2 * self._exchanges)
         with self._report.ending_on_errors():
-            current = self._sample()
-            if self._first is None:
-                self._first = current
-                return
-            both = torch.stack([self._first, current])
+            both = torch.stack([self._first, self._sample()])
             on_host = torch.empty(both.shape, dtype=both.dtype, device="cpu", pin_memory=both.is_cuda)
             on_host.copy_(both, non_blocking=both.is_cuda)
             copied = torch.cuda.current_stream(both.device).record_event() if both.is_cuda else None
             epsilon = max(MIN_EPSILON, *(torch.finfo(parameter.dtype).eps for parameter in self._parameters))
-            key = f"{self._key}/{self._exchanges}"
-            self._report.unpublished.append(_Sample(key, self._model_name, self._exchanges, on_host, epsilon, copied))
-
-    def on_bucket(self, sent_bytes: int, stock_bytes: int, *, is_last: bool) -> None:
-        """Count a bucket whose exchange has begun."""
-        self.sample_if_due()  # a program that calls `forward` itself bypasses the forward hooks
-        self._report.sent_bytes += sent_bytes
-        self._report.stock_bytes += stock_bytes
-        if is_last and not self._report.has_ended:
-            self._exchanges += 1
-            self._report.exchanges += 1
-            with self._report.ending_on_errors():
-                self._report.poll()
+            sample = _Sample(self._key, self._model_name, self._exchanges, moment, on_host, epsilon, copied)
+            self._report.unpublished.append(sample)
+        self._report.poll()
 
     def _sample(self) -> Tensor:
         device = self._parameters[0].device

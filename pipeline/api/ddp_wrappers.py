@@ -7,6 +7,7 @@ import inspect
 import weakref
 from collections.abc import Callable
 from itertools import compress
+from typing import TypeVar
 
 from torch import Tensor, nn
 from torch.nn.modules.module import register_module_module_registration_hook
@@ -15,15 +16,27 @@ from torch.utils.hooks import RemovableHandle
 
 from pipeline.torch_internals import private
 
+T = TypeVar("T")
+
 _is_trained: weakref.WeakKeyDictionary[DistributedDataParallel, list[bool]] = weakref.WeakKeyDictionary()
 
 
-def existing_wrappers() -> list[DistributedDataParallel]:
-    """Return all wrappers in this process. A model does not refer to its wrapper, but a wrapper refers to its class."""
-    classes = [DistributedDataParallel]
+def instances_of(kind: type[T]) -> list[T]:
+    """Return all objects of a class in this process, each of which refers to its class. This searches all objects."""
+    classes = [kind]
     for each in classes:  # the list grows meanwhile
         classes.extend(each.__subclasses__())
-    return [each for each in gc.get_referrers(*classes) if type(each) in classes and hasattr(each, "reducer")]
+    return [each for each in gc.get_referrers(*classes) if type(each) in classes]
+
+
+def existing_wrappers() -> list[DistributedDataParallel]:
+    """Return all wrappers in this process; a model does not refer to its wrapper."""
+    return [each for each in instances_of(DistributedDataParallel) if hasattr(each, "reducer")]
+
+
+def known_wrappers() -> list[DistributedDataParallel]:
+    """Return the wrappers that `trained_parameters` has been called for, without a search."""
+    return list(_is_trained)
 
 
 def when_wrapping(callback: Callable[[DistributedDataParallel, nn.Module], None]) -> RemovableHandle:
@@ -71,5 +84,8 @@ def hook_name(wrapper: DistributedDataParallel) -> str | None:
 
 
 def may_join(wrapper: DistributedDataParallel) -> bool:
-    """Return whether a rank that has run out of data may follow the others' backward passes without a forward pass."""
+    """Return whether a rank that has run out of data may follow the others' backward passes without a forward pass.
+
+    torch never resets this state, so it stays true after the `join` block.
+    """
     return bool(private(wrapper, "_join_config").enable)

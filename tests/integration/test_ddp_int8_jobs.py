@@ -224,20 +224,21 @@ def train_with_a_habit(habit, rank):
             if habit == "other rounding" and rank == 2:
                 weight.data.copy_(weight.nextafter(torch.randn_like(weight)))
     if habit == "parts late":
-        for _ in range(4):
+        for _ in range(2):  # the job ends with the step that shows it
             model(*make_data()[rank::8]).backward()
+            optimizer.step()
 
 
 VERDICTS = {
-    "other rounding": "are equal",
-    "warm-up": "are equal",
-    "SAM": "are equal",
-    "ends early": "are equal",
-    "no update": "could not be compared yet",
-    "other rate": "differ",
-    "one rank resumes": "differ",
-    "parts late": "are equal",
-    "join": None,
+    "other rounding": "were equal after 4 exchanges",
+    "warm-up": "were equal after 4 exchanges",
+    "SAM": "were equal after 4 exchanges",
+    "ends early": "were equal after 2 exchanges",
+    "no update": "could not be compared",
+    "other rate": "differed after 1 exchange",
+    "one rank resumes": "differed after 1 exchange",
+    "parts late": "were equal after 4 exchanges",
+    "join": "could not be compared",
 }
 
 
@@ -246,16 +247,17 @@ VERDICTS = {
 def test_the_job_says_once_what_int8_has_sent_and_whether_the_weights_are_equal(habit):
     gc.collect()  # the reports of earlier scenarios
     with mock.patch.object(ddp_report, "_said", set()), logged_lines() as lines:
-        with automatic_hooks("abcd") as (rank, warnings):
+        with automatic_hooks("abcd") as (rank, _):
             train_with_a_habit(habit, rank)
         gc.collect()
     said = [line for line in lines if line.startswith("int8 has sent")]
-    assert len(said) == (rank == 0 and habit != "join"), lines
+    assert len(said) == (rank == 0), lines
     for line in said:
-        found = re.fullmatch(r".* ([\d.]+) MB between hosts in place of ([\d.]+) MB, in (\d) .* weights (.*)", line)
+        found = re.fullmatch(r".* ([\d.]+) MB between hosts in place of ([\d.]+) MB, in (\d+) .* weights (.*)", line)
         stock_mb = int(found[3]) * 2 * (RANKS - 1) * sum(each.nbytes for each in Model().parameters()) / 1e6
         assert [float(found[1]), float(found[2])] == pytest.approx([0.26 * stock_mb, stock_mb], rel=0.06)
-        assert found[4] == VERDICTS[habit]
+        assert found[4].partition(", in a sample of those that DDP averages in Model")[0] == VERDICTS[habit]
+    warnings = [line for line in lines if line.startswith("warning")]
     has_parted = habit in ("other rate", "one rank resumes", "parts late")
     assert ["differ between rank 0 and rank 2" in line for line in warnings] == [True] * (has_parted and rank == 0)
 
@@ -336,7 +338,7 @@ def test_unchanged_programs_send_a_quarter_of_the_bytes_and_the_recipes_equal_on
     assert done.returncode == 0, done.stderr[-6000:]
     assert done.stdout.count("all recipes equal one process") == 2
     assert not re.findall("warning: (.*)", done.stderr)
-    assert len(re.findall("int8 has sent .* the replicas' weights are equal", done.stdout)) == 1
+    assert len(re.findall("int8 has sent .* the replicas' weights were equal after", done.stdout)) == 1
 
     data = programs.make_data()
     initial = programs.Model().state_dict()

@@ -13,6 +13,7 @@ import torch
 from heturun import ddp_int8
 from heturun.__main__ import main
 from heturun.worker.program import find_program
+from tests.conftest import thorough
 from tests.helpers.log_capture import logged_lines
 
 
@@ -38,7 +39,31 @@ def test_a_class_of_the_program_can_be_pickled_after_its_last_line(tmp_path, mon
     assert type(pickle.loads(pickle.dumps(sys.argv[-1]))).__name__ == "Settings"
 
 
-@pytest.mark.parametrize("sign", ["step", pytest.param("child", marks=pytest.mark.integration)])
+OWN_RANK = """
+import torch.distributed as dist
+dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+print(flush=True)
+input()
+"""
+
+
+@pytest.mark.integration
+def test_a_program_that_loads_for_minutes_beside_a_tracker_is_not_warned(monkeypatch):
+    seconds = []
+
+    def sleep(duration_s):
+        seconds.append(duration_s)
+        if sum(seconds) > 180:
+            raise TimeoutError
+
+    monkeypatch.setattr(ddp_int8, "time", SimpleNamespace(sleep=sleep))
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE), logged_lines() as lines, pytest.raises(TimeoutError):
+        ddp_int8.ModelWatch("train.py", may_warn=True).wait_for_a_model()
+    assert not lines
+
+
+@thorough(except_cases=["step"])
+@pytest.mark.parametrize("sign", ["step", pytest.param("own rank", marks=pytest.mark.integration)])
 def test_a_program_without_a_model_is_warned_once_a_minute_after_it_seems_to_train(monkeypatch, request, sign):
     seconds = []
 
@@ -57,8 +82,9 @@ def test_a_program_without_a_model_is_warned_once_a_minute_after_it_seems_to_tra
         request.addfinalizer(watch._step_hook.remove)
         torch.optim.SGD([torch.zeros(1)]).step()
     else:
-        child = subprocess.Popen(["cat"], stdin=subprocess.PIPE)
-        request.addfinalizer(child.communicate)
+        child = subprocess.Popen([sys.executable, "-c", OWN_RANK], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        request.addfinalizer(lambda: child.communicate(b"\n"))
+        child.stdout.readline()
     with logged_lines() as lines:
         watch.wait_for_a_model()
         watch.warn_if_unused()
