@@ -171,4 +171,4 @@ def _start(slurm: Slurm, daemons: list[subprocess.Popen[bytes]]) -> None:
     wait_until(lambda: slurm.run("sinfo").returncode == 0)
     for name, host in NODES.items():
         start(host, "slurmd", "-D", "-N", name)
-    wait_until(lambda: slurm.run("sinfo", "-h", "-N", "-o", "%T").stdout.split() == ["idle"] * len(NODES))
+    wait_until(lambda: slurm.run("sinfo", "-hN", "-p", "all", "-o", "%T").stdout.split() == ["idle"] * len(NODES))
