@@ -594,7 +594,7 @@ def _job_and_number(directory: Path, step: int, writer: Writer, *, pipelines: in
     """Return a new checkpoint's job and number. A replacement finds the old per-replica state by the old job."""
     replaced = find_replaced(directory, step, writer)
     if replaced is None:
-        return writer.job, next_number(directory)
+        return writer.job, next_number(directory, writer)
     _, old = replaced
     has_same_replicas = not writer.is_per_replica and old.values.get("pipelines") == pipelines
     return old.job if has_same_replicas else writer.job, old.number

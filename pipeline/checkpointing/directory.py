@@ -3,6 +3,7 @@
     DIR/step-00000100/                                one checkpoint
     DIR/step-00000100/keep                            spares the checkpoint from rotation
     DIR/step-00000100/keep-advised                    likewise, since a warning has named it (`going_back.py`)
+    DIR/step-00000120/recovery                        marks a recovery checkpoint (`recovery.py`)
     DIR/damaged-step-00000150/                        set aside at a resume
     DIR/latest                                        "step-00000100"
     DIR/.step-00000200.tmp-5f0c91.p1.g2.9a01.../      being written by job 5f0c91, pipeline 1, generation 2
@@ -13,6 +14,7 @@ Unfinished files are removed once their writer is certainly gone: the writer bel
 holds the lock, or to a pipeline's earlier generation. Rotation removes only the same run's checkpoints, oldest first.
 
 A checkpoint whose validation is outstanding is replaced by the next one of its step, which takes its name and number.
+A recovery checkpoint is removed after the run's next checkpoint of either kind, and counts in no rotation.
 """
 
 from __future__ import annotations
@@ -30,12 +32,14 @@ from typing import NamedTuple
 
 from pipeline.checkpointing.manifest import HEAD_BYTES, Manifest, ManifestHeader, from_text, head
 from pipeline.core.io.atomic_write import atomic_replace, fsync_directory, write_bytes
+from pipeline.errors import UserError
 
 TRAINER_STATE_DIRECTORY = "heturun"  # subdirectory of a Trainer's checkpoint-N: weights and optimiser state
 VALUES_FILE = "checkpoint.json"
 POINTER = "latest"
 SPARED = "keep"
 ADVISED = "keep-advised"
+RECOVERY = "recovery"
 UNVALIDATED = "unvalidated"  # key in a checkpoint's values: its validation is outstanding
 _NAME = re.compile(r"step-(\d+)(?:-(\d+))?")
 _UNFINISHED = re.compile(r"\.(?:step-.*|latest|lock)\.tmp-(?:([0-9a-f]+)\.p(\d+)\.g(\d+)\.)?[0-9a-f]+")
@@ -47,7 +51,7 @@ class Writer(NamedTuple):
 
     `generations` are the newest known generations of all pipelines; older generations no longer write. With
     `keep_every` = N, every Nth checkpoint of a directory is spared from rotation; 0 spares none. The first step in
-    `best` that has a checkpoint is spared too.
+    `best` that has a checkpoint is spared too. With `is_recovery`, it writes a recovery checkpoint.
 
     These fields serve to make room on a full disk: whether the save `is_per_replica`, the number of `pipelines`, the
     name of the checkpoint that the job has `resumed`, and whether an earlier save found that the job `is_over_quota`.
@@ -61,6 +65,7 @@ class Writer(NamedTuple):
     generations: Mapping[int, int] = MappingProxyType({})
     keep_every: int = 0
     best: tuple[int, ...] = ()
+    is_recovery: bool = False
     is_per_replica: bool = False
     pipelines: int = 1
     resumed: str = ""
@@ -121,7 +126,9 @@ def begin(directory: Path, step: int, writer: Writer) -> Path:
 
 def publish(folder: Path, directory: Path, step: int, writer: Writer, *, keep: int) -> str:
     """Rename a finished checkpoint into place, update `latest` and remove the run's oldest; return its name."""
-    if writer.keep_every and head_of(folder).number % writer.keep_every == 0:
+    if writer.is_recovery:
+        (folder / RECOVERY).touch()
+    elif writer.keep_every and head_of(folder).number % writer.keep_every == 0:
         (folder / SPARED).touch()  # a file, so that later jobs without the option also spare the checkpoint
     replaced = find_replaced(directory, step, writer)
     fsync_directory(folder)
@@ -131,8 +138,38 @@ def publish(folder: Path, directory: Path, step: int, writer: Writer, *, keep: i
         _write_pointer(directory, name, writer)
     if replaced is not None:
         name = _replace(replaced[0], directory / name, writer)
-    _rotate(directory, writer, keep=keep, but=name)
+    _remove_recoveries(directory, writer, but=name)
+    if not writer.is_recovery:
+        _rotate(directory, writer, keep=keep, but=name)
     return name
+
+
+def check_can_publish(directory: Path, option: str) -> None:
+    """Raise `UserError` if the directory's file system lacks an operation of `publish`. Any ranks may call it at once.
+
+    A directory that is full or cannot be written passes, since that shows nothing of its file system.
+    """
+    trial = directory / f".trial-{secrets.token_hex(8)}"
+    operation = ""
+    try:
+        (trial / "unfinished").mkdir(parents=True)
+        for name in ("unfinished/file", "old", "new"):
+            (trial / name).touch()
+        operation = "rename a directory"
+        os.rename(trial / "unfinished", trial / "finished")
+        operation = "replace a file by renaming another"
+        os.replace(trial / "new", trial / "old")
+        operation = "flush a directory"
+        fsync_directory(trial)
+    except OSError as error:
+        if operation and error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            raise UserError(
+                f"{option} {directory}: no checkpoint could be saved there, since its file system cannot {operation} "
+                f"({error.strerror}); give a directory on a local disk or a network file system, and copy the "
+                "checkpoints from there"
+            ) from None
+    finally:
+        shutil.rmtree(trial, ignore_errors=True)
 
 
 def find_replaced(directory: Path, step: int, writer: Writer) -> tuple[Path, Manifest] | None:
@@ -141,7 +178,7 @@ def find_replaced(directory: Path, step: int, writer: Writer) -> tuple[Path, Man
         header = head_of(newest)
         is_resumed = newest.name == writer.resumed or step == writer.snapshot_step
         has_same_weights = header.job == writer.job or is_resumed  # false after a roll-back
-        if header.step == step and has_same_weights and run_of(newest) == writer.run:
+        if header.step == step and has_same_weights and run_of(newest) == writer.run and not writer.is_recovery:
             with suppress(ValueError):  # a damaged checkpoint stays
                 manifest = from_text((newest / VALUES_FILE).read_bytes())
                 if manifest.values.get(UNVALIDATED):
@@ -190,9 +227,9 @@ def checkpoints(directory: Path) -> list[Path]:
 
 
 def find_step(directory: Path, step: int) -> Path | None:
-    """Return the checkpoint of this step that was written last, or None."""
+    """Return the checkpoint of this step that was written last, or None. Recovery checkpoints do not count."""
     for path in reversed(checkpoints(directory)):
-        if head_of(path).step == step:
+        if head_of(path).step == step and not is_recovery(path):
             return path
     return None
 
@@ -244,6 +281,10 @@ def run_of(checkpoint: Path) -> str:
     return head_of(checkpoint).run
 
 
+def is_recovery(checkpoint: Path) -> bool:
+    return (checkpoint / RECOVERY).exists()
+
+
 def replica_folder(directory: Path, pipeline: int | str) -> Path:
     """Return the directory of a pipeline's per-replica checkpoints."""
     return directory / f"replica-{pipeline}"
@@ -293,9 +334,12 @@ def unfinished_replica_checkpoints(directory: Path, step: int, writer: Writer) -
     return [path for path in directory.glob(pattern) if not is_abandoned(path.name, writer)]
 
 
-def next_number(directory: Path) -> int:
-    """Return the sequence number of the next checkpoint."""
-    return 1 + max((head_of(path).number for path in checkpoints(directory)), default=0)
+def next_number(directory: Path, writer: Writer | None = None) -> int:
+    """Return the sequence number of `writer`'s next checkpoint; without a writer, the lowest that it can have."""
+    last_number = max((head_of(path).number for path in checkpoints(directory)), default=0)
+    if writer is not None and writer.is_recovery and writer.keep_every:
+        return last_number + writer.keep_every  # a whole cycle, so that `keep_every` spares the same checkpoints
+    return last_number + 1
 
 
 def rotating_checkpoints(directory: Path, writer: Writer) -> list[Path]:
@@ -365,11 +409,20 @@ def _write_pointer(directory: Path, name: str, writer: Writer) -> None:
         write_bytes(unfinished, f"{name}\n".encode())
 
 
+def _remove_recoveries(directory: Path, writer: Writer, *, but: str) -> None:
+    """Remove the run's recovery checkpoints, except the spared ones, the one named `but`, and the latest."""
+    latest = _read_pointer(directory)  # not `but`, if this writer was stalled
+    for old in checkpoints(directory):
+        is_needed = old.name == but or old == latest or _is_marked(old)
+        if is_recovery(old) and run_of(old) == writer.run and not is_needed:
+            remove(old, writer)
+
+
 def _rotate(directory: Path, writer: Writer, *, keep: int, but: str) -> None:
     """Remove the run's checkpoints, except the newest `keep`, the best, the spared ones and the one named `but`."""
-    same_run = [path for path in checkpoints(directory) if run_of(path) == writer.run]
+    counted = [path for path in checkpoints(directory) if run_of(path) == writer.run and not is_recovery(path)]
     rotating = rotating_checkpoints(directory, writer)
-    for old in same_run[:-keep]:
+    for old in counted[:-keep]:
         if old.name != but and old in rotating:
             remove(old, writer)
 

@@ -5,7 +5,7 @@ the per-replica state that has no checkpoint, and then the oldest checkpoints, i
 checkpoint stays, as do a save in progress and every checkpoint that rotation spares.
 
 All pipelines write their per-replica state at once. Each therefore deletes only its own state, and only the writer of
-the shared checkpoint deletes whole checkpoints.
+the shared checkpoint deletes whole checkpoints. A recovery checkpoint makes no room, and leaves enough for another.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from pipeline.checkpointing.directory import (
     has_checkpoint_of,
     head_of,
     is_abandoned,
+    is_recovery,
     newest_first,
     remove,
     replica_folder,
@@ -132,13 +133,15 @@ class SpaceForSave:
         """Delete expendable checkpoints. This reads the newest checkpoint, to check that it is intact.
 
         Raises:
-            UserError: per-replica state would take the room of the shared checkpoint.
+            UserError: per-replica state or a recovery checkpoint would take the room of an ordinary checkpoint.
         """
         sweep(self._directory, self._writer)
         for orphan in self._orphans():
             remove(orphan, self._writer)
         if not self.is_short():
             return
+        if self._writer.is_recovery:
+            raise UserError("the disk is nearly full, and what is left is for the next ordinary checkpoint")
 
         expendable = [_with_replicas(path) for path in self._expendable()]
         sizes = [size_on_disk(folders) for folders in expendable]
@@ -168,6 +171,8 @@ class SpaceForSave:
 
     def _missing_bytes(self) -> float:
         needed_bytes = self._shared_bytes() + self._writer.pipelines * self._replica_bytes()
+        if self._writer.is_recovery and not any(map(is_recovery, checkpoints(self._directory))):
+            needed_bytes += self._shared_bytes()  # a later one frees as much as it takes
         for folder in (self._directory, *replica_folders(self._directory)):
             begun = [path for path in _unfinished(folder, self._step) if not is_abandoned(path.name, self._writer)]
             for path in folder.glob(f"step-{self._step:08d}*"):

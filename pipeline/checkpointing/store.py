@@ -44,6 +44,7 @@ logger = get_logger(__name__)
 # The kinds of checkpoint.
 SHARED = "shared"
 REPLICA = "replica"
+RECOVERY = "recovery"
 
 EXIT_S = 2.0  # part of the grace period that a per-replica save leaves for an orderly exit
 QUOTA_SAVES = 20  # saves that make room after a quota error; the next save tests whether the quota was raised
@@ -214,11 +215,13 @@ class CheckpointStore:
         background: bool = False,
         finite: Collection[str] | None = None,
         best: tuple[int, ...] = (),
+        kind: str = SHARED,
     ) -> Path | None:
         """Write a checkpoint and return its path, or warn and return None. Called by all stages of one pipeline.
 
         With `background` it returns None once the state is copied, if memory allows; `collect` gives the outcome.
         Nothing is written unless the tensors named in `finite`, by default all of the model's, are finite.
+        If `kind` is `RECOVERY`, a failure only warns.
 
         Raises:
             UserError: writing failed, and --checkpoint-errors is stop.
@@ -229,6 +232,8 @@ class CheckpointStore:
         assert self._directory is not None
         if finite is None:
             finite = [name for name in tensors if name.startswith("model.")]
+        is_recovery = kind == RECOVERY
+        keep_every = self._settings.keep_every
         request = CheckpointRequest(
             directory=self._directory,
             step=step,
@@ -236,20 +241,20 @@ class CheckpointStore:
             values=values,
             keep=self._settings.keep,
             group=group,
-            writer=lambda: self.writer()._replace(keep_every=self._settings.keep_every, best=best),
+            writer=lambda: self.writer()._replace(keep_every=keep_every, best=best, is_recovery=is_recovery),
             ask=check_may_write,
             disk=self.disk,
-            is_optional=self._is_optional(background),
+            is_optional=is_recovery or self._is_optional(background),
             finite=finite,
         )
         began = monotonic()
         try:
-            saved = self._write(SHARED, request, background=background)
+            saved = self._write(kind, request, background=background)
         except UserError as error:
-            self._failed(SHARED, error, step)
+            self._failed(kind, error, step)
             return None
         if saved is not None:
-            self._saved(saved, step)
+            self._saved(kind, saved, step)
             self._note_duration(monotonic() - began, is_periodic=background)
         return saved
 
@@ -263,11 +268,12 @@ class CheckpointStore:
                 "without one; raise --grace and your scheduler's limit, or use a faster disk"
             )
 
-    def _saved(self, checkpoint: Path, step: int) -> None:
-        self.failure = ""
-        self._saved_step = step
-        self._quota_saves_left = max(0, self._quota_saves_left - 1)
-        self._has_deleted_in_vain = False
+    def _saved(self, kind: str, checkpoint: Path, step: int) -> None:
+        if kind == SHARED:
+            self.failure = ""
+            self._saved_step = step
+            self._quota_saves_left = max(0, self._quota_saves_left - 1)
+            self._has_deleted_in_vain = False
         world = self._collectives.world
         # A checkpoint that replaces an unvalidated one has the same path, which has been reported already.
         if world.stage == 0 and checkpoint != self._reported:
@@ -323,14 +329,15 @@ class CheckpointStore:
         from pipeline.checkpointing.background import BackgroundWrite, StagingBuffers
 
         if background:
-            # the buffers of this kind may still be in use
-            if any(kind == earlier_kind for earlier_kind, _ in self._writes):
+            is_per_replica = kind == REPLICA
+            # the buffers may still be in use
+            if any(is_per_replica == (earlier_kind == REPLICA) for earlier_kind, _ in self._writes):
                 self.wait_for_writes(background=True)
             world = self._collectives.world
             generation, _ = self._collectives.generations()
             write = BackgroundWrite.start(
                 request,
-                self._buffers.setdefault(kind, StagingBuffers()),
+                self._buffers.setdefault(REPLICA if is_per_replica else SHARED, StagingBuffers()),
                 after=self._writes[-1][1] if self._writes else None,
                 generation=generation,
                 workers=world.local_size,
@@ -396,9 +403,9 @@ class CheckpointStore:
                 self._failed(kind, write.error, write.step)
             elif write.error is not None:
                 raise write.error
-            elif kind == SHARED and write.saved is not None:
+            elif kind != REPLICA and write.saved is not None:
                 saved = write.saved
-                self._saved(saved, write.step)
+                self._saved(kind, saved, write.step)
                 self._note_duration(write.duration_s, is_periodic=True)
         return saved
 
@@ -410,6 +417,10 @@ class CheckpointStore:
         if kind == REPLICA:
             if is_first_stage:
                 logger.warning("WARNING: the per-replica state was not saved: %s", reason)
+            return
+        if kind == RECOVERY:
+            if is_first_stage:
+                logger.warning("WARNING: no recovery checkpoint: %s; only the hosts' snapshots have this step", reason)
             return
         if step == self._saved_step:  # the disk may have room for only one checkpoint
             if is_first_stage:

@@ -1,6 +1,6 @@
 """A worker's snapshots under --replan: resume from a snapshot, take new ones, and collect checkpoints through them.
 
-    start       the hosts share --checkpoint?  yes: saves as without --replan     no: saves only the final checkpoint
+    start       the hosts share --checkpoint?  yes: saves recovery checkpoints too   no: only the final checkpoint
                 resume from the launcher's snapshot, or from a newer checkpoint that all hosts see
     training    the writer pipeline's stages each write a part to their own host; the launcher has them copied
     end         the main rank fetches all parts of the final state, and publishes them as a checkpoint
@@ -20,10 +20,11 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, TypedDict
 
 from torch import Tensor
 
-from pipeline.checkpointing.directory import find_latest, head_of, next_number
+from pipeline.checkpointing.directory import find_latest, head_of, is_recovery, next_number
 from pipeline.checkpointing.frozen_weights import FrozenWriter
 from pipeline.checkpointing.last_save import check_visible, last_save_before_start
 from pipeline.checkpointing.manifest import Manifest
+from pipeline.checkpointing.recovery import RecoveryClock
 from pipeline.checkpointing.selection import find_damage, select_checkpoint
 from pipeline.checkpointing.sharing import hosts_without
 from pipeline.checkpointing.store import check_empty
@@ -34,7 +35,7 @@ from pipeline.core.agreement import Fold
 from pipeline.core.device_thread import DeviceThread
 from pipeline.core.extra_arguments import ATTEMPT, started_for
 from pipeline.core.log import get_logger
-from pipeline.core.resume_rule import Resume, choose_resume
+from pipeline.core.resume_rule import Resume, Save, choose_resume
 from pipeline.errors import PeerLost, UserError, attempt, one_line
 from pipeline.replicas.collectives import Collectives, main_rank, text_of_one_rank
 from pipeline.settings import Settings
@@ -125,6 +126,7 @@ class Snapshots:
         is_shared: whether all ranks see the same checkpoint directory.
         final_directory: where `fit` and the scripts collect the final checkpoint if that directory is not shared.
         run: the id of the run in the manifests; by default the job's id.
+        recovery: times the recovery checkpoints of `fit` and the scripts.
     """
 
     def __init__(self, store: SnapshotStore, begun: SnapshotOrders, interval: str) -> None:
@@ -134,6 +136,7 @@ class Snapshots:
         self.is_shared = False
         self.final_directory = Path()
         self.run = ""
+        self.recovery = RecoveryClock()
         self._collectives: Collectives
         self._directory: Path | None = None  # the checkpoint directory, if it is shared
         self._frozen = FrozenWriter(store)
@@ -180,7 +183,13 @@ class Snapshots:
         """
         self.connect(collectives, settings.checkpoint)
         self.final_directory = Path(settings.checkpoint or Path(settings.out, "checkpoint"))
-        self._check_last_checkpoint(settings)
+        save = last_save_before_start(collectives.world)
+        self._check_last_checkpoint(settings, save)
+        if self._directory is not None:
+            last_saved = None
+            if save is not None and not save.is_resumed:
+                last_saved = self._directory / Path(save.path).name
+            self.recovery.start(last_saved, repeats=not settings.checkpoint_every)
         snapshot = self._attempt.resumes or self._distribute(settings)
         decided = StorageOptions()
         if not self.is_shared:
@@ -203,10 +212,9 @@ class Snapshots:
             decided["resume"] = str(directory) if source is Resume.SNAPSHOT else ""
         return decided
 
-    def _check_last_checkpoint(self, settings: Settings) -> None:
-        """Raise `UserError` on all ranks if the job must resume its last checkpoint, and cannot see it."""
+    def _check_last_checkpoint(self, settings: Settings, save: Save | None) -> None:
+        """Raise `UserError` on all ranks if the job must resume `save`, its last checkpoint, and cannot see it."""
         collectives = self._collectives
-        save = last_save_before_start(collectives.world)
         snapshot = self._attempt.resumes
         if save is None or settings.checkpoint is None or (save.is_resumed and settings.resume):
             return
@@ -224,6 +232,8 @@ class Snapshots:
         """Return whether the shared directory has a checkpoint of this run that was written after the snapshot."""
         latest = None if self._directory is None else find_latest(self._directory)
         if latest is None or self._attempt.resumes is None:
+            return False
+        if is_recovery(latest) and head_of(latest).step == head_of(snapshot).step:  # a copy of the snapshot
             return False
         return head_of(latest).follows(head_of(snapshot)) and not find_damage(latest)
 

@@ -105,10 +105,10 @@ def test_the_same_command_continues_from_the_snapshots_of_two_hosts(tmp_path, mo
             for pid in [first.process.pid, *first.processes()]:
                 with suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
-        assert not list(tmp_path.glob("ck/step-*"))
+        (recovery,) = tmp_path.glob("ck/step-*")  # of the first snapshot
         with ReplanJob(tmp_path, command, [["w0"], ["w1"]], net=net, more=variables) as second:
             finish_like_a_plain_loop(second)
-    assert second.numbers(BATCH, 0)[0] > 2, second.text()
+    assert second.numbers(BATCH, 0)[0] > int(recovery.name.removeprefix("step-")) + 1, second.text()
     assert not (tmp_path / "ck/replan-job.json").exists()
 
 

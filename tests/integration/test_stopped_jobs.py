@@ -20,6 +20,8 @@ import torch
 from safetensors.torch import load_file
 
 from pipeline.checkpointing import dcp
+from pipeline.checkpointing.directory import head_of, is_recovery
+from pipeline.checkpointing.job_link import read_link
 from pipeline.cluster.version_check import version_string
 from tests.conftest import thorough
 from tests.helpers.local_hosts import (
@@ -29,7 +31,6 @@ from tests.helpers.local_hosts import (
     Command,
     LocalHosts,
     local_hosts,
-    snapshot_steps,
     wait_until,
 )
 from tests.helpers.scripts import replan_script, without_unpickling
@@ -221,12 +222,18 @@ def test_an_edited_script_resumes_the_snapshot_of_a_planned_layout(hosts: LocalH
 
 
 def killed_after_a_snapshot(hosts: LocalHosts, launcher: Command) -> int:
-    """Switch off a job that has only snapshots, and return the step of one that is complete."""
-    wait_until(lambda: len(set(snapshot_steps(hosts.folder / "home/heturun"))) > 1)
-    step = min(snapshot_steps(hosts.folder / "home/heturun"))
-    wait_until((hosts.folder / "saved/replan-job.json").exists)
+    """Switch off a job once a snapshot is newer than its recovery checkpoint, and return that snapshot's step."""
+    saved = hosts.folder / "saved"
+
+    def has_newer_snapshot() -> bool:
+        link = read_link(saved)
+        if link is None or not is_recovery(saved / link.checkpoint):
+            return False
+        return link.step > head_of(saved / link.checkpoint).step
+
+    wait_until(has_newer_snapshot)
     launcher.switch_off()
-    return step
+    return read_link(saved).step
 
 
 @thorough
@@ -322,8 +329,7 @@ def test_a_repeated_roll_back_continues_its_own_snapshots_below_the_newest_check
     flags = ("--placement", "1x1", "--resume", "saved/step-00000004")
     rolled_back = same_command(hosts, *flags)
     wait_until(lambda: json.loads(link.read_text())["run"] != first_run)
-    rolled_back.switch_off()
-    step = json.loads(link.read_text())["step"]
+    step = killed_after_a_snapshot(hosts, rolled_back)
 
     repeated = same_command(hosts, *flags)
     assert int(repeated.wait_for(RESUMED)[1]) >= step > 4

@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 from torch import Tensor
 
+from pipeline.checkpointing.directory import check_can_publish
 from pipeline.checkpointing.export_metadata import METADATA
 from pipeline.checkpointing.safetensors_writer import save_tensors
 from pipeline.core.io.atomic_write import describe_write_error
@@ -55,7 +56,7 @@ def check_outputs_writable(outputs: Iterable[Output], *, rank: int | None = None
         rank, host: identify this process in the error, if the job has several processes.
 
     Raises:
-        UserError: an output cannot be written.
+        UserError: an output cannot be written, or no checkpoint could be published in --checkpoint.
     """
     for name, path, kind in outputs:
         try:
@@ -69,6 +70,8 @@ def check_outputs_writable(outputs: Iterable[Output], *, rank: int | None = None
             raise UserError(
                 f"{option(name)} {path}: cannot be written ({reason}){where}; give a writable path"
             ) from None
+        if name == "checkpoint":
+            check_can_publish(path, option(name))
 
 
 def _try_folder(path: Path) -> None:

@@ -344,6 +344,8 @@ class FitLoop(Worker):
         if is_wanted or is_due:
             self.session.save(batches, stopping=stopping or monitor.awaits_checkpoints, unvalidated=vote.unvalidated)
             asked = monitor.saved(batches, asked, self.checkpoints.find)
+        elif vote.snapshot_due and vote.recovery_due:
+            self.checkpoints.save_recovery(batches)
         self.session.stop_if_signalled(vote, live=pipelines, progress=f"{schedule.updates_after(batches)} updates")
         if asked.should_training_stop:
             self._end_after(segment + 1)

@@ -55,6 +55,7 @@ class Vote(NamedTuple):
         signal: the number of the signal that a rank has received.
         leaving: the pipelines that were signalled.
         whole_job: whether the signal is for all pipelines.
+        recovery_due: whether the next snapshot needs a recovery checkpoint.
     """
 
     calls: Annotated[Mapping[str, int], Fold.SUM] = {}
@@ -71,6 +72,7 @@ class Vote(NamedTuple):
     whole_job: Annotated[bool, Fold.ANY] = False
     checkpoint_due: Annotated[bool, Fold.ANY] = False
     snapshot_due: Annotated[bool, Fold.ANY] = False
+    recovery_due: Annotated[bool, Fold.ANY] = False
 
     def stops_job(self, *, live: int, min_replicas: int) -> bool:
         """Return whether all of the `live` pipelines stop.
@@ -177,7 +179,9 @@ class Session:
         local_vote = self._with_signal(of_loop)
         if self._keeps_time():
             local_vote = local_vote._replace(
-                checkpoint_due=self._checkpoint_clock.vote(), snapshot_due=self._snapshot_clock.vote()
+                checkpoint_due=self._checkpoint_clock.vote(),
+                snapshot_due=self._snapshot_clock.vote(),
+                recovery_due=self._snapshots is not None and self._snapshots.recovery.is_due,
             )
         return self._collectives.agree(local_vote, if_cut_off=of_loop)
 

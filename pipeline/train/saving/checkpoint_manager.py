@@ -47,7 +47,7 @@ from pipeline.checkpointing.resume import (
     synchroniser_warning,
 )
 from pipeline.checkpointing.selection import select_checkpoint
-from pipeline.checkpointing.store import CheckpointStore
+from pipeline.checkpointing.store import RECOVERY, SHARED, CheckpointStore
 from pipeline.cluster.json_collectives import broadcast_value
 from pipeline.cluster.snapshots.store import local_snapshot
 from pipeline.core.extra_arguments import TRIAL, is_switched_on
@@ -418,6 +418,21 @@ class CheckpointManager:
         else:
             self._save_replica(batches, background=background)
             self._save_shared(batches, background=background)
+        if self.snapshots is not None:
+            self.snapshots.recovery.postpone()
+
+    def save_recovery(self, batches: int) -> None:
+        """Write what the snapshot of this sync point holds as a recovery checkpoint; a failure only warns.
+
+        Raises:
+            UserError, Fenced: as `save`, for an earlier checkpoint that was written in the background.
+        """
+        assert self.snapshots is not None
+        self._store.wait_for_writes(background=True)
+        self.poll()
+        log_state = self._log.gather_state()
+        self._run_on_writer(batches, lambda: self._write_shared(batches, log_state, background=True, kind=RECOVERY))
+        self.snapshots.recovery.restart()
 
     def finish_save(self, batches: int) -> None:
         """Wait until the last checkpoint is complete on all ranks, or its disk times out. Raises like `save`."""
@@ -620,7 +635,12 @@ class CheckpointManager:
         return Contents(updates, tensors, values, self._replicas.check_may_write, self._divergence.must_be_finite())
 
     def _write_shared(
-        self, batches: int, log_state: dict[str, Any] | None, background: bool, saved_by: int | None = None
+        self,
+        batches: int,
+        log_state: dict[str, Any] | None,
+        background: bool,
+        saved_by: int | None = None,
+        kind: str = SHARED,
     ) -> None:
         contents = self._contents(batches, log_state)
         values = dict(contents.values)
@@ -636,6 +656,7 @@ class CheckpointManager:
                 background=background,
                 best=self.best_steps(),
                 finite=contents.finite,
+                kind=kind,
             )
 
     # --- at the end of a run

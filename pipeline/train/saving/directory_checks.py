@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from time import monotonic, sleep
 
+from pipeline.checkpointing.directory import check_can_publish
 from pipeline.checkpointing.job_link import warning_from_link
 from pipeline.checkpointing.last_save import check_on_sharing_host, check_visible, last_save_before_start
 from pipeline.checkpointing.lock import wait_for_ending_job
 from pipeline.checkpointing.sharing import warn_unless_shared
+from pipeline.core.extra_arguments import started_for
 from pipeline.core.log import get_logger
 from pipeline.errors import attempt
 from pipeline.replicas.collectives import Collectives
@@ -22,14 +25,19 @@ def check_checkpoint_directory(settings: Settings, collectives: Collectives) -> 
 
     Raises:
         UserError: this is a restart, and the leader or a host that has shared the directory cannot see the job's last
-            checkpoint.
+            checkpoint; or, under --replan, the launcher's host could not publish the final checkpoint.
     """
     world = collectives.world
     if world.control is None and world.rank == 0:
         _warn_of_snapshots(settings)
-    if settings.checkpoint is None or settings.attempt is not None:
+    if settings.checkpoint is None:
         return
     directory = Path(settings.checkpoint)
+    if settings.attempt is not None:
+        # If the hosts share no directory, only the launcher's host saves, and the check of the outputs skips it.
+        if world.places[world.rank].host == started_for(os.environ).get("chief"):
+            check_can_publish(directory, "--checkpoint")
+        return
     check_on_sharing_host(world)
     if settings.resume_directory is not None:
         collectives.connect()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import os
 import random
 import signal
 from contextlib import closing
@@ -15,8 +17,8 @@ from torch import nn
 from torch.testing import assert_close
 
 import heturun
-from pipeline.checkpointing import dcp
-from pipeline.checkpointing.directory import checkpoints
+from pipeline.checkpointing import dcp, recovery
+from pipeline.checkpointing.directory import checkpoints, find_latest, head_of, is_recovery
 from pipeline.cluster.signals import current_watch
 from pipeline.core.attempt import VARIABLE, Attempt
 from pipeline.core.extra_arguments import ATTEMPT, HOST_DIRECTORY
@@ -109,6 +111,70 @@ def test_periodic_snapshots_are_bounded_and_write_no_checkpoints(hosts):
     fit(At(), snapshot_every="0.000001s", epochs=9)
     assert sorted(each.step for each in hosts["a"].store.snapshots()) == [1, 2, 3, 4, 5, 6]
     assert [path.name for path in checkpoints(Path("out/checkpoint"))] == ["step-00000009"]
+
+
+EVERY_STEP = {"snapshot_every": "0.000001s", "checkpoint": "ck", "epochs": 1, "batch_size": 1, "eval_steps": 1}
+
+
+@pytest.fixture
+def published(monkeypatch):
+    """The step of each checkpoint that gets its name, with "r" if it is a recovery checkpoint."""
+    steps = []
+    rename = os.rename
+
+    def noting(source, target):
+        rename(source, target)
+        if Path(target).name.startswith("step-"):
+            steps.append(f"{head_of(Path(target)).step}{'r' if is_recovery(Path(target)) else ''}")
+
+    monkeypatch.setattr(os, "rename", noting)
+    return steps
+
+
+@thorough(except_cases=["first"])
+@pytest.mark.parametrize(
+    ("interval_s", "options", "expected"),
+    [(1800, {}, "1r 8"), (0, {}, "1r 2r 3r 4r 5r 6r 7r 8"), (0, {"checkpoint_every": 5}, "1r 5 8")],
+    ids=["first", "periodic", "checkpoint-every"],
+)
+def test_a_shared_directory_gets_recovery_checkpoints_that_change_no_weight(
+    hosts, published, monkeypatch, interval_s, options, expected
+):
+    monkeypatch.setattr(recovery, "RECOVERY_INTERVAL_S", interval_s)
+    hosts.launch(1, "a")
+    weights = fit(At(), **EVERY_STEP, **options)
+    assert list(dict.fromkeys(published)) == expected.split()
+    assert not any(map(is_recovery, checkpoints(Path("ck"))))
+    monkeypatch.delenv(HOST_DIRECTORY)
+    assert_close(weights, fit(At(), epochs=1, batch_size=1), rtol=0, atol=0)
+
+
+def test_a_recovery_checkpoint_that_fails_only_warns(hosts, monkeypatch, capsys):
+    rename = os.rename
+
+    def failing(source, target):
+        if is_recovery(Path(source)):
+            raise OSError(errno.EIO, "Input/output error")
+        rename(source, target)
+
+    monkeypatch.setattr(os, "rename", failing)
+    hosts.launch(1, "a")
+    fit(At(), **EVERY_STEP, checkpoint_errors="stop")
+    assert "no recovery checkpoint: checkpoint ck, step 1: " in capsys.readouterr().err
+    assert head_of(find_latest("ck")).step == 8
+
+
+def test_a_directory_that_cannot_publish_the_collected_checkpoint_is_refused(hosts, monkeypatch):
+    def unsupported(source, target):
+        raise OSError(errno.ENOSYS, "Function not implemented")
+
+    hosts.launch(1, "a")
+    monkeypatch.setattr("pipeline.replan.snapshots.hosts_without", lambda *_: ["b"])
+    monkeypatch.setattr("pipeline.train.saving.directory_checks.started_for", lambda _: {"chief": "localhost"})
+    monkeypatch.setenv(VARIABLE, Attempt(number=1, job=1).to_json())
+    monkeypatch.setattr(os, "rename", unsupported)
+    with pytest.raises(UserError, match="cannot rename a directory"):
+        fit(At(1, crash), checkpoint="ck")
 
 
 def test_a_shared_checkpoint_that_is_newer_than_the_snapshot_is_preferred(hosts, tmp_path):

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import errno
+import os
 import re
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -62,6 +65,46 @@ def test_writability_check_leaves_no_files_and_keeps_existing_ones(tmp_path: Pat
     check_outputs_writable(outputs, rank=0, host="here")
     assert (tmp_path / "m.jsonl").read_text() == "kept\n"
     assert sorted(path.name for path in tmp_path.rglob("*")) == ["m.jsonl", "new", "out"]
+
+
+def lacking(monkeypatch: pytest.MonkeyPatch, operation: str, number: int) -> None:
+    def fail(*_: object) -> None:
+        raise OSError(number, os.strerror(number))
+
+    monkeypatch.setattr(os, operation, fail)
+
+
+@pytest.mark.parametrize(
+    ("operation", "named"), [("rename", "rename a directory"), ("replace", "replace a file"), ("fsync", "flush")]
+)
+def test_only_the_checkpoint_directory_must_be_able_to_publish(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, operation: str, named: str
+) -> None:
+    lacking(monkeypatch, operation, errno.ENOTSUP)
+    check_outputs_writable([Output("out", tmp_path, "folder"), Output("export", tmp_path / "m", "whole file")])
+    with pytest.raises(UserError, match=rf"^--checkpoint {tmp_path}: no checkpoint .* cannot {named}.*; give a"):
+        check_outputs_writable([Output("checkpoint", tmp_path, "folder")])
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_job_on_a_mount_without_rename_is_refused_before_it_takes_the_lock(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lacking(monkeypatch, "rename", errno.ENOSYS)
+    with pytest.raises(UserError, match="cannot rename a directory"):
+        run_here(tmp_path, checkpoint=str(tmp_path / "ck"))
+    assert not list((tmp_path / "ck").iterdir())
+
+
+def test_neither_many_ranks_at_once_nor_a_full_disk_get_a_checkpoint_directory_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    outputs = [Output("checkpoint", tmp_path / "new/ck", "folder")]
+    with ThreadPoolExecutor(16) as ranks:
+        list(ranks.map(check_outputs_writable, [outputs] * 64))
+    lacking(monkeypatch, "rename", errno.ENOSPC)
+    check_outputs_writable(outputs)
+    assert not list((tmp_path / "new/ck").iterdir())
 
 
 @pytest.mark.parametrize("name", ["checkpoint", "export", "out", "metrics", "runs"])

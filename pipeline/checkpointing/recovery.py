@@ -1,0 +1,53 @@
+"""When a --replan job also writes a snapshot's state to --checkpoint, so that it survives the loss of all hosts' disks.
+
+Such a recovery checkpoint waits for a snapshot, since a sync point of its own would change the weights of PipeDream and
+of the relaxed synchronisers. `directory.py` removes it when the run has a later checkpoint.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from math import inf
+from pathlib import Path
+
+RECOVERY_INTERVAL_S = 1800.0
+
+
+class RecoveryClock:
+    """Says whether the next snapshot needs a recovery checkpoint. None is due until the clock is started."""
+
+    def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
+        self._now = now
+        self._interval_s = inf
+        self._due_at = inf
+
+    def start(self, last_saved: Path | None, *, repeats: bool) -> None:
+        """Begin an attempt.
+
+        Args:
+            last_saved: the last checkpoint that an earlier attempt of this command has written.
+            repeats: whether more recovery checkpoints follow the command's first.
+        """
+        self._interval_s = RECOVERY_INTERVAL_S if repeats else inf
+        self._due_at = self._now()
+        if last_saved is None:
+            return
+        try:
+            age_s = max(0.0, time.time() - last_saved.stat().st_mtime)
+        except OSError:  # it has been removed
+            return
+        self._due_at += self._interval_s - age_s
+
+    @property
+    def is_due(self) -> bool:
+        return self._now() >= self._due_at
+
+    def restart(self) -> None:
+        """Count from now, after a recovery checkpoint."""
+        self._due_at = self._now() + self._interval_s
+
+    def postpone(self) -> None:
+        """Count from now, after an ordinary checkpoint; a recovery checkpoint that is already due stays due."""
+        if not self.is_due:
+            self.restart()
