@@ -21,7 +21,7 @@ from torch.utils.serialization import config as serialization_config
 from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME, TRAINER_STATE_NAME, TRAINING_ARGS_NAME
 from transformers.utils import SAFE_WEIGHTS_NAME
 
-from pipeline.checkpointing.directory import TRAINER_STATE_DIRECTORY
+from pipeline.checkpointing.directory import TRAINER_STATE_DIRECTORY, check_can_publish
 from pipeline.checkpointing.last_save import check_visible, last_save_before_start, report_save
 from pipeline.core import patches
 from pipeline.core.attempt import current_attempt
@@ -38,8 +38,10 @@ from pipeline.replan.export_for_hosts import export_for_hosts, wanted_directory
 from pipeline.replan.snapshots import snapshots_for
 from pipeline.settings import Settings
 from pipeline.train.attempts.attempt_settings import trains_once
+from pipeline.train.lr.user_scheduler import restore_scheduler
 
 logger = get_logger(__name__)
+rank_zero_logger = get_logger(__name__, rank_zero_only=True)
 
 
 class Checkpoints:
@@ -62,7 +64,7 @@ class Checkpoints:
         self._handover = handover
         self._attempt = current_attempt(os.environ)
         self._has_trained = False  # whether `train` was called
-        self._has_checked_sharing = False
+        self._has_checked_output_dir = False
         self._saves = 0  # number of calls of `save`
         self._snapshots: TrainerSnapshots | None = None  # set only under --replan
 
@@ -233,7 +235,13 @@ class Checkpoints:
             if self._snapshots is not None and checkpoint == self._snapshots.resumed:
                 self._snapshots.restore_scheduler(trainer.lr_scheduler)
             else:
-                trainer.lr_scheduler.load_state_dict(torch.load(Path(checkpoint, SCHEDULER_NAME), weights_only=True))
+                stored = torch.load(Path(checkpoint, SCHEDULER_NAME), weights_only=True)
+                edits = restore_scheduler(trainer.lr_scheduler, stored)
+                if edits:
+                    rank_zero_logger.warning(
+                        f"warning: the script builds its scheduler with {edits}, but the stored values win, as in "
+                        "torch; to apply the new ones, set the scheduler's attributes in a callback's on_train_begin"
+                    )
             if self._attempt is not None:
                 self._relocate_best_checkpoint()
             if self.has_ended:  # no step will start the job, but the script still uses its stages
@@ -279,13 +287,17 @@ class Checkpoints:
         return self._snapshots is None or self._snapshots.snapshots.is_shared
 
     def before_step(self) -> None:
-        """Before the first step, let the snapshots begin, or else check that all hosts see the `output_dir`."""
+        """Before the first step, let the snapshots begin, and check that the `output_dir` can take checkpoints."""
         args = self._trainer.args
         if self._snapshots is not None:
             self._snapshots.before_step(self._jobs.running, args.output_dir, loads_best=args.load_best_model_at_end)
-        elif not self._has_checked_sharing and args.save_strategy != "no":
-            self._has_checked_sharing = True
+        if self._has_checked_output_dir or args.save_strategy == "no":
+            return
+        self._has_checked_output_dir = True
+        if self._snapshots is None:
             self._jobs.running.peers.warn_unless_shared(os.fspath(args.output_dir), option="output_dir")
+        if self._jobs.world.rank == 0 and self.shares_output_dir and not args.save_only_model:
+            check_can_publish(Path(args.output_dir), "output_dir")
 
     def snapshot(self, *, background: bool) -> None:
         """Take a snapshot, except after the last step: a Trainer that resumes there may make an extra step."""

@@ -36,7 +36,7 @@ from pipeline.stage.optim.user import UserOptimizer
 from pipeline.train.checks.data import StoredFingerprint, check_resumed_data, stored_fingerprint
 from pipeline.train.loop.session import LOOP_STATE
 from pipeline.train.loop.stepped import SteppedWorker
-from pipeline.train.lr.user_scheduler import is_torch_scheduler, same_schedule
+from pipeline.train.lr.user_scheduler import restore_scheduler
 from pipeline.train.plan import Split
 from pipeline.train.saving.stream_state import STREAM_START, epoch_start
 from pipeline.train.saving.user_optimizer import UserOptimizerState, check_same_optimizer
@@ -158,12 +158,11 @@ class LoopCheckpoints:
                     f"pipe.load: {resume.folder} was saved with {stored.get('class', 'no scheduler')}, not with "
                     f"{type(scheduler).__name__}; give pipe.save and pipe.load the same scheduler="
                 )
-            if _is_resized(scheduler, stored["state"]):
+            if restore_scheduler(scheduler, decode(stored["state"], like=scheduler.state_dict())):
                 logger.warning(
                     f"warning: pipe.load: the script's {stored['class']} has other arguments than that of "
                     f"{resume.folder}, which replace them; to keep the script's, load without scheduler="
                 )
-            scheduler.load_state_dict(decode(stored["state"], like=scheduler.state_dict()))
         optimizer = self._optimizer.optimizer
         group_options = decode(states[UserOptimizerState.name]["groups"], like=_options_of(optimizer))
         _set_options(optimizer, group_options)
@@ -191,12 +190,6 @@ def stored_epoch_start(resume: ResumeState) -> EpochStart | None:
 
     stored = dcp.read_values(resume.folder).get("states", {}).get(LOOP_STATE, {}).get(STREAM_START)
     return None if stored is None else EpochStart(*stored)
-
-
-def _is_resized(scheduler: LRScheduler, stored: Any) -> bool:
-    """Return whether a scheduler's arguments differ from an encoded state's; known only for torch's own schedulers."""
-    known = is_torch_scheduler(scheduler) and not isinstance(scheduler, ReduceLROnPlateau)
-    return known and not same_schedule(stored, encode(scheduler.state_dict()))
 
 
 @contextmanager

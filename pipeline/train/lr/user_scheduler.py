@@ -10,12 +10,15 @@ continues at the job's position in the data:
 
     the script has resized the scheduler    the script's scheduler is stepped to that position
     the scheduler is the same as before     the stored scheduler continues, with as many steps per epoch as before
+
+With the same length, the stored scheduler always continues, and a warning names the arguments that were edited.
 """
 
 from __future__ import annotations
 
 import json
 import zlib
+from collections import Counter
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from fractions import Fraction
@@ -44,6 +47,8 @@ REMEMBERED_RATES = 256  # the log asks for the rates of recent updates only
 SCHEDULED_OPTIONS = ("lr", "initial_lr", "max_lr", "min_lr", "momentum", "betas", "max_momentum", "base_momentum")
 PROGRESS_FIELDS = ("last_epoch", "_step_count", "_last_lr", "T_cur", "T_i", "_is_initial", "_get_lr_called_within_step")
 RATE_FIELDS = ("base_lrs", "max_lrs")
+BUILT = "built"  # key in the values: the arguments that the run began with; absent up to release 0.10.0
+LONGEST_ARGUMENT = 60  # characters; a longer value is shown by its beginning and a checksum
 PROBED_STEPS = sorted({int(1.1**power) for power in range(150)})  # steps at which a scheduler's functions are compared
 
 
@@ -116,6 +121,10 @@ class UserLRScheduler(ValuesOnly):
         for group in self._optimizer.param_groups:
             group_options.append({key: group[key] for key in SCHEDULED_OPTIONS if key in group})
         self._as_built = (encode(self._scheduler), encode(group_options))
+        # The counters of a custom scheduler that has already made steps would pass for arguments.
+        self._built_arguments = _arguments(self._scheduler, torch_only=not self._is_new)
+        self._began_with = self._built_arguments
+        self._has_warned_of_edits = False
 
         self.stateful: list[Stateful] = [] if self._scheduler is None else [self]
         if isinstance(self._scheduler, ReduceLROnPlateau) and not plan.steps.validate_every:
@@ -218,7 +227,13 @@ class UserLRScheduler(ValuesOnly):
             "length": self._length,
             "functions": self._functions,
             "state": encode(self._scheduler),
+            BUILT: self._with_applied_edits(),
         }
+
+    def _with_applied_edits(self) -> dict[str, str]:
+        """Return the arguments that the run began with, updated by those edits of the script that are in effect."""
+        applied = self._built_arguments.items() & _arguments(self._scheduler).items()
+        return self._began_with | dict(sorted(applied))
 
     def load(self, tensors: Mapping[str, Any], values: Mapping[str, Any]) -> None:
         if not values:
@@ -235,6 +250,22 @@ class UserLRScheduler(ValuesOnly):
         has_batches_left = schedule.start < schedule.total_batches
         if has_batches_left and stored_length != self._length and not isinstance(self._scheduler, ReduceLROnPlateau):
             self._follow_new_length(values, updates_per_epoch=stored_length[0])
+        self._began_with = values.get(BUILT) or _arguments(self._scheduler, torch_only=True)
+        self._warn_of_edits()
+
+    def _warn_of_edits(self) -> None:
+        in_effect = _arguments(self._scheduler)
+        changes = []
+        for name, value in self._built_arguments.items():
+            if value not in (self._began_with.get(name, value), in_effect.get(name, value)):
+                changes.append(f"{name}={value} (the run began with {self._began_with[name]})")
+        if changes and not self._has_warned_of_edits:
+            self._has_warned_of_edits = True
+            logger.warning(
+                f"warning: the script builds its {type(self._scheduler).__name__} with {', '.join(changes)}, but the "
+                "stored values win, as in torch; to apply the new ones, set the scheduler's attributes in a hook of "
+                "optimizer.register_step_pre_hook, which may then remove itself"
+            )
 
     def _follow_new_length(self, values: Mapping[str, Any], *, updates_per_epoch: int) -> None:
         """Bring the scheduler to the job's position in the data, in a run that had `updates_per_epoch` so far."""
@@ -282,6 +313,48 @@ class UserLRScheduler(ValuesOnly):
             )
         elif resized or self._progress.steps != self._progress.updates:
             logger.info(f"at the job's position in the data, {course}")
+
+
+def restore_scheduler(scheduler: Any, state: dict[str, Any]) -> str:
+    """Load a state; return the script's arguments that it has replaced, which are known only for torch's classes."""
+    built = _arguments(scheduler, torch_only=True)
+    scheduler.load_state_dict(state)
+    stored = _arguments(scheduler, torch_only=True)
+    changes = []
+    for name, value in built.items():
+        if stored.get(name, value) != value:
+            changes.append(f"{name}={value} (stored: {stored[name]})")
+    return ", ".join(changes)
+
+
+def _arguments(scheduler: Any, *, torch_only: bool = False) -> dict[str, str]:
+    """Return the fields of a scheduler and of those that it wraps as text, without torch's counters and base rates.
+
+    The result also has the counters of a custom class, unless `torch_only` leaves such classes out.
+    """
+    ignored = (*PROGRESS_FIELDS, *PLATEAU_FIELDS, "base_lrs", "_schedulers")
+    arguments = {}
+    for number, part in enumerate(_nested(scheduler)):
+        if part is None or (torch_only and not is_torch_scheduler(part)):
+            continue
+        prefix = f"{type(part).__name__} {number}'s " if number else ""
+        for name, value in part.state_dict().items():
+            if isinstance(value, LRScheduler):  # as in a custom warm-up that hands over to another scheduler
+                wrapped = _arguments(value)
+                arguments |= {f"{prefix}{name}.{inner}": text for inner, text in wrapped.items()}
+            elif name not in ignored:
+                arguments[f"{prefix}{name}"] = _as_text(value)
+    return arguments
+
+
+def _as_text(value: Any) -> str:
+    if isinstance(value, Counter):  # the milestones of `MultiStepLR`
+        value = sorted(value.elements())
+    encoded = encode(value)
+    text = repr(decode(encoded))  # without functions and other objects, whose addresses vary
+    if len(text) <= LONGEST_ARGUMENT:
+        return text
+    return f"{text[:LONGEST_ARGUMENT]}... (checksum {zlib.crc32(json.dumps(encoded).encode()):08x})"
 
 
 def same_schedule(one: Any, other: Any) -> bool:
