@@ -217,8 +217,12 @@ def _read(files: Sequence[Path], work: Path, report: _Report) -> ArticleStore:
     with report.progress("reading articles", sum(path.stat().st_size for path in files)) as advance:
         reader = ArticleReader(advance)
         store = ArticleStore.write(reader.read_all(files), work)
+    if not store.count:
+        raise UserError(f"there is no text to convert: {reader.describe_empty()}")
     formats = ", ".join(f"{count} file{'s' * (count != 1)} of {name}" for name, count in reader.formats.items())
     report.say(f"read {store.count:,} articles, {human_bytes(store.size)} of text, from {formats}")
+    if reader.empty:
+        report.say(f"warning: {reader.describe_empty()}")
     if reader.markup:
         report.say(f"left out {plural(reader.markup, 'paragraph')} with markup or JSON in them")
     if reader.tail_lines:

@@ -27,6 +27,7 @@ from typing import Any
 
 import xxhash
 
+from pipeline.core.io.formatting import plural
 from pipeline.core.io.text_files import decoded_lines
 from pipeline.core.limits import quoted
 from pipeline.datasets.inventory import Inventory
@@ -98,6 +99,7 @@ class ArticleReader:
         tail_lines: the number of headings, categories and the like that were dropped from the ends of articles.
         repeated: by file, the number of articles left out because an earlier file has them.
         overlong: the number of articles that reached `LONGEST_ARTICLE`.
+        empty: the format of each file that has no article.
     """
 
     def __init__(self, advance: Callable[[int], object] = lambda size: None) -> None:
@@ -107,6 +109,7 @@ class ArticleReader:
         self.tail_lines = 0
         self.repeated: Counter[Path] = Counter()
         self.overlong = 0
+        self.empty: dict[Path, str] = {}
         self._characters = 0
 
     def read_all(self, paths: Sequence[Path]) -> Iterator[list[str]]:
@@ -131,6 +134,7 @@ class ArticleReader:
             with path.open("rb") as file:
                 size = path.stat().st_size
                 reported = 0
+                has_article = False
                 is_table = bool({".csv", ".tsv"} & set(path.suffixes))
                 form, unchecked = _open_articles(file, name, self._record_articles, is_table=is_table)
                 for article in self._prose(unchecked, name):
@@ -138,11 +142,27 @@ class ArticleReader:
                     if position > reported:
                         self._advance(position - reported)
                         reported = position
+                    has_article = True
                     yield article
         except (OSError, EOFError, zlib.error, lzma.LZMAError) as error:
             raise _damaged(name, error) from error
         self._advance(size - reported)
         self.formats[form] += 1
+        if not has_article:
+            self.empty[path] = form
+
+    def describe_empty(self) -> str:
+        """Name the files without an article, with the likely cause for the first; "" if there are none."""
+        if not self.empty:
+            return ""
+        path, form = next(iter(self.empty.items()))
+        cause = "is empty, or has only titles and headings"
+        if form != "text":
+            cause = 'has no record whose "text" holds prose'
+        line = f"--input {path} {cause}"
+        if len(self.empty) > 1:
+            line += f", and no article is in {plural(len(self.empty) - 1, 'more file')}"
+        return f"{line}; check the download or the extraction"
 
     def _record_articles(self, records: Records) -> Iterator[list[str]]:
         """Yield each record as an article, unless the records are the lines of WikiText, as on the Hub."""

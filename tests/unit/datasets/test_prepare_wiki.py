@@ -459,6 +459,19 @@ def test_too_few_articles_error_explains_the_blank_line_separator(vocab: Path, t
         prepare([tmp_path / "one.txt"], tmp_path / "out", Job(recipe=JOB.recipe, shards=1), vocab=vocab, console=QUIET)
 
 
+def test_an_empty_input_beside_another_is_named(text: Path, vocab: Path, tmp_path: Path) -> None:
+    (tmp_path / "empty.txt").touch()
+    output = io.StringIO()
+    assert prepare([text, tmp_path / "empty.txt"], tmp_path / "out", JOB, vocab=vocab, console=Console(file=output))
+    assert f"warning: --input {tmp_path / 'empty.txt'} is empty" in output.getvalue()
+
+
+def test_records_whose_texts_are_all_empty_are_refused_as_such(vocab: Path, tmp_path: Path) -> None:
+    (tmp_path / "wiki_00").write_text('{"title": "Anarchism", "text": ""}\n' * 3)
+    with pytest.raises(UserError, match=r'wiki_00 has no record whose "text" holds prose; check the download'):
+        prepare([tmp_path / "wiki_00"], tmp_path / "out", JOB, vocab=vocab, console=QUIET)
+
+
 def test_unknown_and_truncated_tokens_are_counted_and_reported(vocab: Path, tmp_path: Path) -> None:
     """One word in ten is unknown, and sentences of 110 tokens do not fit into a sequence of 48."""
     long = " ".join([*WORDS[:9], "zebra"] * 11)
