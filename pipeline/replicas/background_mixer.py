@@ -149,6 +149,7 @@ class BackgroundMixer(NullMixer):
     def updated(self) -> None:
         with self._guard:
             super().updated()
+            self.round_count.updates += 1
             self._weights.changed(self.step)
 
     @override
@@ -230,6 +231,7 @@ class BackgroundMixer(NullMixer):
             return False
         shape = self._weights.begin_round()
         if len(group.members) == 1 or context.groups.fenced or not len(shape):
+            self.round_count.alone += 1
             return False
         count = count_parts(self._vector.nbytes, group.parts, context.min_slice_bytes)
         parts = LiveParts(self._weights, shape, group, context, self._health, count=count, now=self._now)
@@ -243,6 +245,7 @@ class BackgroundMixer(NullMixer):
         except DEFERRED_ERRORS:
             return False
         self._round_s = self._now() - parts.began
+        self.round_count.rounds += 1
         if parts.sent_samples:
             samples = torch.cat(parts.sent_samples), torch.cat(parts.mean_samples)
             self._health.after_parts(*samples, self.step, context.communicator.copier)

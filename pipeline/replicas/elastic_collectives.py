@@ -15,6 +15,7 @@ import os
 import secrets
 import threading
 from collections.abc import Callable, Collection, Mapping
+from concurrent.futures import Future
 from contextlib import nullcontext, suppress
 from dataclasses import replace
 from datetime import timedelta
@@ -380,6 +381,17 @@ class ElasticCollectives:
     def _report_no_shared_memory(self, reason: str) -> None:
         if self._is_first_to_report("shared memory fallback"):
             log_fallback(reason)
+
+    def warn_once(self, what: str, line: str) -> None:
+        """Log a warning unless another worker of the job has reported `what`; does not wait for the coordinator."""
+        mine = [self.world.rank, self.world.incarnation]
+
+        def warn_if_first(first: Future[Any]) -> None:
+            if first.exception() is None and first.result() == mine:
+                logger.warning(line, extra=STDOUT)
+
+        with suppress(*DEFERRED_ERRORS):
+            self.elastic_group.client.first(what, mine).add_done_callback(warn_if_first)
 
     def _is_first_to_report(self, what: str) -> bool:
         mine = [self.world.rank, self.world.incarnation]

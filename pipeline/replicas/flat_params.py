@@ -16,7 +16,7 @@ from torch import Tensor
 
 from pipeline.stage.optim.gradient_stash import GradientStash
 from pipeline.stage.optim.rounding import DROPPED_BITS, round_into, rounding_seed
-from pipeline.stage.optim.state import momenta
+from pipeline.stage.optim.state import keyed_momenta
 from pipeline.stage.sections import StageSection
 from pipeline.stage.stage import Stage
 from pipeline.stage.state_dict import Home, averaged_homes, floating_buffers
@@ -25,6 +25,9 @@ from pipeline.sync.compression.ops.chunking import PIECE, max_abs
 from pipeline.sync.protocol import Part
 
 MASK = 1e36  # weights beyond this magnitude stand for minus infinity; a sum of a few overflows float32
+# torch's keys of optimiser state and statistics whose sign is known. Any other tensor's sign is checked.
+SIGNED = ("momentum_buffer", "exp_avg", "grad_avg", "running_mean")
+NON_NEGATIVE = ("exp_avg_sq", "running_var")
 
 
 def _statistics_of(stage: Stage, section: StageSection | None) -> Sequence[Home]:
@@ -44,6 +47,20 @@ def _overlaps(sizes: Sequence[int], span: slice) -> Iterator[tuple[int, slice, s
         if start < stop:
             yield number, slice(start - offset, stop - offset), slice(start - span.start, stop - span.start)
         offset += size
+
+
+def _floor(key: str, live: Tensor, values: Tensor, group_size: int) -> Tensor | None:
+    """Return the least result of a late correction of these `values` of the tensor `live`; None if it has any sign.
+
+    State that cannot be negative may have decayed since it was sent, so its correction may exceed it. Zero is no safe
+    floor, since Adam divides by its second moment. A blocking mean would keep each value over the group's size.
+    """
+    if key in SIGNED:
+        return None
+    floor = values / group_size
+    if key not in NON_NEGATIVE:
+        floor.masked_fill_(live.min() < 0, -inf)
+    return floor
 
 
 class StageVector:
@@ -75,7 +92,7 @@ class StageVector:
         self._stashed: Callable[[], list[Tensor]] = (
             optimizer.kept if gradients and isinstance(optimizer, GradientStash) else list
         )
-        self._state: Callable[[], list[Tensor]] = self._optimizer_state if state else list
+        self._state: Callable[[], list[tuple[str, Tensor]]] = self._optimizer_state if state else list
         self._statistics = _statistics_of(stage, section) if buffers else ()
         self.slot_numbers = range(len(stage.weights.slots)) if section is None else section.slots
         slots = [stage.weights.slots[number] for number in self.slot_numbers]
@@ -194,25 +211,33 @@ class StageVector:
         weights.pending = wait
         weights.change(replace)
 
-    def add(self, delta: Tensor) -> None:
-        """Add `delta`, (n,), to the vector."""
-        self.add_span(slice(0, len(delta)), delta)
+    def add(self, delta: Tensor, group_size: int | None = None) -> None:
+        """Add `delta`, (n,), to the vector, as `add_span` does."""
+        self.add_span(slice(0, len(delta)), delta, group_size)
 
     @torch.no_grad()
-    def add_span(self, span: slice, delta: Tensor) -> None:
-        """Add `delta` to these elements of the vector. The result does not depend on how it is divided into spans."""
+    def add_span(self, span: slice, delta: Tensor, group_size: int | None = None) -> None:
+        """Add `delta` to these elements of the vector. The result does not depend on how it is divided into spans.
+
+        Args:
+            group_size: if `delta` is a late correction, the size of its group; state then keeps its `_floor`.
+        """
         if self._make_writable():  # an infinite weight minus itself is no correction
             delta = delta.nan_to_num(0.0, inf, -inf)
         flats = self._flats()
-        tensors = [*flats.values(), *self._extras()]
-        for number, inside, of_span in _overlaps([tensor.numel() for tensor in tensors], span):
-            live = tensors[number]
+        tensors: list[tuple[str | None, Tensor]] = [(None, tensor) for tensor in (*flats.values(), *self._stashed())]
+        tensors += [*self._state(), *self._keyed_statistics()]
+        for number, inside, of_span in _overlaps([tensor.numel() for _, tensor in tensors], span):
+            key, live = tensors[number]
             values = delta[of_span]
             if number < len(flats) and live.dtype in DROPPED_BITS:
                 self._add_rounded(live, inside, values)
                 continue
             flat = live.flatten()
+            floor = _floor(key, live, flat[inside], group_size) if key is not None and group_size else None
             flat[inside].add_(values.to(live.dtype))
+            if floor is not None:
+                flat[inside].clamp_(min=floor)
             if not live.is_contiguous():  # then `flat` is a copy
                 live.copy_(flat.view_as(live))
         self.saturate(span)
@@ -230,7 +255,8 @@ class StageVector:
     @torch.no_grad()
     def views(self, span: slice) -> list[Tensor]:
         """Return the flat pieces of a span, for immediate reading; statistics come from `copy_statistics`."""
-        tensors = [*self._flats().values(), *self._stashed(), *self._state(), *self._copied_statistics]
+        state = [tensor for _, tensor in self._state()]
+        tensors = [*self._flats().values(), *self._stashed(), *state, *self._copied_statistics]
         overlaps = _overlaps([tensor.numel() for tensor in tensors], span)
         return [tensors[number].flatten()[inside] for number, inside, _ in overlaps]
 
@@ -348,21 +374,25 @@ class StageVector:
         ]
         return hypot(*torch.stack(distances).tolist()) if distances else 0.0
 
-    def _optimizer_state(self) -> list[Tensor]:
-        """Return the momenta, with zeros for a parameter that was not used here yet but may have been elsewhere."""
+    def _optimizer_state(self) -> list[tuple[str, Tensor]]:
+        """Return (key, momentum) pairs, with zeros for a parameter that was not used here yet, but maybe elsewhere."""
         every_leaf = self._stage.weights.newest.leaves
         states = self._stage.optimizer_states
         leaves = [every_leaf[number] for number in self.slot_numbers]
-        by_slot = [momenta(states[number], every_leaf[number]) for number in self.slot_numbers]
-        count = max(map(len, by_slot), default=0)
+        by_slot = [keyed_momenta(states[number], every_leaf[number]) for number in self.slot_numbers]
+        longest = max(by_slot, key=len, default=[])
         filled = (
-            slot_momenta or [torch.zeros_like(leaf) for _ in range(count)]
+            slot_momenta or [(key, torch.zeros_like(leaf)) for key, _ in longest]
             for slot_momenta, leaf in zip(by_slot, leaves, strict=True)
         )
-        return [tensor for tensors in filled for tensor in tensors]
+        return [pair for pairs in filled for pair in pairs]
+
+    def _keyed_statistics(self) -> list[tuple[str, Tensor]]:
+        return [(home.attribute, buffer) for home in self._statistics for buffer in floating_buffers([home])]
 
     def _extras(self) -> list[Tensor]:
-        return [*self._stashed(), *self._state(), *floating_buffers(self._statistics)]
+        state = [tensor for _, tensor in self._state()]
+        return [*self._stashed(), *state, *floating_buffers(self._statistics)]
 
     def _named_pairs(self, x: Tensor) -> Iterator[tuple[Tensor, Tensor, str | None]]:
         """Yield `_pairs`, with 16-bit weights split by parameter and named, to round identically in any partition."""

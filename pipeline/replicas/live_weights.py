@@ -97,7 +97,8 @@ class LiveWeights:
         averages = []
         with self._guard:
             for correction in self._corrections:
-                self._vector.add_span(correction.span, self._on_device(correction))
+                group_size = max(len(average.group.members) for average in correction.averages)
+                self._vector.add_span(correction.span, self._on_device(correction), group_size)
                 averages += correction.averages
             self._corrections = []
             self.changed(step)

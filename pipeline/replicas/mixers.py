@@ -32,6 +32,7 @@ from pipeline.replicas.health import NO_CHECKS, Measures, ReplicaHealth
 from pipeline.replicas.momentum import KeepMomentum, MomentumPolicy
 from pipeline.replicas.sync_driver import DEFERRED_ERRORS, UNGUARDED, CommContext, drive_generator
 from pipeline.report.event_log import EventLog
+from pipeline.report.long_rounds import RoundCount
 from pipeline.stage.protocols import NoMixer
 from pipeline.sync.comm_ops import CommGenerator, Payload
 from pipeline.sync.protocol import BaseSynchroniser
@@ -46,7 +47,7 @@ class FlatWeights(Protocol):
     def read(self) -> Tensor: ...
     def read_into(self, x: Tensor) -> None: ...
     def write(self, x: Tensor) -> None: ...
-    def add(self, delta: Tensor) -> None: ...
+    def add(self, delta: Tensor, group_size: int | None = None) -> None: ...
 
 
 class _Prefetch:
@@ -119,6 +120,7 @@ class Mixer:
         self._now = now
         self._policy = until_needed if overlaps else TIMINGS[sync.timing]
         self.step = 0
+        self.round_count = RoundCount()
         self._rate = 0.0  # learning rate of the last update
         self._early = None if early is None else early(self._send_early)
         self._requested = 0  # the step whose gradients are being pushed early
@@ -177,6 +179,9 @@ class Mixer:
 
     def updated(self) -> None:
         self.step += 1
+        self.round_count.updates += 1
+        if len(self._comm_context.groups.live) == 1:
+            self.round_count.alone += 1
 
     def wait(self) -> None:
         self._carry_out(MixPoint.WAIT)
@@ -330,10 +335,11 @@ class Mixer:
         with self._lock:
             correction = self._pending_correction()
             self._correction = None
+            group_size = max([2, *(len(members) for _, members in self._unlogged)])
             self._log_rounds()
         if correction is not None:
             with self._guard:
-                self._weights.add(correction)
+                self._weights.add(correction, group_size)
             self._sync.adopted()
             self._comm_context.stats.record_staleness(self.step - self._since)
             self._momentum.mixed(self._rate)
@@ -347,6 +353,7 @@ class Mixer:
         for step, members in self._unlogged:
             if members:  # a round with servers has no members
                 self._event_log.note("round", step=step, members=sorted(members), applied=self.step)
+        self.round_count.rounds += len(self._unlogged)
         self._unlogged.clear()
 
     def _raise_error(self) -> None:
@@ -455,6 +462,10 @@ class DirectMixer(Mixer):
 
 class NullMixer(NoMixer):
     """Mixer that does nothing, for replicas that all-reduce their gradients."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.round_count = RoundCount()
 
     def drain(self) -> None:
         return None

@@ -20,6 +20,7 @@ from typing_extensions import override
 from pipeline.replicas.background import BackgroundRunner
 from pipeline.replicas.mixers import DirectMixer, Mixer, NullMixer
 from pipeline.replicas.sync_driver import DEFERRED_ERRORS, MixStats
+from pipeline.report.long_rounds import RoundCount
 from pipeline.stage.protocols import Reducer
 from pipeline.sync.protocol import BaseSynchroniser
 from pipeline.transport.protocol import Tensors
@@ -144,6 +145,12 @@ class SectionMixer:
     def step(self, step: int) -> None:
         for mixer in self._mixers:
             mixer.step = step
+
+    @property
+    def round_count(self) -> RoundCount:
+        """The count of the section with the longest rounds."""
+        counts = [mixer.round_count for mixer in self._mixers]
+        return max(counts, key=lambda count: count.updates_per_round)
 
     def wait_for_staleness(self, microbatch: int) -> None:
         self._wait_for(lambda mixer: mixer.wait_for_staleness(microbatch))

@@ -174,7 +174,8 @@ def mixing_text(reports: Sequence[RankReport]) -> str:
     waited = sum(replica_seconds(mixing) for mixing in mixed) / max(1e-9, sum(report.seconds for report in reports))
     lost = sorted({pipeline for mixing in mixed for pipeline in mixing["lost"]})
     parts.append(f"workers waited for their replicas {min(1.0, waited):.1%} of the time")
-    spans = [mixing["staleness"] for mixing in mixed if mixing.get("staleness")]  # background rounds only
+    # Only background rounds have a staleness. It is a round's length, unless the round has parts.
+    spans = [mixing.get("updates_per_round", mixing["staleness"]) for mixing in mixed if mixing.get("staleness")]
     if spans:
         parts.append(f"a round spans {sum(spans) / len(spans):.1f} updates, up to {max(spans):.1f} on one worker")
     sent = sum(mixing.get("mixed_bytes", 0) for mixing in mixed)

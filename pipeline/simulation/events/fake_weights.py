@@ -71,13 +71,13 @@ class FakeWeights:
     def write(self, x: Tensor) -> None:
         self.x = x.clone()
 
-    def add(self, delta: Tensor) -> None:
+    def add(self, delta: Tensor, group_size: int | None = None) -> None:
         self.x = self.x + delta
 
     def views(self, span: slice) -> list[Tensor]:
         return [self.x[span]]
 
-    def add_span(self, span: slice, delta: Tensor) -> None:
+    def add_span(self, span: slice, delta: Tensor, group_size: int | None = None) -> None:
         self.writable_weights()[span] += delta
         self.corrected[span] += delta.nan_to_num()
 

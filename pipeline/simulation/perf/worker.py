@@ -111,7 +111,7 @@ class ConstantWeights(FakeWeights):
         return self._nbytes
 
     @override
-    def add_span(self, span: slice, delta: Tensor) -> None:
+    def add_span(self, span: slice, delta: Tensor, group_size: int | None = None) -> None:
         self.corrected_bytes += self._nbytes * (span.stop - span.start) / self.size
 
     @override
@@ -123,7 +123,7 @@ class ConstantWeights(FakeWeights):
         return None
 
     @override
-    def add(self, delta: Tensor) -> None:
+    def add(self, delta: Tensor, group_size: int | None = None) -> None:
         return None
 
     @override

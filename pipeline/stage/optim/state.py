@@ -30,9 +30,14 @@ def is_momentum(key: str, value: Any, parameter: Tensor) -> bool:
     return key != STEP and isinstance(value, Tensor) and value.shape == parameter.shape and value.is_floating_point()
 
 
+def keyed_momenta(state: OptimizerDict, parameter: Tensor) -> list[tuple[str, Tensor]]:
+    """Return one parameter's momenta with their keys, sorted by key."""
+    return [(key, state[key]) for key in sorted(state) if is_momentum(key, state[key], parameter)]
+
+
 def momenta(state: OptimizerDict, parameter: Tensor) -> list[Tensor]:
     """Return one parameter's momenta, sorted by key."""
-    return [state[key] for key in sorted(state) if is_momentum(key, state[key], parameter)]
+    return [momentum for _, momentum in keyed_momenta(state, parameter)]
 
 
 @torch.no_grad()

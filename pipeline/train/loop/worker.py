@@ -48,8 +48,10 @@ from pipeline.models.labels import LateChecks
 from pipeline.models.min_batch_size import has_batch_norm
 from pipeline.replicas.collectives import Collectives
 from pipeline.replicas.elastic import ElasticReplicas
+from pipeline.replicas.elastic_collectives import ElasticCollectives
 from pipeline.replicas.reducer import GradientReducer
 from pipeline.report.live_stats import LiveStats
+from pipeline.report.long_rounds import RoundCount, long_rounds_warning
 from pipeline.report.peak_memory import peak_memory_bytes
 from pipeline.report.progress import LiveProgress
 from pipeline.report.summary import RankReport
@@ -127,6 +129,7 @@ class Worker(ABC):
         self._host_reduce_s = 0.0  # part of `seconds` spent waiting for the replicas' counts and gradients
         self._counts_wait_s = 0.0  # time spent waiting for counts since the last reduction
         self.guard = RLock()  # held while the weights change, and while they are copied
+        self._has_warned_of_rounds = False
         self._counted = 0  # batches that `samples` includes
         self._intervals: list[tuple[float, float]] = []  # start and end of each segment
         actions = TRACED_ACTIONS if self.settings.trace else 0
@@ -352,6 +355,9 @@ class Worker(ABC):
         """Return this rank's report, with the spans of its last `steps` (None: all that were kept), in Unix time."""
         unix_offset = time() - perf_counter()
         stats = self.replicas.sync_stats()
+        count = self._round_count()
+        if count is not None:
+            stats = {**stats, "updates_per_round": count.updates_per_round}
         reducer = self.replicas.reducer
         return RankReport(
             rank=self.world.rank,
@@ -371,6 +377,28 @@ class Worker(ABC):
             stretches=tuple((begin + unix_offset, end + unix_offset) for begin, end in self._intervals),
             spans=tuple(shift(self.recorder.spans(steps=steps), unix_offset)),
         )
+
+    def _round_count(self) -> RoundCount | None:
+        """Return the count of overlapped partial reduce or asynchronous AD-PSGD; None in any other job."""
+        if self.world.num_pipelines == 1 or not isinstance(self.replicas, ElasticReplicas):
+            return None
+        sync = self.replicas.sync
+        if sync.timing != "background" or not isinstance(sync, PartialReduce | AdPsgd):
+            return None
+        return self.replicas.mixer.round_count
+
+    def _updated(self, microbatch: int) -> None:
+        self.after_update(microbatch)
+        count = None if self._has_warned_of_rounds else self._round_count()
+        if count is not None and count.is_too_long:
+            self._has_warned_of_rounds = True
+            collectives = self.collectives
+            assert isinstance(collectives, ElasticCollectives)
+            who = f"stage {self.world.stage} of pipeline {self.world.pipeline}"
+            spans_hosts = any(len(set(endpoint.p2p.hosts)) > 1 for endpoint in collectives.elastic_group.endpoints)
+            is_own_loop = self.task.train is None
+            line = long_rounds_warning(count, who, self.settings, spans_hosts=spans_hosts, is_own_loop=is_own_loop)
+            collectives.warn_once("long rounds", line)
 
     def _reduce_s(self) -> float | None:
         """Return the time spent waiting for all-reduce, if the replicas use it; device time on a GPU."""
@@ -441,7 +469,7 @@ class Worker(ABC):
         self.cuda_timer = self._make_cuda_timer()
         self.hooks = Hooks(
             rate_at=self.rate_at,
-            updated=self.after_update,
+            updated=self._updated,
             record=self.recorder.record if self.cuda_timer is None else None,
         )
         self.executor = self._make_executor()
@@ -585,10 +613,7 @@ class Worker(ABC):
 
     def _make_pace(self) -> UpdatePace | None:
         world = self.world
-        if world.device.type != "cuda" or world.num_pipelines == 1 or not isinstance(self.replicas, ElasticReplicas):
-            return None
-        sync = self.replicas.sync
-        if sync.timing != "background" or not isinstance(sync, PartialReduce | AdPsgd):
+        if world.device.type != "cuda" or self._round_count() is None:
             return None
         return update_pace(world.device, device_waiter(world))
 

@@ -111,7 +111,7 @@ class Weights:
     def write(self, x: Tensor) -> None:
         self.x.copy_(x)
 
-    def add(self, delta: Tensor) -> None:
+    def add(self, delta: Tensor, group_size: int | None = None) -> None:
         self.x.add_(delta)
 
 
