@@ -64,7 +64,9 @@ class Device:
         if not isinstance(self.host, str) or not self.host:
             raise UserError(f"device of host {self.host!r}: expected a host's name, as in rgpu('w0', 0)")
         if isinstance(self.index, bool) or not isinstance(self.index, int) or self.index < 0:
-            raise UserError(f"device {self.index!r} of {self.host}: expected a whole number from 0, as in gpu(0)")
+            raise UserError(
+                f"device {self.index!r} of {self.host}: expected a whole number of at least 0, as in gpu(0)"
+            )
 
     @override
     def __str__(self) -> str:
@@ -335,7 +337,7 @@ def _run_device_list(path: Path) -> dict[str, Any]:
             raise
         raise UserError(
             f"{error}; the file reads this machine's name, {socket.gethostname()}, and SDPipe's expects one like w0; "
-            "write the hosts' names into it, or give --placement 2x2 to try the command here"
+            "write the host names into it, or pass --placement 2x2 to try the command here"
         ) from error
 
 
@@ -377,7 +379,7 @@ def spread(shape: Placement, workers: Mapping[str, int]) -> Placement:
     if shape.size > sum(workers.values()):
         raise UserError(
             f"layout {shape.name}: needs {shape.size} workers, and the cluster file's hosts have "
-            f"{sum(workers.values())}; give a smaller --placement, or add hosts or workers there"
+            f"{sum(workers.values())}; use a smaller --placement, or add hosts or workers there"
         )
     slots = [rcpu(host, index) for host, number in workers.items() for index in range(number)]
     devices: list[Device] = []
@@ -431,7 +433,7 @@ def _missing_gpu(placement: Placement, hosts: Mapping[str, HostLimits]) -> str |
         gpus = hosts[device.host].gpus
         if device.kind == "gpu" and gpus is not None and device.index >= gpus:
             have = f"gpus: {gpus} (gpu0 to gpu{gpus - 1})" if gpus else "gpus: 0"
-            return f"uses {device}, but the cluster file gives {device.host} {have}; correct one of them"
+            return f"uses {device}, but the cluster file lists {device.host} with {have}; correct one of them"
     return None
 
 
@@ -467,7 +469,7 @@ def _check_shared(placement: Placement) -> None:
             call = f"gpu({device.index}" if device.host == LOCAL else f"rgpu({device.host!r}, {device.index}"
             raise UserError(
                 f"layout {placement.name}: {device} is used by {uses[device]} workers; "
-                f"if workers are to share it, write {call}, shared=True) in all of them"
+                f"to share it, write {call}, shared=True) in all of them"
             )
 
 

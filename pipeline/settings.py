@@ -198,4 +198,4 @@ def check_text_model(settings: Settings, *, places: int) -> None:
         )
     for name in ("recompute", "compile", "bert_config", "vocab"):
         if model.is_stateful and getattr(settings, name):
-            raise UserError(f"--model {settings.model} does not support {option(name)}; remove it")
+            raise UserError(f"--model {settings.model} does not support {option(name)}; remove the option")

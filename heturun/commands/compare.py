@@ -255,7 +255,9 @@ def _parse(argv: Sequence[str]) -> tuple[argparse.Namespace, tuple[str, ...], tu
     if options.stop_at_target and options.target is None:
         raise UserError("--stop-at-target needs a target; set one, such as --target acc=75%")
     if Path(command[0]).is_dir():
-        raise UserError(f"{command[0]} is a directory, but --run needs a command; compare jobs without --run and --")
+        raise UserError(
+            f"{command[0]} is a directory, but --run needs a command; to compare finished jobs, omit --run and --"
+        )
     if not options.run:
         raise UserError("nothing to compare; pass --run allreduce --run preduce, for example")
     for name, minimum in (("steps", 1), ("warmup", 0), ("rounds", 1)):

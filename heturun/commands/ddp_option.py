@@ -29,8 +29,8 @@ DEFAULT_COLUMNS = 80
 _SET_BY_LOGIN = ("HOME", "USER", "LOGNAME", "SHELL", "PWD")
 _FOR_FIXED_RANKS = ("invite", "replan", "replan_after", "listen", "relay", "min_replicas")
 _ACCELERATE_SETTINGS = (
-    ". Accelerate then reads no config file, so give its settings as ACCELERATE_* variables, such as "
-    "--env ACCELERATE_MIXED_PRECISION=bf16"
+    ". Accelerate then reads no config file, so pass its settings as ACCELERATE_* variables, such as --env "
+    "ACCELERATE_MIXED_PRECISION=bf16"
 )
 
 
@@ -55,24 +55,26 @@ def apply_ddp(options: Namespace) -> None:
 def _check_options(options: Namespace) -> None:
     for name in ("trainer", "split"):
         if getattr(options, name):
-            raise UserError(f"--ddp and --{name} are two ways to run a program; give one of them")
+            raise UserError(f"--ddp and --{name} are two ways to run a program; use only one of them")
     for name in _FOR_FIXED_RANKS:
         value = getattr(options, name)
         if value is not None and value is not False:
             raise UserError(
-                f"--{name.replace('_', '-')} with --ddp, whose program needs all its ranks from start to end; leave it "
-                "out, or use heturun.fit or --trainer in place of --ddp"
+                f"--{name.replace('_', '-')} cannot be used with --ddp, whose program needs all its ranks for the "
+                "whole run; remove it, or use heturun.fit or --trainer instead of --ddp"
             )
     if options.compressor not in (None, INT8):
         raise UserError(
-            f"--compressor {options.compressor} with --ddp, which has only int8; give that, or leave it out"
+            f"--compressor {options.compressor} is not supported with --ddp; use int8, or remove the option"
         )
     if options.servers is not None:
-        raise UserError("--servers with --ddp, whose program uses no parameter server; leave it out")
+        raise UserError("--servers cannot be used with --ddp, whose program uses no parameter server; remove --servers")
     if options.launcher == "threads":
-        raise UserError("--launcher threads has one process, but --ddp needs one for every rank; leave it out")
+        raise UserError(
+            "--launcher threads runs a single process, but --ddp needs one per rank; remove --launcher threads"
+        )
     if options.print == "slurm" and options.config is None and options.workers is None:
-        raise UserError("--print slurm with --ddp has no layout to size the job by; give -c FILE.yml or -w N")
+        raise UserError("--print slurm with --ddp has no layout to size the job by; pass -c FILE.yml or -w N")
 
 
 def _check_command(command: Sequence[str]) -> None:
@@ -82,8 +84,8 @@ def _check_command(command: Sequence[str]) -> None:
     if launcher is not None:
         settings = _ACCELERATE_SETTINGS if launcher.startswith("accelerate") else ""
         raise UserError(
-            f"--ddp: the command starts a launcher of its own ({launcher}), but heturun starts the ranks; give it the "
-            f"program, as in heturun -w 2 --ddp python3 train.py{settings}"
+            f"--ddp: the command starts its own launcher ({launcher}), but heturun starts the ranks; "
+            f"pass the program directly, as in heturun -w 2 --ddp python3 train.py{settings}"
         )
     if command[0].endswith(".py") and shutil.which(command[0]) is None:
         raise UserError(f"--ddp: {command[0]} is not here; if only the workers have it, write python3 {command[0]}")
@@ -130,7 +132,7 @@ def with_note_on_variables(plan: ProcessPlan, environ: Mapping[str, str]) -> Pro
     note = "every host gets this shell's PATH, NCCL_*, HF_* and the like, but its other variables stay on this host"
     if mentioned:
         note += f", among them {', '.join(mentioned)}, which the script mentions"
-    return replace(plan, notes=(*plan.notes, f"{note}; pass one on with --env NAME"))
+    return replace(plan, notes=(*plan.notes, f"{note}; forward one with --env NAME"))
 
 
 def with_terminals(plan: ProcessPlan) -> ProcessPlan:

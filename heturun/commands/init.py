@@ -48,7 +48,9 @@ def _write_new(path: Path, content: bytes) -> bool:
             if isinstance(error, FileExistsError | NotADirectoryError)
             else error.strerror
         )
-        raise UserError(f"cannot create directory {path.parent}: {reason}; run heturun init in another one") from None
+        raise UserError(
+            f"cannot create directory {path.parent}: {reason}; run heturun init in another directory"
+        ) from None
     created = False
     try:
         with path.open("xb") as file:

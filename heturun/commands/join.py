@@ -44,9 +44,9 @@ EPILOG = """examples:
   heturun join w0:7000 --key-file job.key -- python3 train.py --data /mnt/data     on any host with a copy of the key
 
 COMMAND must have the job's model, data and options; its paths may differ. The launcher chooses the layout.
-If the launcher has --relay, this host needs no open port: give the launcher's public address and mapped port.
+If the launcher has --relay, this host needs no open port: use the launcher's public address and mapped port.
 This host may start before the launcher, and waits for a new one if that is stopped or lost.
-SIGTERM or a closed terminal makes this host leave after a snapshot, and Ctrl-C at once.
+SIGTERM or a closed terminal makes this host leave after a snapshot, and Ctrl-C makes it leave immediately.
 """
 
 
@@ -58,14 +58,22 @@ def parser() -> Parser:
     add("--key-file", type=Path, metavar="FILE", help="with HOST:PORT: a copy of the launcher's key file")
     add("--export", type=Path, metavar="DIR", help="receive the trained weights in DIR when the job finishes")
     add("-w", "--workers", type=int, metavar="N", help="workers to offer (default: one per GPU, or one on the CPU)")
-    add("--interface", metavar="NAME", help="where the other hosts reach this one (default: where the launcher does)")
+    add(
+        "--interface",
+        metavar="NAME",
+        help="address at which the other hosts reach this one (default: the one that the launcher sees)",
+    )
     add(
         "--wait-for-launcher",
         type=float,
         metavar="S",
         help=f"seconds to wait for a launcher, at the start and after losing one (default: {WAIT_S:g})",
     )
-    add("--no-standby", action="store_true", help="start every worker afresh, not as a fork with preloaded libraries")
+    add(
+        "--no-standby",
+        action="store_true",
+        help="start every worker as a fresh process, not as a fork with preloaded libraries",
+    )
     add_trainer_option(result)
     return result
 
@@ -110,7 +118,7 @@ def _address_and_key(options: Namespace) -> tuple[str, bytes]:
     path = Path(options.launcher)
     if not os.path.lexists(path) and options.launcher.rpartition(":")[2].isdigit():
         raise UserError(
-            f"{options.launcher} needs --key-file FILE, a copy of the launcher's; or give its --invite file"
+            f"{options.launcher} needs --key-file FILE, a copy of the launcher's; or pass its --invite file"
         )
     remedy = "copy the launcher's --invite file to this host"
     endpoint = read_address(path, option="invitation", remedy=remedy)
@@ -138,12 +146,14 @@ def _note(line: str) -> None:
 
 def _check(options: Namespace, unknown: Sequence[str], command: Sequence[str]) -> None:
     if unknown and command:
-        raise UserError(f"heturun join does not take {unknown[0]}; give it to the launcher, or in the command after --")
+        raise UserError(
+            f"heturun join does not accept {unknown[0]}; pass it to the launcher, or put it in the command after --"
+        )
     if unknown or not command:
         problem = f"unexpected argument {unknown[0]}" if unknown else "nothing to run"
         raise UserError(f"{problem}; put the command after --, e.g. -- python3 train_resnet.py")
     if options.workers is not None and options.workers < 1:
-        raise UserError(f"-w {options.workers}: expected at least one worker; give e.g. -w 4")
+        raise UserError(f"-w {options.workers}: expected at least one worker; try -w 4")
     check_limit("-w", options.workers or 0, MAX_PROCESSES_PER_HOST)
     if options.wait_for_launcher is not None and not 0 <= options.wait_for_launcher < inf:
         raise UserError(f"--wait-for-launcher {options.wait_for_launcher:g}: expected 0 or more seconds")
@@ -161,12 +171,12 @@ def _config(options: Namespace, given: Sequence[str]) -> HostConfig:
     if options.no_standby:
         env[NO_STANDBY] = "1"
     if shutil.which(given[0], path=env["PATH"]) is None:
-        raise UserError(f"cannot start {given[0]!r}: no such program; give it as you would to the launcher")
+        raise UserError(f"cannot start {given[0]!r}: no such program; write the command as you would for the launcher")
     gpus = 0 if ScriptOptions.parse(command, env).device == "cpu" else num_gpus(os.environ)
     workers = options.workers or gpus or 1
     if gpus and workers > gpus:
         raise UserError(
-            f"-w {workers}: this host has {plural(gpus, 'GPU')}; give -w {gpus}, or --device cpu in the command"
+            f"-w {workers}: this host has {plural(gpus, 'GPU')}; use -w {gpus}, or --device cpu in the command"
         )
     tunnel = env.get(TUNNEL_VARIABLE) or None
     return HostConfig(

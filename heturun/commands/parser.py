@@ -106,7 +106,7 @@ def cluster_from_options(options: Namespace, *, most_workers: int = MAX_PROCESSE
     if options.config is not None and options.workers is not None:
         raise UserError("-w cannot be combined with -c; change `workers` in that file")
     if options.workers is not None and options.workers < 1:
-        raise UserError(f"-w {options.workers}: expected at least one worker; give e.g. -w 4")
+        raise UserError(f"-w {options.workers}: expected at least one worker; try -w 4")
     check_limit("-w", options.workers or 0, most_workers)
     if options.config is not None:
         return load_cluster(options.config)

@@ -14,7 +14,7 @@ USAGE = "heturun profile [-c FILE.yml | -w N] [--out FILE] [options] -- COMMAND.
 EPILOG = """Without -c or -w, this machine is profiled. Options of `heturun run` may also be passed before --.
 COMMAND is the training command, with its options; nothing is trained:
 
-  heturun profile -c config/w0_w1.yml --out w0_w1.json -- \
+  heturun profile -c config/w0_w1.yml --out w0_w1.json -- \\
       python3 train_resnet.py --preset resnet50-imagenet --data DIR
 
 For each block of the model and each device type of each host, FILE records the forward and backward time and the sizes

@@ -88,7 +88,7 @@ def parser() -> Parser:
         "--workers",
         type=int,
         metavar="N",
-        help="run N workers on this machine; 0 if only hosts that join are to train",
+        help="run N workers on this machine; 0 to train only on hosts that join",
     )
     add("-c", "--config", type=Path, metavar="FILE.yml", help="run on the hosts of this cluster file")
     add("--dry-run", action="store_true", help="print the processes and their memory estimate; start nothing")
@@ -97,8 +97,8 @@ def parser() -> Parser:
     add("-i", "--identity", "--identify", type=Path, metavar="KEYFILE", help="ssh private key for remote hosts")
     add_trainer_option(result)
     add("--split", action="store_true", help="COMMAND is an unchanged one-device PyTorch program: split its model")
-    add("--ddp", action="store_true", help="COMMAND is a program for torchrun: start a rank of it on every worker")
-    add("--compressor", metavar="int8", help="with --ddp: send gradients between hosts as int8, and name a slow rank")
+    add("--ddp", action="store_true", help="COMMAND is a program for torchrun: start one rank per worker")
+    add("--compressor", metavar="int8", help="with --ddp: send gradients between hosts as int8, and report slow ranks")
 
     add = result.add_argument_group("fault tolerance").add_argument
     add(
@@ -110,7 +110,11 @@ def parser() -> Parser:
     add("--min-replicas", type=int, metavar="N", help="elastic jobs: fail with fewer than N pipelines (default: 1)")
     add("--grace", type=float, metavar="S", help="seconds allowed for saving after SIGTERM or SIGUSR1 (default: 25)")
     add("--timeout", type=float, metavar="S", help="seconds to wait for a peer and for startup (startup default: 60)")
-    add("--no-standby", action="store_true", help="start every worker afresh, not as a fork with preloaded libraries")
+    add(
+        "--no-standby",
+        action="store_true",
+        help="start every worker as a fresh process, not as a fork with preloaded libraries",
+    )
 
     add = result.add_argument_group("security").add_argument
     add("--require-encryption", action="store_true", help="refuse a job whose tensors would cross hosts unencrypted")
@@ -131,7 +135,11 @@ def parser() -> Parser:
     add("--print", choices=("k8s", "slurm"), help="print a Kubernetes manifest or a Slurm batch script; start nothing")
 
     add = result.add_argument_group("Kubernetes, with --print k8s").add_argument
-    add("--image", metavar="NAME", help="the pods' image (default: heturun:latest, built from the Dockerfile)")
+    add(
+        "--image",
+        metavar="NAME",
+        help="container image for the pods (default: heturun:latest, built from the Dockerfile)",
+    )
     add("--volume", action="append", metavar="CLAIM:PATH", help="mount a PersistentVolumeClaim; repeatable")
     add("--pod-cpus", metavar="N", help="cores that a pod requests (default: 1 per CPU worker, 4 per GPU worker)")
     add("--pod-memory", metavar="SIZE", help="memory that a pod requests (default: 2Gi and 8Gi per such worker)")
@@ -144,31 +152,32 @@ def _add_replan_options(parser: Parser) -> None:
         "--invite",
         type=Path,
         metavar="FILE",
-        help="write what hosts join with to FILE; implies --replan, --listen, --relay and a key",
+        help="write an invitation for other hosts to FILE; implies --replan, --listen, --relay and a key",
     )
     add(
         "--public-address",
         metavar="HOST[:PORT]",
-        help="with --invite: where hosts reach this one (default: its own address)",
+        help="with --invite: the address at which hosts reach this one (default: its own address)",
     )
     add("--replan", action="store_true", help="relaunch with a new layout when workers are lost or slow, or hosts join")
     add(
         "--replan-after",
         type=float,
         metavar="S",
-        help="seconds that a slowdown or a recovery must last (default: 30, or more for long pauses and small gains)",
+        help="seconds that a slowdown or a recovery must last before a relaunch (default: "
+        "30, or more for long pauses and small gains)",
     )
     add(
         "--wait-for-hosts", type=float, metavar="S", help="seconds to wait for hosts or their snapshots (default: 3600)"
     )
-    add("--listen", type=int, metavar="PORT", help="with --replan: let hosts join at this port, with heturun join")
+    add("--listen", type=int, metavar="PORT", help="with --replan: let hosts join on this port, with heturun join")
     add(
         "--relay",
         action="store_true",
         help="with --listen: pass all traffic between hosts through that port, encrypted",
     )
     add("--key-file", type=Path, metavar="FILE", help="with --listen: the key that admits hosts; created if missing")
-    add("--start-afresh", action="store_true", help="begin a new job, and leave an unfinished one's snapshots unused")
+    add("--start-afresh", action="store_true", help="start a new job, ignoring the snapshots of an unfinished one")
 
 
 def main(argv: Sequence[str]) -> int:
@@ -357,10 +366,12 @@ def _apply_invite(options: argparse.Namespace) -> None:
     """Set the options that --invite stands for."""
     if options.invite is None:
         if options.public_address is not None:
-            raise UserError("--public-address has an effect only with --invite FILE; add that, or leave it out")
+            raise UserError(
+                "--public-address has an effect only with --invite FILE; add that option, or remove this one"
+            )
         return
     if options.key_file is not None:
-        raise UserError("--invite FILE holds the job's key; leave out --key-file")
+        raise UserError("--invite FILE already contains the job's key; remove --key-file")
     from heturun.replan.invitation import choose_endpoint
 
     endpoint = choose_endpoint(options.invite, listen=options.listen, public_address=options.public_address)
@@ -449,8 +460,8 @@ def _plan(
         notes = []
         if not options.replan and layout.size > 1:
             notes.append(
-                f"--placement auto: one pipeline through all {layout.size} devices; a small model may be faster as "
-                "several pipelines, which it considers with --profile FILE"
+                f"--placement auto: one pipeline across all {layout.size} devices; "
+                "a small model may be faster as several pipelines, which heturun considers if you pass --profile FILE"
             )
     elif allocation is None:
         layout, notes = resolve_layout(cluster, command, script_options, here=here, directory=Path(directory))
@@ -580,14 +591,14 @@ def _cluster_variables(options: argparse.Namespace, plan: ProcessPlan) -> dict[s
     if len(tunnels) > 1:
         raise UserError(
             f"--print {options.print}: the hosts of {options.config} differ in `tunnel`, but the scheduler chooses the "
-            "hosts; give all the same tunnel, or none"
+            "hosts; use the same tunnel on all hosts, or none"
         )
     (tunnel,) = tunnels
     node_variables = plan.nodes[0].env
     if any(node.env != node_variables for node in plan.nodes):
         raise UserError(
             f"--print {options.print}: the hosts of {options.config} differ in `env`, but the scheduler chooses the "
-            "hosts; give all the same variables, in the top-level env:"
+            "hosts; set the same variables for all hosts under the top-level env:"
         )
     return {**plan.cluster.env, **node_variables} | ({TUNNEL_VARIABLE: tunnel} if tunnel else {})
 
@@ -620,38 +631,41 @@ def _check(options: argparse.Namespace) -> None:
             f"no hosts given; before the command, pass -c FILE.yml, or -w N for N workers on this machine{near}"
         )
     if options.workers == 0 and options.listen is None:
-        raise UserError("-w 0: expected at least one worker, unless hosts join with --invite FILE; give e.g. -w 4")
+        raise UserError("-w 0: expected at least one worker, unless hosts join with --invite FILE; try -w 4")
     if options.workers is not None and options.workers < 0:
-        raise UserError(f"-w {options.workers}: expected at least one worker; give e.g. -w 4")
+        raise UserError(f"-w {options.workers}: expected at least one worker; try -w 4")
     if options.servers is not None and options.servers < 0:
         raise UserError(f"-s {options.servers}: expected 0 or more servers")
     check_limit("-w", options.workers or 0, MAX_PROCESSES_PER_HOST)
     check_limit("-s", options.servers or 0, MAX_PROCESSES_PER_HOST)
     if options.timeout is not None and not 0 < options.timeout < float("inf"):
-        raise UserError(f"--timeout {options.timeout:g}: expected seconds above 0")
+        raise UserError(f"--timeout {options.timeout:g}: expected a positive number of seconds")
     check_limit("--timeout", options.timeout or 0, MAX_TIMEOUT_S)
     if options.grace is not None and not 0 <= options.grace < float("inf"):
         raise UserError(f"--grace {options.grace:g}: expected 0 or more seconds")
     check_limit("--grace", options.grace or 0, MAX_TIMEOUT_S)
     if options.identity is not None and not options.identity.is_file():
-        raise UserError(f"-i {options.identity}: no such file; give the private key, e.g. ~/.ssh/id_ed25519")
+        raise UserError(f"-i {options.identity}: no such file; pass the private key, e.g. ~/.ssh/id_ed25519")
     for name in ("image", "volume", "pod_cpus", "pod_memory"):
         if getattr(options, name) is not None and options.print != "k8s":
             raise UserError(
-                f"--{name.replace('_', '-')} has an effect only with --print k8s; add that, or leave it out"
+                f"--{name.replace('_', '-')} has an effect only with --print k8s; add that option, or remove this one"
             )
     if not options.command:
         raise UserError("nothing to run; put the command after the options, e.g. python3 train_resnet.py")
     if options.trainer and options.launcher == "threads":
-        raise UserError("--launcher threads runs the program once, but every worker needs its Trainer; leave it out")
+        raise UserError(
+            "--launcher threads runs the program once, but every worker needs its own Trainer; "
+            "remove --launcher threads"
+        )
     _check_listen(options)
 
 
 def _check_listen(options: argparse.Namespace) -> None:
     if options.listen is None and options.relay:
-        raise UserError("--relay needs the port that hosts join at; give --replan --listen PORT --key-file FILE")
+        raise UserError("--relay needs a port for hosts to join on; pass --replan --listen PORT --key-file FILE")
     if options.listen is None and options.key_file is not None:
-        raise UserError("--key-file has an effect only with --listen PORT; add that, or leave it out")
+        raise UserError("--key-file has an effect only with --listen PORT; add that option, or remove this one")
     if options.listen is None:
         return
     if not 0 < options.listen < 65536:
@@ -659,7 +673,7 @@ def _check_listen(options: argparse.Namespace) -> None:
     if options.key_file is None:
         raise UserError("--listen needs --key-file FILE; heturun creates it, and admits only hosts that have a copy")
     if not options.replan:
-        raise UserError("--listen needs --replan, which gives work to the hosts that join; add it")
+        raise UserError("--listen needs --replan, which assigns work to the hosts that join; add it")
 
 
 def _check_replan(options: argparse.Namespace) -> None:
@@ -667,25 +681,29 @@ def _check_replan(options: argparse.Namespace) -> None:
     for name, seconds in (("--replan-after", options.replan_after), ("--wait-for-hosts", options.wait_for_hosts)):
         if seconds is not None and not options.replan:
             if name == "--replan-after":
-                raise UserError(f"{name} has an effect only with --replan; add that, or leave it out")
+                raise UserError(f"{name} has an effect only with --replan; add that option, or remove this one")
             if not options.max_restarts:
-                raise UserError(f"{name} has an effect only with --replan or --max-restarts; add one, or leave it out")
+                raise UserError(
+                    f"{name} has an effect only with --replan or --max-restarts; add one of them, or remove this option"
+                )
         if seconds is not None and not 0 <= seconds < float("inf"):
             raise UserError(f"{name} {seconds:g}: expected 0 or more seconds")
         check_limit(name, seconds or 0, MAX_TIMEOUT_S)
     if not options.replan:
         return
     if options.launcher in ("mpi", "slurm", "threads"):
-        raise UserError(f"--replan starts plain processes, not --launcher {options.launcher}; leave out --launcher")
+        raise UserError(f"--replan starts plain processes, not --launcher {options.launcher}; remove --launcher")
     if options.print:
-        raise UserError(f"--replan cannot be combined with --print {options.print}; use --max-restarts there")
+        raise UserError(f"--replan cannot be combined with --print {options.print}; use --max-restarts instead")
 
 
 def _check_pipelines(options: argparse.Namespace, pipelines: int) -> None:
     if options.listen is not None:  # hosts that join may bring the missing pipelines
         pipelines = max(pipelines, options.min_replicas or 0)
     if options.min_replicas is not None and not 1 <= options.min_replicas <= pipelines:
-        raise UserError(f"--min-replicas {options.min_replicas}: expected 1 to {pipelines}, the pipelines of this job")
+        raise UserError(
+            f"--min-replicas {options.min_replicas}: expected 1 to {pipelines}, the number of pipelines in this job"
+        )
     if (options.max_restarts or 0) < 0:
         raise UserError(f"--max-restarts {options.max_restarts}: expected 0 or more")
 
@@ -698,6 +716,6 @@ def _given_environment(given: Sequence[str], environ: Mapping[str, str]) -> dict
         if re.fullmatch(r"[A-Za-z_][A-Za-z0-9_]*", name) is None:
             raise UserError(f"--env {text}: {name!r} is not a valid variable name; write NAME or NAME=VALUE")
         if not separator and name not in environ:
-            raise UserError(f"--env {name}: it is not set here; write --env {name}=VALUE")
+            raise UserError(f"--env {name}: the variable is not set on this host; write --env {name}=VALUE")
         variables[name] = value if separator else environ[name]
     return variables

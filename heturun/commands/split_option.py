@@ -31,9 +31,13 @@ def _check(options: Namespace) -> None:
             flag = f"--{name.replace('_', '-')}"
             raise UserError(f"--split runs one pipeline, so {flag} does not apply; for replicas, {_ALTERNATIVES}")
     if options.max_restarts:
-        raise UserError("--split cannot resume the program for --max-restarts; run it again with its own resume option")
+        raise UserError(
+            "--split cannot resume the program for --max-restarts; restart it yourself, using its own resume option"
+        )
     if options.launcher == "threads":
-        raise UserError("--launcher threads runs a single process, but --split needs one per stage; remove it")
+        raise UserError(
+            "--launcher threads runs a single process, but --split needs one per stage; remove --launcher threads"
+        )
 
 
 def apply_split(options: Namespace) -> None:

@@ -435,7 +435,7 @@ def _strategies(settings: Settings, argv: Sequence[str], measured: set[int]) -> 
     deep = [] if "--pipeline" in chosen else ["pipedream", "zb-h1", *V_VERSIONS.values()]
     schedules = ["dp", "1f1b", *deep] if deep else [settings.pipeline]
     if settings.team > 1:
-        raise UserError(f"plan does not support teams; plan without --team {settings.team}")
+        raise UserError(f"plan does not support teams; remove --team {settings.team}")
     splits = {settings.batch_size // samples for samples in measured if samples < settings.batch_size}
     parts = (
         {settings.microbatches} if settings.microbatches else splits or {min(DEFAULT_MICROBATCHES, settings.batch_size)}

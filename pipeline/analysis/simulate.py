@@ -118,11 +118,11 @@ def simulate(
     if is_unequal and settings.synchroniser == "allreduce" and not settings.is_chosen("pipeline"):
         settings = replace(settings, pipeline="1f1b")  # as in training
     if plot is not None and is_unequal:
-        raise UserError("--plot varies the number of pipelines; give a layout and a --partition in which all are equal")
+        raise UserError("--plot varies the number of pipelines; use a layout and a --partition in which all are equal")
     if plot is not None and settings.microbatch_counts:
-        raise UserError(f"--plot varies the number of pipelines; give one count, not {settings.shares_option}")
+        raise UserError(f"--plot varies the number of pipelines; use one count, not {settings.shares_option}")
     if plot is not None and settings.batch_sizes:
-        raise UserError(f"--plot varies the number of pipelines; give one --batch-size, not {settings.batch_size_text}")
+        raise UserError(f"--plot varies the number of pipelines; use one --batch-size, not {settings.batch_size_text}")
     if plot is not None:
         return _draw(settings, placement, plot, lambda *run: predict(*run, servers=servers, profile=profile))
 
@@ -171,7 +171,7 @@ def _describe_relaunch(attempt: Attempted) -> str:
     partitions = [tuple(attempt.costs.of(pipeline).counts) for pipeline in pipelines]
     blocks = format_partitions(partitions if attempt.costs.unequal else partitions[:1])
     sizes = ",".join(str(attempt.settings.batch_size_of(pipeline)) for pipeline in pipelines)
-    return f"this is the speed after --replan's relaunch, with the blocks {blocks} and batches of {sizes}"
+    return f"this is the speed after --replan's relaunch, with the partition {blocks} and batch sizes {sizes}"
 
 
 def _assumptions(attempt: Attempted, measured: Profile | None) -> list[str]:
@@ -180,11 +180,11 @@ def _assumptions(attempt: Attempted, measured: Profile | None) -> list[str]:
     samples = microbatch_size(attempt.settings)
     if measured is not None and measured.conditions.batch != samples:
         lines.append(
-            f"the profile has micro-batches of {measured.conditions.batch} samples, and this run of {samples}; "
-            "their time is taken to be proportional"
+            f"the profile has micro-batches of {measured.conditions.batch} samples, and this run has {samples}; "
+            "compute time is assumed to scale linearly"
         )
     if _low_rank_share(attempt.settings) < 1 and attempt.placement.num_pipelines > 1:
-        lines.append(f"the low-rank factors are taken to be those of {LOW_RANK_SIDE} x {LOW_RANK_SIDE} matrices")
+        lines.append(f"the low-rank factors are assumed to be those of {LOW_RANK_SIDE} x {LOW_RANK_SIDE} matrices")
     return lines
 
 
@@ -193,14 +193,17 @@ def _unbalanced_servers(job: TimedJob) -> list[str]:
     if all(job.balanced_shares(section) for section in range(len(job.hosts))):
         return []
     kind = job.server_balance
-    return [f"--server-balance {kind} needs {REQUIREMENTS[kind]}; without that, all servers keep equal shares"]
+    return [f"--server-balance {kind} needs {REQUIREMENTS[kind]}; without that, all servers hold equal shares"]
 
 
 def _memory_shortage(prediction: Prediction, limits: Sequence[float]) -> str:
     """Return a line on the first device that has too little memory; "" if there is none."""
     for worker, limit in zip(prediction.workers, limits, strict=True):
         if worker.memory_bytes > limit:
-            return f"it does not fit: {worker.device} needs {human_bytes(worker.memory_bytes)} of {human_bytes(limit)}"
+            return (
+                f"the job does not fit in memory: {worker.device} needs {human_bytes(worker.memory_bytes)} of "
+                f"{human_bytes(limit)}"
+            )
     return ""
 
 
@@ -473,8 +476,8 @@ def _read_profile_file(settings: Settings, file: Path | None) -> Profile | None:
         return None
     if path is None:
         raise UserError(
-            "no block timings; give --profile FILE, which heturun profile or a run with --profile FILE "
-            "--partition balanced measures, or --emulate FORWARD_MS,BACKWARD_MS"
+            "no block timings; pass --profile FILE (written by heturun profile, or by a run with --profile FILE "
+            "--partition balanced) or --emulate FORWARD_MS,BACKWARD_MS"
         )
     return read_profile_file(path)
 

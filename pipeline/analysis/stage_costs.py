@@ -256,7 +256,9 @@ def _outline_of(profile: Profile, tied: Sequence[TiedSize]) -> LayeredModel:
     shared: dict[str, nn.Parameter] = {}
     for tie in tied:
         if not {tie.owner, tie.borrower} <= parameters.keys():
-            raise UserError(f"the profile ties {quoted(tie.name)} to a block that it does not have; measure again")
+            raise UserError(
+                f"the profile ties {quoted(tie.name)} to a block that it does not have; run heturun profile again"
+            )
         if tie.name not in shared:
             value = torch.empty(tie.nbytes // 2, dtype=torch.float16, device="meta")
             shared[tie.name] = nn.Parameter(value, requires_grad=not tie.frozen)
@@ -318,7 +320,7 @@ def at_microbatch(profile: Profile, settings: ScheduleConfig) -> Profile:
     devices = []
     for device in profile.all_devices:
         if not device.conditions.batch:
-            raise UserError("the profile has a batch of 0, expected at least 1; measure again")
+            raise UserError("the profile has a batch size of 0, expected at least 1; run heturun profile again")
         costs = resized(device.costs, samples / device.conditions.batch)
         conditions = replace(device.conditions, batch=microbatch_size(settings))
         devices.append(replace(device, conditions=conditions, costs=costs))

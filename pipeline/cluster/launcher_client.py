@@ -145,7 +145,7 @@ class LauncherClient:
         try:
             return str(self._request({"type": "lookup", "key": key}, timeout_s)["value"])
         except Empty:
-            raise TimeoutError(f"nobody published {key!r} within {timeout_s:g} s (rank {self._rank} waited)") from None
+            raise TimeoutError(f"no rank published {key!r} within {timeout_s:g} s (rank {self._rank} waited)") from None
 
     def peek(self, keys: Sequence[str]) -> list[str]:
         """Return the current value of each key, or "" if it has none."""
@@ -204,7 +204,9 @@ class LauncherClient:
         try:
             self._request(report, ACK_S)
         except Empty:
-            raise ConnectionError(f"the launcher did not confirm rank {self._rank}'s error in {ACK_S:g} s") from None
+            raise ConnectionError(
+                f"the launcher did not confirm rank {self._rank}'s error within {ACK_S:g} s"
+            ) from None
 
     def host_clock(self) -> HostClock:
         """Estimate the offset between this host's wall clock and the launcher's."""
@@ -251,14 +253,14 @@ class LauncherClient:
             with self._lock:
                 del self._replies[number]
         if reply is None:
-            raise ConnectionError(f"the launcher went away while rank {self._rank} waited for its answer")
+            raise ConnectionError(f"the launcher disconnected while rank {self._rank} waited for its answer")
         return reply
 
     def _send(self, message: channel.ControlMessage) -> None:
         try:
             self._channel.send(message)
         except OSError as error:
-            raise ConnectionError(f"the launcher went away from rank {self._rank}: {error}") from error
+            raise ConnectionError(f"the launcher disconnected from rank {self._rank}: {error}") from error
 
     def _listen(self) -> None:
         """Dispatch incoming messages, and wake all waiting callers when the connection ends."""

@@ -113,7 +113,7 @@ def check_flags(table: FlagTable, args: Mapping[str, Any]) -> list[str]:
         if flag.unsupported and value != flag.default:
             raise UserError(f"{shown}: {flag.unsupported}")
         if flag.minimum is not None and value < flag.minimum:
-            raise UserError(f"{shown}: expected {flag.minimum} or more; use, for example, {flag.default}")
+            raise UserError(f"{shown}: expected {flag.minimum} or more; try {flag.default}")
         if flag.ignored and value != flag.default:
             warnings.append(f"{flag.long}: {flag.ignored}")
     return warnings

@@ -47,7 +47,8 @@ def parse_hostfile(text: str) -> list[HostEntry]:
             entry = _entry(line.strip()) if len(line) <= _LONGEST_LINE else None
             if entry is None:
                 raise ValueError(
-                    f"line {number}: {quoted(line)} is not a host entry; write one per line, as in w0 or w0 slots=4"
+                    f"line {number}: {quoted(line)} is not a host entry; "
+                    "write one host per line, as in w0 or w0 slots=4"
                 )
             total += entry.slots or 1
             if max(total, entry.suffix or 0) > MAX_HOSTFILE_SLOTS:
@@ -58,7 +59,7 @@ def parse_hostfile(text: str) -> list[HostEntry]:
     except ValueError as error:
         raise UserError(f"--hostfile: {error}") from None
     if all(entry.slots == 0 for entry in entries):
-        raise UserError("--hostfile: no host has a slot; write one per line, as in localhost slots=4")
+        raise UserError("--hostfile: no host has any slots; write one host per line, as in localhost slots=4")
     return entries
 
 

@@ -144,7 +144,7 @@ class LocalSGD(torch.optim.Optimizer):
 
     @override
     def __reduce__(self) -> str:
-        raise TypeError("a distributed optimizer cannot be pickled or copied; save optimizer.state_dict()")
+        raise TypeError("a distributed optimizer cannot be pickled or copied; save optimizer.state_dict() instead")
 
     @property
     def rank(self) -> int:

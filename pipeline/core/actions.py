@@ -189,7 +189,7 @@ def parse(text: str) -> list[Action]:
     for word in text.split():
         match = _ACTION.fullmatch(word)
         if match is None or match[2] not in Op._value2member_map_:
-            raise ValueError(f"{word!r} is not an action; write a letter of {[op.value for op in Op]} and a number")
+            raise ValueError(f"{word!r} is not an action; write a letter from {[op.value for op in Op]} and a number")
         actions.append(Action(Op(match[2]), int(match[3]), int(match[1]) if match[1] else None))
     return actions
 

@@ -12,7 +12,7 @@ from pipeline.core.extra_arguments import is_switched_on
 from pipeline.core.nccl_config import is_configured
 
 NO_NCCL_DUPLEX = "HETURUN_NO_NCCL_DUPLEX"
-DUPLEX_REMEDY = "if NCCL hangs, leave out --nccl-duplex"
+DUPLEX_REMEDY = "if NCCL hangs, remove --nccl-duplex"
 DUPLEX_MAX_SMS = 4  # most SMs per transfer; NCCL's `max_ctas`
 
 GPU_SMS = 108  # an A100's SM count; profiles do not record it

@@ -159,7 +159,8 @@ def bind_plugin(function: Any, given: str, *, option: str, offered: Mapping[str,
     for parameter in named:
         if parameter.default is parameter.empty and parameter.name not in offered:
             raise UserError(
-                f"{option} {given} asks for {parameter.name}; the available arguments are {', '.join(offered)}"
+                f"{option} {given} has the unknown parameter {parameter.name}; "
+                f"the available arguments are {', '.join(offered)}"
             )
     return partial(
         function, **{parameter.name: offered[parameter.name] for parameter in named if parameter.name in offered}

@@ -123,8 +123,8 @@ def with_entry(command: Sequence[str], entry: str, *, python: str) -> list[str]:
     program = list(command[start:])
     if program in ([], ["-m"]) or program[0] == "-c":
         raise UserError(
-            f"{OPTION_OF_ENTRY[entry]}: {command[0]} is given no script or module; write python3 SCRIPT or python3 -m "
-            "MODULE"
+            f"{OPTION_OF_ENTRY[entry]}: {command[0]} needs a script or module; "
+            "write python3 SCRIPT or python3 -m MODULE"
         )
     return [*command[:start], "-m", entry, *program]
 
@@ -155,8 +155,8 @@ def with_split_entry(command: Sequence[str], *, python: str) -> list[str]:
     launcher = launcher_in(with_plain_module_option(command))
     if launcher is not None:
         raise UserError(
-            f"--split: the command starts a launcher of its own ({launcher}), but heturun starts the stages; give it "
-            "the program as it runs on one device, as in heturun -w 2 --split python3 train.py"
+            f"--split: the command starts its own launcher ({launcher}), but heturun starts the stages; "
+            "pass the program as it runs on one device, as in heturun -w 2 --split python3 train.py"
         )
     words = with_entry(command, SPLIT_ENTRY, python=python)
     start = words.index(SPLIT_ENTRY) + 1
@@ -206,6 +206,6 @@ def launcher_in(command: Sequence[str]) -> str | None:
 
 def own_launcher(name: str) -> UserError:
     return UserError(
-        f"--trainer: the command starts a launcher of its own ({name}), but heturun starts the workers; give it the "
-        "script or module that builds the Trainer, as in heturun -w 2 --trainer python3 train.py"
+        f"--trainer: the command starts its own launcher ({name}), but heturun starts the workers; "
+        "pass the script or module that builds the Trainer, as in heturun -w 2 --trainer python3 train.py"
     )

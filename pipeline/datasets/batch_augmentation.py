@@ -98,7 +98,7 @@ class BatchAugmentation:
             return images
         if images.shape[2:] != self.size:
             raise UserError(
-                f"--mixup-alpha and --cutmix-alpha need images of one size, but some have {self.size} pixels and "
+                f"--mixup-alpha and --cutmix-alpha need images of the same size, but some have {self.size} pixels and "
                 f"others {tuple(images.shape[2:])}; resize them"
             )
         no_labels = torch.empty(len(images), 0, device="cpu")

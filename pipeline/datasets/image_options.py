@@ -68,7 +68,7 @@ def with_image_options(splits: Splits, config: ImageConfig, *, dataset: str) -> 
 
 
 def _not_applicable(field: str, dataset: str, reason: str) -> UserError:
-    return UserError(f"{option(field)} with --dataset {dataset}: {reason}; remove it")
+    return UserError(f"{option(field)} cannot be used with --dataset {dataset}: {reason}; remove the option")
 
 
 def _steps(split: Split, field: str, dataset: str) -> tuple[Step, ...]:

@@ -130,4 +130,6 @@ def _set_aside(path: Path) -> None:
     names = (path.with_name(f"{path.name}.{number}") for number in count(1))
     free_name = next(name for name in names if not name.exists())
     moved = path.rename(free_name)
-    logger.warning(f"warning: {path} was not a model's config, and the export needs that name; it is now {moved}")
+    logger.warning(
+        f"warning: {path} is not a model config, but the export needs that file name; it was renamed to {moved}"
+    )

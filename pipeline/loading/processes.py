@@ -54,7 +54,7 @@ POLL_S = 0.25  # time between two checks that the other end of a pipe is alive
 LONG_WAIT_S = 30.0  # after waiting this long for a micro-batch, a warning shows its process's stack
 EXIT_S = 2.0  # time for the processes to finish their reads and exit
 SAMPLES_ON_GPU = (
-    "the samples are on a GPU, which loader processes cannot use; give --workers 0, or keep them on the CPU"
+    "the samples are on a GPU, which loader processes cannot use; use --workers 0, or keep the samples on the CPU"
 )
 _SPAWN_REMEDY = (
     "pass multiprocessing_context='spawn' to the DataLoader of a map-style data set, or "

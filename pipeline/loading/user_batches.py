@@ -248,8 +248,8 @@ def _first_batch(source: BatchSource, samples: int, count: Count | None) -> tupl
         if count is None or checked_count(count, batch) > 0:
             return batch, keys
     raise UserError(
-        f"the loss has nothing to count in {EXAMPLE_TRIES} batches of the training data: all labels are ignored, or "
-        "count returns 0; check the labels"
+        f"the loss has no labels to average over in {EXAMPLE_TRIES} batches of the training data: "
+        "all labels are ignored, or count returns 0; check the labels"
     )
 
 

@@ -396,7 +396,7 @@ def read_profile_file(path: Path) -> Profile:
     except UserError as error:
         raise UserError(f"profile {path} {error}") from None
     except ValueError as error:
-        raise UserError(f"{path} is not a profile ({error}); delete it to measure again, or correct it") from error
+        raise UserError(f"{path} is not a profile ({error}); delete it to profile again, or correct it") from error
 
 
 def profile_values(profile: Profile) -> dict[str, Any]:

@@ -112,7 +112,7 @@ def profile_blocks(
         channels_last: give the images and the blocks' weights that memory format, as a stage does.
     """
     if batch < 1 or repeats < 1:
-        raise ValueError(f"a profile needs a batch and repeats of at least 1; got {batch} and {repeats}")
+        raise ValueError(f"a profile needs a batch size and a repeat count of at least 1; got {batch} and {repeats}")
     device = torch.device(device)
     host_clock = clock if device.type == "cuda" else None
     clock = _synchronised_clock(clock, device)
@@ -542,7 +542,7 @@ def load_profile(
 
 
 def _mismatch(path: Path, what: str) -> UserError:
-    return UserError(f"profile {path} was measured with {what}; delete it to measure again, or name another file")
+    return UserError(f"profile {path} was measured with {what}; delete it to profile again, or name another file")
 
 
 def blocks_and_sizes(model: LayeredModel) -> tuple[tuple[str, int], ...]:

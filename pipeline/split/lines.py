@@ -93,8 +93,8 @@ def accept_stages(listener: socket.socket, job_key: bytes, count: int, *, timeou
                 stage, line = arrivals.get(timeout=timeout_s)
             except Empty:
                 raise PeerLost(
-                    f"--split: stage {min(missing)} has not reached the program within {timeout_s:g} s; check the "
-                    "firewall between the hosts"
+                    f"--split: stage {min(missing)} did not connect to the program within {timeout_s:g} s; "
+                    "check the firewall between the hosts"
                 ) from None
             lines[stage] = line
     return [lines[stage] for stage in range(count)]

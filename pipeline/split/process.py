@@ -88,8 +88,8 @@ def partition_in(environment: Mapping[str, str]) -> str | None:
     flags, others = parser.parse_known_args(arguments_in(environment, USER_ARGS))
     if others:
         raise UserError(
-            f"--split: {USER_ARGS} has {others[0]}, but only --partition applies to one pipeline that the program "
-            f"drives; {_FOR_REPLICAS}"
+            f"--split: {USER_ARGS} has {others[0]}, but --split runs a single pipeline and accepts only --partition; "
+            f"{_FOR_REPLICAS}"
         )
     return None if flags.partition in (None, "balanced") else str(flags.partition)
 

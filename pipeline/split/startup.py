@@ -184,7 +184,8 @@ class Startup:
         check_arguments(call)
         if is_caching_parametrisations() and any(map(is_parametrized, model.modules())):
             raise refusal(
-                "the model is called under parametrize.cached(), whose cache the stages cannot share; remove it"
+                "the model is called under parametrize.cached(), whose cache the stages cannot share; "
+                "call the model outside that context"
             )
         with registered(model, outside), self._outputs.gated():
             return cut_for_call(model, call, modes, self.device)

@@ -336,7 +336,7 @@ class AveragingConfig(ReplicaConfig):
         sync = self.synchroniser
         ignored = super().ignored_options()
         if self.local_steps == 4 and sync not in LOCAL and not is_plugin(sync):  # 4 was the default in caf1492
-            ignored["local_steps"] = None, f"with {selecting_option(sync)}; add --local-sgd, or remove it"
+            ignored["local_steps"] = None, f"with {selecting_option(sync)}; add --local-sgd, or remove the option"
         if self.sync_momentum == "reset" and self.overlap_sync and sync == "preduce":
             ignored["sync_momentum"] = "keep", "with --overlap-sync, which keeps the momentum; remove one of them"
         return ignored
@@ -366,7 +366,7 @@ class AveragingConfig(ReplicaConfig):
             )
         if policy != "keep" and self.optimizer == "adamw8bit":
             raise UserError(
-                f"--sync-momentum {policy} cannot rewrite the 8-bit moments of adamw8bit; remove it",
+                f"--sync-momentum {policy} cannot rewrite the 8-bit moments of adamw8bit; remove the option",
                 options=("sync_momentum", "optimizer"),
             )
         if policy == "quasi-global":
@@ -640,7 +640,7 @@ class SyncConfig(ServerConfig, CompressionConfig, GossipConfig, AveragingConfig)
         ignored = super().ignored_options()
         has_overlap = sync == "osgp" or is_plugin(sync) or self.outer in STREAMING_OUTERS
         if self.overlap_steps == 1 and not has_overlap:  # 1 was the default up to 3f12d12
-            ignored["overlap_steps"] = None, "without --sync osgp or --outer diloco; remove it"
+            ignored["overlap_steps"] = None, "without --sync osgp or --outer diloco; remove the option"
         return ignored
 
     def _check_streaming(self) -> None:

@@ -48,7 +48,7 @@ class DeviceWaiter:
             if waited_s > self.timeout_s:
                 problem = (
                     f"{self.who} waited {self.timeout_s:g} s for its GPU to finish {what}; "
-                    "a kernel hangs, or an NCCL operation before it is waiting for another worker"
+                    "a kernel is hanging, or an earlier NCCL operation is waiting for another worker"
                 )
                 raise PeerOverdue(f"{problem}; {DUPLEX_REMEDY}" if self.is_duplex else problem)
             time.sleep(min(MAX_POLL_S, waited_s * POLL_FRACTION))

@@ -44,7 +44,7 @@ class BertShape:
                 raise UserError(f"BERT config: {name} is {quoted(value)}; it must be above 0 and at most {most:,}")
         for name in ("hidden_dropout_prob", "attention_probs_dropout_prob"):
             if not 0.0 <= getattr(self, name) < 1.0:
-                raise UserError(f"BERT config: {name} is {getattr(self, name)}; it must be 0 <= p < 1")
+                raise UserError(f"BERT config: {name} is {getattr(self, name)}; it must be at least 0 and less than 1")
         if self.hidden_size % self.num_attention_heads:
             raise UserError(
                 f"BERT config: hidden_size {self.hidden_size} is not divisible by {self.num_attention_heads} heads; "
@@ -178,7 +178,7 @@ def _shape_of(config: Mapping[str, Any], where: str) -> BertShape:
         raise UserError(f"{where}: unknown key {quoted(unknown[0])}; the known keys are {', '.join(sorted(kinds))}")
     for key, value in FIXED.items():
         if key in config and config[key] != value:
-            raise UserError(f"{where}: {key} is {quoted(config[key])}; only {value!r} can be built")
+            raise UserError(f"{where}: {key} is {quoted(config[key])}; only {value!r} is supported")
     return BertShape(**{key: _checked(key, config[key], kind, where) for key, kind in kinds.items() if key in config})
 
 

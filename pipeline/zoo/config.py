@@ -53,7 +53,7 @@ class ModelConfig(Config):
             Need.one_of(
                 "model",
                 ["mxnet-googlenet"],
-                "--pooling with --model {other}: only mxnet-googlenet supports it",
+                "--pooling cannot be used with --model {other}: only mxnet-googlenet supports it",
                 "remove it",
             ),
         ),
@@ -108,6 +108,6 @@ class ModelConfig(Config):
             models = [name for name, model in MODELS.items() if declared.field in model.options]
             if models and declared.field not in options_of(self.model):
                 raise UserError(
-                    f"{option(declared.field)} with --model {self.model}, which has no such option; it applies to "
-                    f"{', '.join(models)}"
+                    f"{option(declared.field)} cannot be used with --model {self.model}, which has no such option; "
+                    f"it applies to {', '.join(models)}"
                 )

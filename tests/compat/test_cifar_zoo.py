@@ -120,7 +120,7 @@ def test_bare_arch_selects_the_readme_model_and_recipe_its_hyperparameters() -> 
             "-a resnext --widen-factor 8",
             "--widen-factor 8: only resnext widths of 256, 512 and 1024 are supported; use 4",
         ),
-        ("--drop 0.3", "--drop with --model alexnet, which has no such option"),
+        ("--drop 0.3", "--drop cannot be used with --model alexnet, which has no such option"),
         ("--train-batch 0", "--train-batch 0: expected 1 or more"),
         ("--schedule 0 5", "--schedule 0,5: expected increasing epochs of at least 1"),
         ("--evaluate", "--evaluate needs --resume DIR"),

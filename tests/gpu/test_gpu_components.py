@@ -211,7 +211,7 @@ def test_a_background_round_creates_no_context_on_the_first_gpu():
 def _load_samples_from_the_gpu():
     samples = {(0, index): (torch.full((2,), index, device=GPU), torch.tensor(index)) for index in range(2)}
     sampler = SimpleNamespace(count=1, keys=lambda number: list(samples))
-    with pytest.raises(UserError, match="give --workers 0"):
+    with pytest.raises(UserError, match="use --workers 0"):
         list(MicrobatchFeed(samples, sampler, workers=1, pin_memory=True))
     ((_, (inputs, labels)),) = MicrobatchFeed(samples, sampler, pin_memory=True)
     return inputs.is_cuda, inputs.tolist(), labels.is_pinned()

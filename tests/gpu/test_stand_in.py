@@ -317,7 +317,7 @@ def test_a_batch_norm_that_waits_for_nccl_does_not_stop_the_default(folder, flag
 @thorough
 def test_receives_that_overtake_a_batch_norm_hang_and_the_error_names_the_option(folder):
     env = {"TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "1"}  # else torch's watchdog waits a minute before it ends a rank
-    with pytest.raises(RankFailed, match="if NCCL hangs, leave out --nccl-duplex"):
+    with pytest.raises(RankFailed, match="if NCCL hangs, remove --nccl-duplex"):
         cuda_stand_in.run_ranks(2, train_as_release_0_5_0, folder, env=env, timeout_s=120)
 
 

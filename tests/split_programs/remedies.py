@@ -223,7 +223,7 @@ def a_weight_changes_its_layout(is_advised):
     return train(model)
 
 
-@refused_unless_advised("whose cache the stages cannot share; remove it")
+@refused_unless_advised("whose cache the stages cannot share; call the model outside that context")
 def parametrisations_are_cached(is_advised):
     model = Net()
     nn.utils.parametrizations.spectral_norm(model.layers[0].up)

@@ -156,7 +156,7 @@ def _warmup_keep_ratios(args: ParsedArgs) -> list[float]:
         parts = [1 - float(dropped) for dropped in text.split(",")]
         if all(0 < part <= 1 for part in parts):
             return parts
-    raise UserError(f"--compress_warmup_values {text}: expected the fractions to drop; use, for example, 0.75,0.9375")
+    raise UserError(f"--compress_warmup_values {text}: expected the fractions to drop; try 0.75,0.9375")
 
 
 def compressor_of(args: ParsedArgs) -> str | None:
@@ -169,14 +169,12 @@ def compressor_of(args: ParsedArgs) -> str | None:
         return FIXED_COMPRESSOR[args["optimizer"]]
     if comm_op not in COMPRESSORS:
         known = ", ".join(COMPRESSORS)
-        raise UserError(
-            f"--comm_op {comm_op}: --optimizer {args['optimizer']} expects one of {known}; use, for example, sign"
-        )
+        raise UserError(f"--comm_op {comm_op}: --optimizer {args['optimizer']} expects one of {known}; try sign")
     kind = COMPRESSORS[comm_op]
     if kind == "qsgd":
         level = args["quantize_level"]
         if level is None or not 1 <= level <= 16:
-            raise UserError(f"--quantize_level {level}: expected 1 to 16 bits for {comm_op}; use, for example, 8")
+            raise UserError(f"--quantize_level {level}: expected 1 to 16 bits for {comm_op}; try 8")
         return f"{'qsgd-biased' if args['is_biased'] else 'qsgd'}:{level + 1}"  # one more bit for the sign
     if kind == "sign":
         return kind
@@ -201,7 +199,7 @@ def kept(args: ParsedArgs) -> float:
     part = float(1 - dropped if keep is None else keep)
     if not 0 < part <= 1:
         name, value = ("compress_ratio", dropped) if keep is None else ("keep_ratio", keep)
-        raise UserError(f"--{name} {value:g}: the fraction kept must be in (0, 1]; use, for example, 0.5")
+        raise UserError(f"--{name} {value:g}: the fraction kept must be in (0, 1]; try 0.5")
     return part
 
 

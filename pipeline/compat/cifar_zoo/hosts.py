@@ -22,7 +22,7 @@ def hosts_of(given: str | None, processes: int) -> list[str]:
         UserError: an entry is malformed, or there are too few slots.
     """
     if processes < 1:
-        raise UserError(f"-np {processes}: expected 1 or more processes; use, for example, 4")
+        raise UserError(f"-np {processes}: expected 1 or more processes; try 4")
     check_limit("-np", processes, MAX_WORKERS)
     if given is None:
         return ["localhost"] * processes
@@ -30,7 +30,7 @@ def hosts_of(given: str | None, processes: int) -> list[str]:
     for entry in given.split(","):
         match = re.fullmatch(r"\s*([^\s:]+)(?::([1-9]\d*))?\s*", entry)
         if match is None:
-            raise UserError(f"-H {given}: {entry!r} is not HOST:SLOTS; write it as in localhost:4")
+            raise UserError(f"-H {given}: {entry!r} is not HOST:SLOTS; write, for example, localhost:4")
         slots += [match[1]] * int(min(float(match[2] or 1), processes - len(slots)))
     if len(slots) < processes:
         raise UserError(f"-np {processes}: -H {given} has {len(slots)} slots; add slots, or use fewer processes")

@@ -94,11 +94,11 @@ DEFAULT_DIRECTORY = "checkpoint"
 BEST = "best"
 RESNEXT_WIDTH = 64  # channels of each group, at the default --widen-factor
 DEPTHS: Mapping[str, str] = {
-    "resnet": "6n + 2, or 9n + 2 with --block-name bottleneck; use, for example, 20, 56, 110, 1202",
-    "preresnet": "6n + 2, or 9n + 2 with --block-name bottleneck; use, for example, 20, 56, 110",
-    "resnext": "9n + 2; use, for example, 29",
-    "wrn": "6n + 4; use, for example, 16, 28, 40",
-    "densenet": "6n + 4; use, for example, 100, 190",
+    "resnet": "6n + 2, or 9n + 2 with --block-name bottleneck; try 20, 56, 110, 1202",
+    "preresnet": "6n + 2, or 9n + 2 with --block-name bottleneck; try 20, 56, 110",
+    "resnext": "9n + 2; try 29",
+    "wrn": "6n + 4; try 16, 28, 40",
+    "densenet": "6n + 4; try 100, 190",
 }
 FILES: Mapping[str, str] = {"checkpoint.pth.tar": "", "model_best.pth.tar": BEST}  # bearpaw's file -> our subdirectory
 

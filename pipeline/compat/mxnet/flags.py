@@ -18,7 +18,7 @@ IMAGENET = "train_imagenet.py"
 CIFAR10 = "train_cifar10.py"
 MNIST = "train_mnist.py"
 
-_PROFILER = "MXNet's profiler is not supported; remove it, and see report/ for a timeline"
+_PROFILER = "MXNet's profiler is not supported; remove the option, and see report/ for a timeline"
 
 _COMMON: FlagTable = {
     "network": compat_flag("--network", help="resnet, resnet-v1, resnext, vgg, alexnet, mobilenet, googlenet ..."),
@@ -61,7 +61,7 @@ _COMMON: FlagTable = {
     "image_shape": compat_flag("--image-shape", "3,224,224", help="channels, height, width"),
 }
 _MNIST_FLAGS: FlagTable = {
-    "add_stn": compat_flag("--add_stn", False, unsupported="spatial transformers are not supported; remove it"),
+    "add_stn": compat_flag("--add_stn", False, unsupported="spatial transformers are not supported; remove the option"),
     "data_dir": compat_flag("--data-dir", "data", help="not in MXNet: directory with MNIST's four files"),
 }
 _RECORDIO_FLAGS: FlagTable = {  # flags of train_imagenet.py and train_cifar10.py

@@ -121,9 +121,7 @@ def parse_image_shape(args: MxArgs) -> ImageShape:
     text = args["image_shape"]
     numbers = [int(item) if item.strip().isdecimal() else 0 for item in text.split(",")]
     if len(numbers) != 3 or min(numbers) < 1 or numbers[1] != numbers[2]:
-        raise UserError(
-            f"--image-shape {text}: expected channels, height and the same width; use, for example, 3,224,224"
-        )
+        raise UserError(f"--image-shape {text}: expected channels, height and the same width; try 3,224,224")
     return ImageShape(*numbers)
 
 
@@ -140,7 +138,7 @@ def model_of(network: str, depth: int, *, side: int) -> str:
         )
     name = NETWORKS[network].replace("D", str(depth))
     if find_model(name) is None:
-        raise UserError(f"--num-layers {depth}: unsupported depth for {network}; use, for example, 50")
+        raise UserError(f"--num-layers {depth}: unsupported depth for {network}; try 50")
     return name
 
 
@@ -154,7 +152,7 @@ def completed_epochs(args: MxArgs) -> int:
     if not 0 < done < args["num_epochs"]:
         raise UserError(
             f"--load-epoch {done} with --num-epochs {args['num_epochs']}: the epoch to load must be at least 1 and "
-            f"less than the total number of epochs; use, for example, --num-epochs {done + 1}"
+            f"less than the total number of epochs; try --num-epochs {done + 1}"
         )
     return done
 
@@ -169,7 +167,7 @@ def num_requested_gpus(args: MxArgs) -> int:
     text = args["gpus"] or ""
     items = [item for item in text.split(",") if item]
     if not all(item.strip().isdecimal() for item in items):
-        raise UserError(f"--gpus {text}: expected GPU indices; use, for example, 0,2, or leave it empty for the CPU")
+        raise UserError(f"--gpus {text}: expected GPU indices; try 0,2, or leave it empty for the CPU")
     return len(items)
 
 
@@ -200,9 +198,7 @@ def _lr_settings(args: MxArgs, first_epoch: int) -> dict[str, Any]:
     if re.fullmatch(r"pow\d+(\.\d+)?", steps):
         return {"lr_schedule": "poly", "lr_power": float(steps[3:])}
     if not re.fullmatch(r"\d+(,\d+)*", steps):
-        raise UserError(
-            f"--lr-step-epochs {steps}: expected epochs, or pow and a number; use, for example, 30,60, or pow2"
-        )
+        raise UserError(f"--lr-step-epochs {steps}: expected epochs, or pow and a number; try 30,60, or pow2")
     epochs = sorted({int(item) for item in steps.split(",")})
     left = tuple(epoch - first_epoch for epoch in epochs if epoch > first_epoch)
     current_lr = rate * factor ** (len(epochs) - len(left))
@@ -216,7 +212,7 @@ def _optimizer_settings(args: MxArgs, first_epoch: int) -> dict[str, Any]:
     name = args["optimizer"]
     if name not in OPTIMIZERS:
         hint = did_you_mean(name, OPTIMIZERS)
-        raise UserError(f"--optimizer {name}: expected one of {', '.join(OPTIMIZERS)}; use, for example, sgd{hint}")
+        raise UserError(f"--optimizer {name}: expected one of {', '.join(OPTIMIZERS)}; try sgd{hint}")
     if name != "lbsgd":
         return {**OPTIMIZERS[name], "warmup_epochs": 0.0}
     strategy = args["warmup_strategy"]
@@ -281,7 +277,7 @@ def metrics_of(args: MxArgs) -> tuple[tuple[str, str], ...]:
     k = args["top_k"]
     losses = [item for item in args["loss"].split(",") if item]
     if k < 0 or k == 1:
-        raise UserError(f"--top-k {k}: expected 2 or more, since top-1 is always reported; use, for example, 5")
+        raise UserError(f"--top-k {k}: expected 2 or more, since top-1 is always reported; try 5")
     for item in losses:
         if item not in LOSSES:
             raise UserError(f"--loss {item}: expected ce or nll_loss; use one of them, or both with a comma")

@@ -265,11 +265,11 @@ class WorkQueue:
         """
         share = self._of(pipeline)
         if self.segment < 0:
-            raise ValueError(f"pipeline {pipeline} asks for batch {k}, and no segment has begun")
+            raise ValueError(f"pipeline {pipeline} requested batch {k}, but no segment has started")
         if not share.first_k <= k <= share.next_k:
             expected = f"from {share.first_k} to {share.next_k}"
             raise ValueError(
-                f"pipeline {pipeline} asks for batch {k} of segment {self.segment}; expected one {expected}"
+                f"pipeline {pipeline} requested batch {k} of segment {self.segment}; expected one {expected}"
             )
         if k in share.batch_indices:
             return share.batch_indices[k]

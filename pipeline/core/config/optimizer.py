@@ -296,13 +296,12 @@ class LearningRateConfig(OptimizerConfig):
                 )
             if (self.lr_factor or 0) >= 1:
                 raise UserError(
-                    f"--lr-factor {self.lr_factor:g}: the learning rate would not fall on a plateau; "
-                    "use, for example, 0.1",
+                    f"--lr-factor {self.lr_factor:g}: the learning rate would not fall on a plateau; try 0.1",
                     options=("lr_factor", "lr_schedule"),
                 )
         if self.lr_schedule == "pieces":
             if self.lr_pieces is None:
-                raise UserError("--lr-schedule pieces needs --lr-pieces; use, for example, 23:0.15:3/46:3:0.15")
+                raise UserError("--lr-schedule pieces needs --lr-pieces; try 23:0.15:3/46:3:0.15")
             parse_lr_pieces(self.lr_pieces)
         epochs = self.lr_milestones
         if epochs is not None and (not epochs or epochs[0] < 1 or any(b <= a for a, b in pairwise(epochs))):

@@ -58,7 +58,7 @@ def parse_lr_pieces(text: str) -> tuple[Piece, ...]:
     if not pieces or not rising or not all(map(_is_valid, pieces)):
         raise UserError(
             f"--lr-pieces {text}: expected END:FROM:TO[:SHAPE]/... "
-            f"with increasing epochs and one of {', '.join(SHAPES)}; use, for example, 23:0.15:3/46:3:0.15"
+            f"with increasing epochs and one of {', '.join(SHAPES)}; try 23:0.15:3/46:3:0.15"
         )
     return tuple(pieces)
 

@@ -165,7 +165,7 @@ def read_edges(path: str) -> Graph:
         raise UserError(f"--topology {path}, {error}") from None
     missing = next(node for node in count() if node not in sources)
     if missing <= max(sources, default=0):
-        raise UserError(f"--topology {path}: pipeline {missing} has no edge; number them from 0, without gaps")
+        raise UserError(f"--topology {path}: pipeline {missing} has no edge; number the pipelines from 0, without gaps")
     return tuple(frozenset(sources[node]) for node in range(len(sources)))
 
 

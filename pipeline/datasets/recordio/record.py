@@ -47,10 +47,10 @@ def unpack(data: bytes) -> ImageRecord:
         ValueError: `data` is too short.
     """
     if len(data) < HEADER.size:
-        raise ValueError(f"{len(data)} bytes are not an image record: its header alone has {HEADER.size}")
+        raise ValueError(f"{len(data)} bytes are not an image record: its header alone needs {HEADER.size}")
     count, label, number, _ = HEADER.unpack_from(data)
     start = HEADER.size + 4 * count
     if len(data) < start:
-        raise ValueError(f"{len(data)} bytes are not an image record: its header announces {count} labels")
+        raise ValueError(f"{len(data)} bytes are not an image record: its header declares {count} labels")
     labels = struct.unpack_from(f"<{count}f", data, HEADER.size)
     return ImageRecord(labels if count else label, number, data[start:])

@@ -130,8 +130,8 @@ def from_sources(train: Source | None, val: Source | None, options: Options) -> 
     num_classes = count_classes(train_images, val_images)
     if train is None:
         logger.info(
-            f"there are no training images, so the model gets the {num_classes} classes of {train_images.path}; if it "
-            f"was trained on more, list them all in {KAGGLE_CLASSES} in --data DIR"
+            f"there are no training images, so the model is built with the {num_classes} classes of "
+            f"{train_images.path}; if it was trained on more, list them all in {KAGGLE_CLASSES} in --data DIR"
         )
     _warn_of_numbered_folders(train_images, options, is_training=train is not None)
     labels = train_images.labels.numbers

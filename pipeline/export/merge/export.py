@@ -101,7 +101,8 @@ def _save_pretrained(merger: LayerMerger, directory: Path) -> None:
         config["dtype"] = dtype_name(merger.dtype)
         if ties.broken:
             logger.info(
-                f"the adapter makes {ties.broken[0]} differ from the weight that it was tied to; both are saved"
+                f"the adapter makes {ties.broken[0]} differ from the weight that it was tied to; "
+                "both are saved separately"
             )
             # The flag also scales the outputs of T5 and its relatives. transformers does not tie weights that differ.
             if not config.get("is_encoder_decoder"):

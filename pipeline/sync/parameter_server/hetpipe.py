@@ -340,7 +340,9 @@ class HetPipe(ParameterServerSynchroniser):
         contained_updates = (self._contained_clock - self._base_clock) * self.waves.length
         lacking = earlier_updates - contained_updates
         if lacking > self.waves.bound:
-            raise RuntimeError(f"weights lack {lacking} updates of other pipelines; the bound is {self.waves.bound:g}")
+            raise RuntimeError(
+                f"the weights are missing {lacking} updates from other pipelines; the bound is {self.waves.bound:g}"
+            )
         self._max_staleness = max(self._max_staleness, lacking)
 
     def _record_wave(self, x: Tensor, wave: int, *, segment_start: int) -> CommGenerator[None]:

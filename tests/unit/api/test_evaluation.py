@@ -218,7 +218,7 @@ class Stepping:
         ({"val": {"a": HELD_OUT, "b": []}}, r"val\['b'\] has no samples"),
         ({"val": [[1, 2]]}, "val has no labels; give data without labels as test="),
         ({"eval_steps": 2.5}, "expected a whole number"),
-        ({"eval_steps": 2, "validate_every": 2}, "give one"),
+        ({"eval_steps": 2, "validate_every": 2}, "use only one"),
         ({"greater_is_better": "up"}, "expected true or false"),
         ({"compute_metrics": {"f1": len}}, "give one function"),
         ({"label_names": ["tags"]}, "a batch has tokens, labels"),

@@ -128,7 +128,7 @@ def test_corrupted_connection_is_closed() -> None:
         control.publish("a", "b")
         assert control.lookup("a", timeout_s=20) == "b"
         tap.spoils = True
-        with pytest.raises(ConnectionError, match="went away"):
+        with pytest.raises(ConnectionError, match="disconnected"):
             control.lookup("a", timeout_s=20)
 
 
@@ -235,7 +235,7 @@ def test_agent_versions_must_match_the_launcher_and_process_versions_the_first_p
     assert "w2 has heturun without a version" in (known.mismatch({"type": "agent", "host": "w2"}) or "")
     assert known.mismatch(hello("w1", "mine", "process")) is None
     assert known.mismatch(hello("w2", "mine", "process")) is None
-    assert "w3 has heturun yours, w1 has mine" in (known.mismatch(hello("w3", "yours", "process")) or "")
+    assert "w3 has heturun yours, but w1 has mine" in (known.mismatch(hello("w3", "yours", "process")) or "")
 
 
 def test_version_string_changes_with_every_source_change(tmp_path: Path) -> None:

@@ -120,7 +120,7 @@ def test_bad_plugin_file_or_name_gives_a_one_line_error_for_every_option(folder:
         (
             "--model",
             "def f(width): ...",
-            "mine.py:f asks for width; the available arguments are num_classes, image_size$",
+            "mine.py:f has the unknown parameter width; the available arguments are num_classes, image_size$",
         ),
         (
             "--model",

@@ -67,7 +67,7 @@ def test_a_bert_config_is_read_with_all_keys_that_transformers_saves(save):
         (f'{{"layer_norm_eps": {10**400}}}', "finite"),
         ('{"layer_norm_eps": NaN}', "finite"),
         ('{"vocab_size": 9, "vocab_size": 8}', "vocab_size.*twice"),
-        ('{"pruned_heads": {"0": [1]}}', "only {} can be built"),
+        ('{"pruned_heads": {"0": [1]}}', "only {} is supported"),
         (json.dumps({"hidden_size": "x" * 9999}), "must be of type int"),
         ("{}" + " " * 17_000_000, "larger than the limit"),
     ],

@@ -117,7 +117,7 @@ def test_fast_decoding_notices_a_truncated_file_and_keeps_the_other_transforms(p
 
 @pytest.mark.parametrize("option", [{"auto_augment": "ra"}, {"train_crop_size": 8}, {"skip_damaged": 1}], ids=str)
 def test_an_option_that_would_do_nothing_to_these_data_is_refused(option):
-    with pytest.raises(UserError, match=r"with --dataset these: .*; remove it"):
+    with pytest.raises(UserError, match=r"with --dataset these: .*; remove the option"):
         changed(datasets.load("synthetic"), **option)
 
 

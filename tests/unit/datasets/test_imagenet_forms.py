@@ -393,7 +393,7 @@ def test_missing_and_compressed_shards_are_reported(tmp_path):
     forms.webdataset(tmp_path / "tars", TRAIN, VAL)
     (tmp_path / "tars" / "imagenet1k-train-0002.tar").unlink()
     load(tmp_path / "tars", "imagefolder", warn=warnings.append)
-    assert len(warnings) == 2 and "has 6 files like imagenet1k-train-0000.tar, not 7" in warnings[1]
+    assert len(warnings) == 2 and "has 6 files named like imagenet1k-train-0000.tar, not 7" in warnings[1]
     forms.write_files(tmp_path / "old", {"train_images_0.tar.gz": forms.tar_of(forms.flat(TRAIN), "w:gz")})
     assert_refused(tmp_path / "old", "decompress it")
 

@@ -51,7 +51,7 @@ def test_photographs_are_decoded_fast(start):
 @pytest.mark.parametrize("flags", ["--image-size 32", "--dataset synthetic", "--dataset digits --image-size 8"])
 def test_other_images_are_read_as_usual_unless_the_flag_is_typed(start, flags):
     assert start(flags) == (False, ["it needs image files that are larger than thumbnails"])
-    with pytest.raises(UserError, match=r"--fast-decode with --dataset .*; remove it"):
+    with pytest.raises(UserError, match=r"--fast-decode cannot be used with --dataset .*; remove the option"):
         start(f"{flags} --fast-decode")
 
 

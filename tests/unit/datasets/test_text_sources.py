@@ -217,10 +217,10 @@ def test_no_article_is_read_again_through_a_link_a_copy_or_another_format(tmp_pa
     [
         (
             "train-00000-of-00041.parquet train-00001-of-00041.parquet",
-            "2 files like train-00000-of-00041.parquet, not 41",
+            "2 files named like train-00000-of-00041.parquet, not 41",
         ),
-        ("a-0-of-2-ab12.parquet a-1-of-2-cd34.parquet.incomplete", "1 files like a-0-of-2-ab12.parquet, not 2"),
-        ("AA/wiki_00 AA/wiki_02 AB/wiki_01", "AA has 2 files like wiki_00, not 3"),
+        ("a-0-of-2-ab12.parquet a-1-of-2-cd34.parquet.incomplete", "1 files named like a-0-of-2-ab12.parquet, not 2"),
+        ("AA/wiki_00 AA/wiki_02 AB/wiki_01", "AA has 2 files named like wiki_00, not 3"),
         ("a-0-of-1.json a-0-of-2.json a-1-of-2.json", "different sets of shards"),
         ("a-1-of-2-ab12.json a-2-of-2-cd34.json news_2019.txt news_2023.txt", ""),
     ],

@@ -84,7 +84,7 @@ def test_several_hosts_get_a_line_on_the_variables_that_stay_here(monkeypatch):
         monkeypatch.setenv(name, "1")
     words = ["--env", "PASSED", "--ddp", "python3", "train.py"]
     (note,) = planned(["-c", "cluster.yml", *words])[1].notes
-    assert note.endswith("stay on this host, among them RATE, which the script mentions; pass one on with --env NAME")
+    assert note.endswith("stay on this host, among them RATE, which the script mentions; forward one with --env NAME")
     assert not planned(["-w", "2", *words])[1].notes
 
 
@@ -102,19 +102,19 @@ def test_a_batch_script_and_a_manifest_start_the_program_as_it_was_typed(capsys)
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        ("--replan python3 train.py", "--replan with --ddp"),
-        ("--invite key python3 train.py", "--invite with --ddp"),
+        ("--replan python3 train.py", "--replan cannot be used with --ddp"),
+        ("--invite key python3 train.py", "--invite cannot be used with --ddp"),
         ("--wait-for-hosts 0 python3 train.py", "only with --replan or --max-restarts"),
-        ("--min-replicas 1 python3 train.py", "--min-replicas with --ddp"),
+        ("--min-replicas 1 python3 train.py", "--min-replicas cannot be used with --ddp"),
         ("-s 1 python3 train.py", "no parameter server"),
-        ("--trainer python3 train.py", "give one of them"),
-        ("--split python3 train.py", "give one of them"),
-        ("--launcher threads python3 train.py", "one for every rank"),
-        ("torchrun train.py", r"launcher of its own \(torchrun\)"),
-        ("accelerate launch train.py", r"launcher of its own \(accelerate launch\)"),
+        ("--trainer python3 train.py", "use only one of them"),
+        ("--split python3 train.py", "use only one of them"),
+        ("--launcher threads python3 train.py", "one per rank"),
+        ("torchrun train.py", r"its own launcher \(torchrun\)"),
+        ("accelerate launch train.py", r"its own launcher \(accelerate launch\)"),
         ("accelerate launch train.py", "--env ACCELERATE_MIXED_PRECISION=bf16"),
-        ("--compressor bf16 python3 train.py", "has only int8"),
-        ("--compressor int8 python3 -c pass", "--compressor: python3 is given no script or module"),
+        ("--compressor bf16 python3 train.py", "not supported with --ddp; use int8"),
+        ("--compressor int8 python3 -c pass", "--compressor: python3 needs a script or module"),
         ("elsewhere.py", "write python3 elsewhere.py"),
         ("", "nothing to run"),
     ],

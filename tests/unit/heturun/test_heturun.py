@@ -215,7 +215,7 @@ def test_a_shape_that_this_machine_cannot_hold_spreads_over_the_cluster(shape, h
 
 
 def test_a_shape_that_exceeds_the_whole_cluster_is_refused() -> None:
-    with pytest.raises(UserError, match="3x3: needs 9 workers, and the cluster file's hosts have 8; give a smaller"):
+    with pytest.raises(UserError, match="3x3: needs 9 workers, and the cluster file's hosts have 8; use a smaller"):
         shape_on_three_hosts("3x3", ["a"])
 
 

@@ -97,7 +97,7 @@ def test_a_launcher_without_a_worker_needs_no_script(invitation):
     [
         ("-w 0 --replan", "unless hosts join with --invite"),
         ("-w 1 --public-address w0", "only with --invite"),
-        ("-w 1 --invite a --key-file b", "leave out --key-file"),
+        ("-w 1 --invite a --key-file b", "remove --key-file"),
         ("-w 1 --invite a --public-address http://w0", "expected HOST or HOST:PORT"),
         ("-w 1 --invite a --public-address w0:70000", "expected HOST or HOST:PORT"),
     ],

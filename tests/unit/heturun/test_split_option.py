@@ -49,8 +49,8 @@ def test_the_program_runs_on_the_first_host(tmp_path):
         ("--trainer python3 train.py", "use only one of them"),
         ("--max-restarts 1 python3 train.py", "its own resume option"),
         ("--launcher threads python3 train.py", "one per stage"),
-        ("torchrun train.py", r"--split: .*launcher of its own \(torchrun\)"),
-        ("python3 -c pass", "--split: python3 is given no script"),
+        ("torchrun train.py", r"--split: .*its own launcher \(torchrun\)"),
+        ("python3 -c pass", "--split: python3 needs a script"),
     ],
 )
 def test_what_does_not_go_with_it_is_refused(words, message):

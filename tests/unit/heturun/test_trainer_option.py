@@ -48,7 +48,7 @@ def test_the_program_runs_behind_the_entry_and_gets_only_its_own_flags(typed, st
 def test_placement_auto_without_a_profile_is_one_pipeline_through_all_workers():
     _, plan = planned(["-w", "3", "--trainer", "python3", "sft.py", "--placement", "auto"])
     assert plan.placement.depths == (3,)
-    assert "one pipeline through all 3 devices" in " ".join(plan.notes)
+    assert "one pipeline across all 3 devices" in " ".join(plan.notes)
 
 
 def test_without_the_option_a_stock_program_is_started_as_typed():
@@ -73,11 +73,11 @@ def test_a_scheduler_gets_the_entry_and_leaves_the_programs_checkpoint_flag_alon
 @pytest.mark.parametrize(
     ("typed", "message"),
     [
-        ("torchrun sft.py", "launcher of its own"),
-        ("accelerate launch sft.py", "launcher of its own"),
-        ("python3 -m torch.distributed.run sft.py", "launcher of its own"),
-        ("python3 -c pass", "no script or module"),
-        ("--launcher threads python3 sft.py", "every worker needs its Trainer"),
+        ("torchrun sft.py", "its own launcher"),
+        ("accelerate launch sft.py", "its own launcher"),
+        ("python3 -m torch.distributed.run sft.py", "its own launcher"),
+        ("python3 -c pass", "needs a script or module"),
+        ("--launcher threads python3 sft.py", "every worker needs its own Trainer"),
     ],
 )
 def test_a_command_that_cannot_be_adapted_is_refused(typed, message):

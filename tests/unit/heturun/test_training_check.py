@@ -152,7 +152,7 @@ def failing(error):
         (finishing(0.015), "--nccl-duplex was faster: 15.0 ms per batch of the float16 ResNet, against 20.0"),
         (finishing(0.0198), "was no faster than the default: 19.8 ms"),
         (finishing(0.01, difference=1.0), "gave other weights"),
-        (failing("stage 0 waited 60 s; if NCCL hangs, leave out --nccl-duplex"), "hung, and was ended"),
+        (failing("stage 0 waited 60 s; if NCCL hangs, remove --nccl-duplex"), "hung, and was ended"),
         (failing("KeyError: 7"), "ended with status 1: KeyError: 7"),
     ],
 )

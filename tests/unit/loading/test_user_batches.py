@@ -164,7 +164,7 @@ def test_non_deterministic_count_function_is_rejected():
         ([(object(), 1)], "cannot be converted to a tensor"),
         ([], "data has no samples"),
         ({"train": [1], "test": [2]}, r"such as data\['train'\]"),
-        ((X, Y * 0 - 100), "nothing to count"),
+        ((X, Y * 0 - 100), "no labels to average over"),
         (3, "data is 3"),
     ],
 )

@@ -304,7 +304,7 @@ def test_saved_profile_round_trips(tmp_path):
 @pytest.mark.parametrize(
     ("model", "options", "message"),
     [
-        (small(), {"batch": 8}, "was measured with batch 2, not 8; delete it to measure again"),
+        (small(), {"batch": 8}, "was measured with batch 2, not 8; delete it to profile again"),
         (small(), {"autocast": torch.bfloat16}, "was measured with precision float32, not bfloat16; delete"),
         (replace(small(), name="other"), {}, "was measured with model mlp, not other; delete"),
         (small(inputs=5), {}, "was measured with inputs 4, not 5; delete"),
@@ -334,7 +334,7 @@ def test_a_profile_of_another_device_is_refused(tmp_path):
 def test_malformed_profile_is_rejected(tmp_path, text):
     path = tmp_path / "profile.json"
     path.write_text(text)
-    with pytest.raises(UserError, match=r"profile\.json is not a profile .*; delete it to measure again"):
+    with pytest.raises(UserError, match=r"profile\.json is not a profile .*; delete it to profile again"):
         load_profile(path, small(), batch=2, device="cpu")
 
 

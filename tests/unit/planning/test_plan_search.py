@@ -355,7 +355,7 @@ def test_a_schedule_that_has_a_synchroniser_of_its_own_is_kept(
     assert main(["plan", "-c", "c.yml", "--", *train, "--pipeline", "hetpipe"]) == 0
     assert "--pipeline hetpipe --sync hetpipe" in capsys.readouterr().out
     assert main(["plan", "-c", "c.yml", "--", *train, "--team", "2"]) == 2
-    assert capsys.readouterr().err == "heturun: plan does not support teams; plan without --team 2\n"
+    assert capsys.readouterr().err == "heturun: plan does not support teams; remove --team 2\n"
 
 
 def test_strategies_that_conflict_with_the_command_are_skipped(

@@ -86,7 +86,7 @@ def test_unequal_rows_are_refused() -> None:
 
 
 def test_a_device_needs_a_number_and_a_host() -> None:
-    with pytest.raises(UserError, match=r"expected a whole number from 0, as in gpu\(0\)"):
+    with pytest.raises(UserError, match=r"expected a whole number of at least 0, as in gpu\(0\)"):
         gpu(-1)
     with pytest.raises(UserError, match="expected a host's name"):
         rgpu("", 1)
@@ -116,7 +116,7 @@ def test_more_devices_than_workers_are_refused() -> None:
 
 def test_gpu_index_out_of_range_is_rejected_if_the_gpu_count_is_known() -> None:
     check(layout([rgpu("w0", 9)]), {"w0": HostLimits(1)})
-    with pytest.raises(UserError, match=r"uses w0:gpu2, but the cluster file gives w0 gpus: 2 \(gpu0 to gpu1\)"):
+    with pytest.raises(UserError, match=r"uses w0:gpu2, but the cluster file lists w0 with gpus: 2 \(gpu0 to gpu1\)"):
         check(layout([rgpu("w0", 2)]), {"w0": HostLimits(1, 2)})
 
 
@@ -187,5 +187,5 @@ def test_a_device_list_that_needs_a_host_named_like_w0_says_so(tmp_path: Path, m
     monkeypatch.setattr("socket.gethostname", lambda: "w2")
     assert load_placement(None, directory=tmp_path).hosts == ("w2",)
     monkeypatch.setattr("socket.gethostname", lambda: "laptop")
-    with pytest.raises(UserError, match="name, laptop, and SDPipe's expects one like w0; write the hosts' names"):
+    with pytest.raises(UserError, match="name, laptop, and SDPipe's expects one like w0; write the host names"):
         load_placement(None, directory=tmp_path)

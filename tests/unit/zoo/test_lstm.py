@@ -313,7 +313,7 @@ def test_a_plain_loop_has_the_same_losses_and_perplexity(tmp_path: Path, monkeyp
             4,
             "--dataset ptb cannot be used with --model bert-base; use --dataset wiki",
         ),
-        ({"recompute": True}, 4, "--model lstm-2-200 does not support --recompute; remove it"),
+        ({"recompute": True}, 4, "--model lstm-2-200 does not support --recompute; remove the option"),
     ],
 )
 def test_incompatible_lstm_options_are_rejected(flags: dict[str, object], places: int, expected: str) -> None:

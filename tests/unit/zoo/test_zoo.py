@@ -368,6 +368,8 @@ def test_options_of_the_command_line_reach_the_models_that_have_them() -> None:
     assert make_model(settings.model, **settings.model_options).name == "resnet56"
     assert Settings().model_options == {}
     with pytest.raises(
-        UserError, match=r"^--norm with --model resnet18, which has no such option; it applies to resnet20, resnet110"
+        UserError,
+        match=r"^--norm cannot be used with --model resnet18, which has no such option; "
+        r"it applies to resnet20, resnet110",
     ):
         Settings(norm="group")
