@@ -8,6 +8,8 @@ The file is stored in the first of these directories that the job has:
 
 Any program may have a --checkpoint option, so the launcher never creates that directory. It writes there only if a
 journal is there already, or once the workers have claimed the directory for their checkpoints.
+
+A launcher locks its journal, and touches it every few seconds: over NFSv3, a dead host keeps its locks until it boots.
 """
 
 from __future__ import annotations
@@ -16,10 +18,13 @@ import fcntl
 import os
 import tempfile
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
+
+from pipeline.checkpointing import lock
 
 NAME = "journal.txt"
 # A file next to the journal while the job runs, with the last step for the successor of a lost launcher. It is written
@@ -63,7 +68,7 @@ class JournalFile:
         """Continue the journal in the checkpoint directory; return False if it is missing or locked by another job."""
         if self.path is None and self._checkpoints is not None:
             with suppress(OSError):
-                if self._lock(self._checkpoints / NAME):
+                if self._lock(self._checkpoints / NAME) or not _shows_life(self._checkpoints):
                     self.path = self._checkpoints / NAME
         return self.path is not None
 
@@ -170,10 +175,16 @@ class JournalFile:
                 self._has_warned = True
             with suppress(OSError):  # on an error, the count of repeated steps is merely too low
                 self._store_step(is_last=is_last)
+            with suppress(OSError):  # `_write` reports a disk that fails
+                self._touch()
             if is_last:
                 break
         if self._descriptor is not None:
             os.close(self._descriptor)
+
+    def _touch(self) -> None:
+        if self.path is not None and self.path.parent == self._checkpoints:
+            os.utime(self.path)
 
     def _store_step(self, *, is_last: bool) -> None:
         if self.path is None or self.path.parent != self._checkpoints:
@@ -235,6 +246,38 @@ class JournalFile:
             path = directory / f"journal-{copy}.txt"
             path.touch()
         self.path = path
+
+
+def has_live_launcher(checkpoints: Path) -> bool:
+    """Return whether a launcher writes the journal in a checkpoint directory, without taking the journal over."""
+    try:
+        with (checkpoints / NAME).open("rb") as file:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except OSError as error:
+        return isinstance(error, BlockingIOError) and _shows_life(checkpoints)
+    return False
+
+
+def _shows_life(checkpoints: Path) -> bool:
+    """Return whether the job that has locked a journal is on this host, or soon touches the journal or its .lock."""
+    if is_written_on_this_host(checkpoints / NAME):
+        return True
+    first_times = _touch_times(checkpoints)
+    deadline = time.monotonic() + lock.SILENT_S
+    while time.monotonic() < deadline:
+        time.sleep(lock.POLL_S)
+        if _touch_times(checkpoints) != first_times:
+            return True
+    return False
+
+
+def _touch_times(checkpoints: Path) -> dict[str, int]:
+    times = {}
+    for name in (NAME, lock.NAME):
+        # Opening makes a network file system ask its server. The directory has no .lock between two attempts.
+        with suppress(OSError), (checkpoints / name).open("rb") as file:
+            times[name] = os.fstat(file.fileno()).st_mtime_ns
+    return times
 
 
 def is_written_on_this_host(path: Path) -> bool:
