@@ -61,7 +61,7 @@ FORWARDED = re.compile(
 OUTER_JOB_VARIABLES = re.compile(
     r"PMIX_.*|PMI_.*|PRTE_(?!MCA).*|OMPI_(COMM_WORLD|UNIVERSE|FILE|FIRST|NUM|APP)_.*|(LOCAL_|GROUP_)?(RANK|WORLD_SIZE)"
     r"|HETURUN_(HOST|PIPELINE|STAGE|PLACEMENT|ADDRESS|INTERFACE|CONTROL|KEY|HELPER|SERVERS|INCARNATION|THREADS|LOST_AFTER)"
-    r"|HETURUN_(HOST_DIRECTORY|ATTEMPT|RELAY_GATEWAY|PROBE|RESTART|COMPARES|JOURNAL|(LOCAL_)?WORLD_SIZE)"
+    r"|HETURUN_(HOST_DIRECTORY|ATTEMPT|RELAY_GATEWAY|PROBE|NAMES_DIRECTORY|RESTART|COMPARES|JOURNAL|(LOCAL_)?WORLD_SIZE)"
 )
 
 
@@ -266,6 +266,7 @@ def _assumptions(options: ScriptOptions, cluster: Cluster) -> str:
             "placement": options.placement,
             "sync": options.synchroniser,
             "chief": cluster.chief.host,
+            "checkpoint": options.checkpoint,
             "server_replicas": options.server_replicas,
             "min_replicas": options.min_replicas,
         }

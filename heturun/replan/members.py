@@ -45,7 +45,7 @@ from heturun.replan.invitation import Endpoint, is_private, write_invitation
 from heturun.replan.key_record import KeyRecord
 from heturun.replan.networks import REACH_S, DirectNetwork, Network, RelayNetwork
 from heturun.replan.saved_work import SavedWork, StartRefused
-from heturun.replan.services import HostedAgent, ServiceStarter, host_config, why_late
+from heturun.replan.services import HostedAgent, ServiceStarter, host_config, own_node, why_late
 from pipeline.checkpointing.job_link import newest_checkpoint
 from pipeline.cluster.launcher_client import IDENTITY
 from pipeline.cluster.secure import channel as wire
@@ -112,10 +112,9 @@ class Members:
         self._invited_at = invited_at
         self._timeout_s = timeout_s
         self._note = note
-        local = [node for node in plan.cluster.nodes if hosts.is_here(node.host, node.address)]
-        self._own = local[0] if local else Node(host=hosts.LOCAL)
+        self._own = own_node(plan)
         self._nodes = {node.host: node for node in (self._own, *plan.cluster.nodes)}
-        self._local_only = listen is None and len(local) == len(plan.cluster.nodes)
+        self._local_only = listen is None and all(hosts.is_here(node.host, node.address) for node in plan.cluster.nodes)
         self._key = saved_work.key or saved_work.start.key or secrets.token_bytes(KEY_BYTES)
         self._name = secrets.token_hex(8)
         self._digest = stored_job.key_digest(self._key)
@@ -145,6 +144,7 @@ class Members:
             port=self._port,
             identity=identity,
             resident=listen is not None,
+            earlier_root=saved_work.earlier_root,
         )
         self._version = version_info()
         self._changed = threading.Condition()
@@ -190,7 +190,7 @@ class Members:
         if not awaits_services:
             self._follow_decision()
         if saved_work.key is not None and not self._afresh:
-            on_disk = state.saved_states(self._key)
+            on_disk = state.saved_states(self._key, saved_work.earlier_root)
             is_free = any(saved.has_this_host_name and not saved.is_in_use() for saved in on_disk)
             root = self._take_over_own_host(is_free=is_free)
         self._write_key_file()
@@ -199,7 +199,7 @@ class Members:
             saved_work.reconsider(self._stored())
             self._follow_decision()
         is_new = saved_work.start.job is None
-        may_lack_hosts = self._has_trained or (not is_new and saved_work.start.is_by_key)
+        may_lack_hosts = self._has_trained or not is_new
         for host, failure in failures.items():
             if not may_lack_hosts or host == self._own.host:
                 raise UserError(failure)
@@ -472,7 +472,7 @@ class Members:
         own_host = self._members.get(self._own.host)
         if self.finished or self.superseded or own_host is None:
             return []
-        if self._key_file is None and self.saved_work.is_written:
+        if self._job is not None and self._job.is_linked and self.saved_work.is_written:
             if self._afresh:
                 return ["heturun: to continue, run the job again without --start-afresh, and with --resume"]
             return [] if self.saved_work.command.resumes else ["heturun: to continue, run the job again with --resume"]
@@ -836,8 +836,10 @@ class Members:
                 self.network.add(member)
                 self._members[host] = member
                 self._update(saved=self.has_saved or member.saved_step is not None)
-                if host == self._own.host and self._key_file is not None:
-                    state.link_key_file(Path(member.directory), self._key_file)
+                if host == self._own.host:
+                    self.saved_work.state_directory = member.directory
+                    if self._key_file is not None:
+                        state.link_key_file(Path(member.directory), self._key_file)
         self.on_change()
         return None
 

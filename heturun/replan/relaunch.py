@@ -48,6 +48,7 @@ from heturun.replan.host_pool import HostPool
 from heturun.replan.host_views import describe_share, send_status
 from heturun.replan.member_links import MemberLinks
 from heturun.replan.members import Members
+from heturun.replan.naming import ENTRY_POINTS, ask_for_directory, why_not_replanned
 from heturun.replan.policy import (
     Decision,
     HostWait,
@@ -76,7 +77,6 @@ from pipeline.core.resume_rule import CHECKPOINT_DIRECTORY, LAST_SAVE, Save
 from pipeline.errors import UserError
 from pipeline.placement import Device
 
-ENTRY_POINTS = "heturun.fit, heturun.Trainer or a built-in script"
 UNKNOWN_PROGRAM_S = 120.0  # time until a note says that the program has used none of `ENTRY_POINTS`
 
 
@@ -478,10 +478,7 @@ class Relauncher:
         self._waiter.wait_for(in_background(self._delivery.deliver), "sending the trained weights to the hosts")
         if self._uses_heturun:
             return job.conclude(None, summary=self._summary())
-        outcome = (
-            f"--replan: {shown(self._first.command):.80} has ended without training through {ENTRY_POINTS}; "
-            "use one of them, or leave out --replan"
-        )
+        outcome = why_not_replanned(self._first)
         self._console.journal.end(USER_STATUS, outcome)
         self._console.finish(f"heturun: {outcome}")
         return USER_STATUS
@@ -698,17 +695,8 @@ def relaunch_job(plan: ProcessPlan, options: Namespace, *, guessed: bool) -> int
     journal = open_journal(plan, log_dir=options.log_dir, is_unattended=True, may_adopt=options.key_file is not None)
     console = Console((), options.log_dir, journal)
     survey = HostSurvey(plan, identity=options.identity, timeout_s=faults.start_s)
-    saved_work = SavedWork(
-        plan,
-        journal,
-        console.note,
-        afresh=options.start_afresh,
-        key_file=options.key_file,
-        key_option="--key-file" if options.invite is None else "--invite",
-        ask_hosts=survey.ask,
-    )
 
-    def run(signals: Signals, difference: str = "") -> int:
+    def run(signals: Signals, saved_work: SavedWork, difference: str = "") -> int:
         start = saved_work.find(difference=difference)
         if difference and start.job is not None:
             console.note(f"the job starts again with the command's own layout, since {difference}")
@@ -736,8 +724,18 @@ def relaunch_job(plan: ProcessPlan, options: Namespace, *, guessed: bool) -> int
             return relauncher.run()
 
     with handling_signals() as signals:
+        saved_work = SavedWork(
+            plan,
+            journal,
+            console.note,
+            named=ask_for_directory(plan, console.note, afresh=options.start_afresh),
+            afresh=options.start_afresh,
+            key_file=options.key_file,
+            key_option="--key-file" if options.invite is None else "--invite",
+            ask_hosts=survey.ask,
+        )
         try:
-            return run(signals)
+            return run(signals, saved_work)
         except EarlierJobDiffers as error:
             difference = str(error)
-        return run(signals, difference)
+        return run(signals, saved_work, difference)

@@ -8,10 +8,8 @@ options may change. A new job leaves the earlier snapshots alone until it has fi
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
-import re
 import socket
 import sys
 import threading
@@ -23,13 +21,14 @@ from pathlib import Path
 from typing import Any
 
 from heturun.launch.journal import Journal
-from heturun.launch.journal_file import NAME as JOURNAL_NAME
+from heturun.launch.journal_file import has_live_launcher
 from heturun.launch.process_plan import ProcessPlan
 from heturun.launch.script_options import ScriptOptions, uses_api
 from heturun.replan.host import stored_job
 from heturun.replan.host.keys import read_key
-from heturun.replan.host.stored_job import Claim, StoredJob, job_name
+from heturun.replan.host.stored_job import Claim, StoredJob
 from heturun.replan.host.survey import local_claims
+from heturun.replan.known_jobs import claims_without_directory, known_jobs, names_in, with_names
 from heturun.replan.start_rule import Checkpoint, Command, Directory, Start, decide_start
 from pipeline.checkpointing.directory import VALUES_FILE, head_of
 from pipeline.checkpointing.job_link import LINK_FILE, JobLink, newest_checkpoint, read_link, unused_snapshots_warning
@@ -39,14 +38,13 @@ from pipeline.core.attempt import OPTIONS_OF_HOST
 from pipeline.core.deadlines import DEADLINES
 from pipeline.core.extra_arguments import TRIAL, is_switched_on
 from pipeline.core.io.atomic_write import atomic_replace, write_bytes
+from pipeline.core.named_directory import NamedDirectory
 from pipeline.core.options.flags import option
 from pipeline.errors import UserError
 
 ENDING_S = DEADLINES.member_silent_s + 5.0  # time for a lost launcher's services to notice the loss, and to exit
 POLL_S = 0.2
 DISK_S = 3.0  # the launcher's longest wait for a disk that hangs
-# Matches the line of a journal that announces a job.
-ANNOUNCED_JOB = re.compile(r" note +(?:adopted the )?job (\w+-\w+) (?:is new|continues|has no|of an)")
 
 AskHosts = Callable[[Mapping[str, Any]], list[Claim]]  # the arguments of `local_claims` -> the other hosts' claims
 
@@ -56,7 +54,7 @@ class StartRefused(UserError):
 
 
 def options_of(plan: ProcessPlan) -> ScriptOptions | None:
-    """Return the options of a job that trains. A Trainer, a trial and a --ddp program have their own rules."""
+    """Return the options that a command shows; None for a Trainer, a trial, a --ddp program and --evaluate."""
     script = plan.training_script
     if (script is not None and script.uses_trainer) or is_switched_on(plan.env, TRIAL) or plan.is_ddp:
         return None
@@ -78,36 +76,49 @@ def planning_inputs(plan: ProcessPlan, options: ScriptOptions) -> dict[str, Any]
     return {"flags": flags, "placement": plan.placement.to_json(), "hosts": hosts}
 
 
-def _command_of(plan: ProcessPlan, options: ScriptOptions | None) -> Command:
-    command = Command(host=socket.gethostname())
-    if options is None:
-        return command
-    directory = "" if options.checkpoint is None else os.path.realpath(Path(plan.directory, options.checkpoint))
-    origin = "" if options.resume_from is None else os.path.realpath(Path(plan.directory, options.resume_from))
-    return replace(command, directory=directory, resumes=options.resumes, origin="" if origin == directory else origin)
+def _command_of(plan: ProcessPlan, named: NamedDirectory | None = None) -> Command:
+    """Return the command with the directory that a worker has named, or else with the one that it shows."""
+    options = options_of(plan)
+    if named is None:
+        named = NamedDirectory()
+        if options is not None:
+            named = NamedDirectory(options.checkpoint, options.resumes, options.resume_from)
+    directory = "" if named.path is None else os.path.realpath(Path(plan.directory, named.path))
+    origin = "" if named.resume_from is None else os.path.realpath(Path(plan.directory, named.resume_from))
+    return Command(
+        host=socket.gethostname(),
+        directory=directory,
+        is_trainer=named.is_trainer,
+        resumes=named.resumes,
+        origin="" if origin == directory else origin,
+    )
 
 
 def check_plain_start(plan: ProcessPlan, *, afresh: bool) -> None:
     """Raise `StartRefused` if a start without --replan would continue from before its directory's snapshots."""
+
+    def note(line: str) -> None:
+        print(f"heturun: {line}", file=sys.stderr)
+
     options = options_of(plan)
     if options is None or {"--dry-run", "--measure"} & options.flags.keys():
         return
-    command = replace(_command_of(plan, options), afresh=afresh)
+    command = replace(_command_of(plan), afresh=afresh)
     if command.directory:
         directory, claims = _read(command, plan.directory)
-        has_launcher = _is_locked(Path(command.directory, JOURNAL_NAME))
-        has_trained = directory.has_journal and directory.link is None  # a job without --replan has trained there
-        command = replace(command, is_repeated=has_trained and command.resumes and not command.origin)
-        start = decide_start(command, replace(directory, has_launcher=has_launcher), claims)
+        has_launcher = bool(claims or directory.link) and has_live_launcher(Path(command.directory))
+        start = _decide(command, replace(directory, has_launcher=has_launcher), claims)
         if start.refusal:
             raise StartRefused(start.refusal)
-    _warn_of_origin(command, lambda line: print(f"heturun: {line}", file=sys.stderr))
+        if start.snapshots:
+            note(start.note)
+    _warn_of_origin(command, note)
 
 
 def warning_for_reader(directory: Path) -> str | None:
     """Return a warning for a command that reads a directory's newest checkpoint, if snapshots are newer."""
     command = Command(host=socket.gethostname(), directory=os.path.realpath(directory), resumes=True)
-    start = decide_start(command, *_read(command, ""))
+    start = _decide(command, *_read(command, ""))
     return unused_snapshots_warning(directory, start.snapshots) if start.snapshots else None
 
 
@@ -124,6 +135,7 @@ class SavedWork:
     """Decides what a start with --replan continues, and keeps the link of its job. `note` prints a line.
 
     Args:
+        named: what a worker has reported of its directory, if the command does not show it (`naming.py`).
         key_file, key_option: the file that --key-file or --invite names, and which of the two options names it.
         ask_hosts: reads the records of the cluster's other hosts.
 
@@ -132,6 +144,7 @@ class SavedWork:
         key: the key in the key file, if the file exists.
         start: the decision, once `find` has made it.
         is_written: whether the directory names the running job.
+        state_directory: set by the caller to where this host keeps the job, for the link.
     """
 
     def __init__(
@@ -140,6 +153,7 @@ class SavedWork:
         journal: Journal,
         note: Callable[[str], object],
         *,
+        named: NamedDirectory | None = None,
         afresh: bool = False,
         key_file: Path | None = None,
         key_option: str = "--key-file",
@@ -152,7 +166,7 @@ class SavedWork:
         self.key_file = key_file
         self.key: bytes | None = None
         options = options_of(plan)
-        self.command = replace(_command_of(plan, options), replans=True, afresh=afresh, is_repeated=journal.continues)
+        self.command = replace(_command_of(plan, named), replans=True, afresh=afresh)
         if key_file is not None:
             self.command = replace(self.command, key_option=f"{key_option} {key_file}")
             if os.path.lexists(key_file):
@@ -164,6 +178,7 @@ class SavedWork:
             self.inputs = planning_inputs(plan, options)
         self.start = Start()
         self.is_written = False
+        self.state_directory = ""
         self._directory = Directory()
         self._claims: list[Claim] = []
         self._linked_saves: tuple[int, object] | None = None  # the step and the checkpoint of the last link written
@@ -202,8 +217,7 @@ class SavedWork:
 
     def _decide_with(self, more_claims: Sequence[Claim]) -> Start:
         self._claims += more_claims
-        directory = _with_originals(self.command, self._directory, self._claims)
-        self.start = decide_start(self.command, directory, self._claims)
+        self.start = _decide(self.command, self._directory, self._claims, is_repeated=self._journal.continues)
         return self.start
 
     def accept(self) -> None:
@@ -217,6 +231,11 @@ class SavedWork:
             _warn_of_origin(self.command, self._note)
         link = self._directory.link
         self.is_written = start.job is not None and link is not None and link.run == start.job.run
+
+    @property
+    def earlier_root(self) -> Path | None:
+        """Where the directory's job has its state directory, which this command's TMPDIR may not lead to."""
+        return _root_of(self._directory.link)
 
     @property
     def keeps_plan(self) -> bool:
@@ -241,7 +260,7 @@ class SavedWork:
             host=self.command.host,
             directory=self.command.directory,
             checkpoint="" if newest is None else newest.name,
-            is_linked=bool(self.command.directory) and self.key_file is None,
+            is_linked=bool(self.command.directory) and self.key_file is None and not self.command.is_trainer,
         )
 
     def link(self, job: StoredJob, key_digest: str, *, waits: bool = False) -> None:
@@ -270,7 +289,7 @@ class SavedWork:
         is_taken = not is_first and present is not None and present.started_at > job.started_at
         if is_taken or not os.path.isdir(directory):  # any program may have a --checkpoint, so none is created
             return
-        newest = newest_checkpoint(directory)
+        newest = _newest_in(directory)
         link = JobLink(
             key_digest=key_digest,
             run=job.run,
@@ -281,6 +300,7 @@ class SavedWork:
             host=job.host,
             key_file="" if self.key_file is None else str(self.key_file.absolute()),
             started_at=job.started_at,
+            state_directory=self.state_directory,
         )
         try:
             with atomic_replace(str(directory / LINK_FILE), directory / LINK_FILE) as temporary:
@@ -311,27 +331,54 @@ def _read(command: Command, working_directory: str, *, key_file: Path | None = N
     directory = Directory()
     if command.directory:
         path = Path(command.directory)
-        directory = Directory(
-            link=read_link(path),
-            newest=_read_newest(path, working_directory),
-            names=_names_in(path),
-            has_journal=os.path.exists(path / JOURNAL_NAME),
-        )
+        link = read_link(path)
+        directory = Directory(link=link, newest=_read_newest(path, working_directory), names=names_in(path))
     claims = local_claims(**_request(command, directory))
+    claims += claims_without_directory(command, directory, working_directory)
     if key_file is not None and command.key_digest:
         record = stored_job.read_record(stored_job.record_beside(key_file), command.key_digest)
         if record is not None:
             claims.append(Claim(command.key_digest, record))
-    return _with_originals(command, directory, claims), claims
+    return directory, claims
+
+
+def _decide(command: Command, directory: Directory, claims: Iterable[Claim], *, is_repeated: bool = False) -> Start:
+    jobs = known_jobs(command, directory, claims, is_repeated=is_repeated)
+    return decide_start(command, with_names(command, directory, jobs), jobs)
 
 
 def _request(command: Command, directory: Directory) -> dict[str, Any]:
     """Return the arguments of `local_claims`, as JSON values."""
-    return {"directory": command.directory, "key_digest": command.key_digest, "names": sorted(directory.names)}
+    root = _root_of(directory.link)
+    return {
+        "directory": command.directory,
+        "key_digest": command.key_digest,
+        "names": sorted(directory.names),
+        "root": None if root is None else str(root),
+    }
+
+
+def _root_of(link: JobLink | None) -> Path | None:
+    if link is None or not link.state_directory:
+        return None
+    return Path(link.state_directory).parent
+
+
+def _newest_in(directory: Path) -> Path | None:
+    """Return a directory's newest checkpoint, which may be a Trainer's checkpoint-N."""
+    of_trainer = []
+    with suppress(OSError):  # the workers report a directory that cannot be read
+        of_trainer = [path.parent for path in directory.glob("checkpoint-*/trainer_state.json")]
+    return newest_checkpoint(directory) or max(of_trainer, key=_trainer_step, default=None)
+
+
+def _trainer_step(checkpoint: Path) -> int:
+    number = checkpoint.name.removeprefix("checkpoint-")
+    return int(number) if number.isdecimal() else 0
 
 
 def _read_newest(directory: Path, working_directory: str) -> Checkpoint | None:
-    path = newest_checkpoint(directory)
+    path = _newest_in(directory)
     if path is None:
         return None
     header = head_of(path)
@@ -342,38 +389,4 @@ def _read_newest(directory: Path, working_directory: str) -> Checkpoint | None:
         origin = from_text((path / VALUES_FILE).read_bytes()).resumed_from
     if origin:
         origin = os.path.realpath(Path(working_directory, origin))
-    return Checkpoint(path.name, header.step, header.run, origin, written_at)
-
-
-def _names_in(directory: Path) -> frozenset[str]:
-    """Return the names of the job that a directory's link refers to, and of the last job in its journal."""
-    names = []
-    with suppress(OSError):  # the directory has no journal
-        names = ANNOUNCED_JOB.findall((directory / JOURNAL_NAME).read_text(encoding="utf-8", errors="replace"))[-1:]
-    link = read_link(directory)
-    if link is not None:
-        names.append(job_name(link.key_digest, link.run))
-    return frozenset(names)
-
-
-def _with_originals(command: Command, directory: Directory, claims: Iterable[Claim]) -> Directory:
-    """Check the recorded directories of the jobs that this directory names, to tell a copy from a move."""
-    recorded = {(claim.job.directory, claim.name) for claim in claims if claim.name in directory.names}
-    if directory.link is not None:
-        recorded.add((directory.link.directory, job_name(directory.link.key_digest, directory.link.run)))
-    originals = set()
-    for path, name in recorded:
-        with suppress(OSError):  # the recorded directory is gone
-            if path and not os.path.samefile(path, command.directory) and name in _names_in(Path(path)):
-                originals.add((path, name))
-    return replace(directory, originals=frozenset(originals))
-
-
-def _is_locked(journal: Path) -> bool:
-    """Return whether a launcher holds a journal, without taking it over."""
-    try:
-        with journal.open("rb") as file:
-            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except OSError as error:
-        return isinstance(error, BlockingIOError)
-    return False
+    return Checkpoint(path.name, header.step or _trainer_step(path), header.run, origin, written_at)

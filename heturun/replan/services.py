@@ -19,6 +19,7 @@ from typing import Any
 
 from typing_extensions import override
 
+from heturun.launch import hosts
 from heturun.launch.backends import ssh
 from heturun.launch.backends.launchers import LaunchCommand, Launched, find_routes, isolated_command
 from heturun.launch.cluster_config import Node
@@ -35,6 +36,12 @@ from pipeline.core.system_calls import current_umask
 from pipeline.errors import UserError
 
 LOST_STATUS = 255  # ssh's exit status for a lost connection
+
+
+def own_node(plan: ProcessPlan) -> Node:
+    """Return the launcher's host, which has no worker unless the cluster lists it."""
+    local = (node for node in plan.cluster.nodes if hosts.is_here(node.host, node.address))
+    return next(local, Node(host=hosts.LOCAL))
 
 
 def host_config(plan: ProcessPlan, node: Node) -> HostConfig:
@@ -121,6 +128,7 @@ class ServiceStarter:
         own: the launcher's host.
         name: the launcher's name, by which it recognises its services.
         resident: whether the services wait for a new launcher if this launcher is lost.
+        earlier_root: see `StateDirectory`.
     """
 
     def __init__(
@@ -134,7 +142,9 @@ class ServiceStarter:
         identity: Path | None,
         resident: bool,
         warn: Callable[[str], object],
+        earlier_root: Path | None = None,
     ) -> None:
+        self._earlier_root = None if earlier_root is None else str(earlier_root)
         self._warn = warn
         self._has_checked_login = False
         self._plan = plan
@@ -179,6 +189,7 @@ class ServiceStarter:
                 starter=self._name,
                 local_only=local_only,
                 root=root,
+                earlier_root=self._earlier_root,
                 run=run,
             )
             request: dict[str, object] = {"config": asdict(host_config(self._plan, node)), "options": asdict(options)}

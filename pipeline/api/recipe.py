@@ -16,6 +16,7 @@ from pipeline.api.recipe_loss import task_with_loss, task_with_module
 from pipeline.cluster.world import World, join_world, report_failures
 from pipeline.core.extra_arguments import TRIAL, is_switched_on
 from pipeline.core.log import get_logger, logging_rank
+from pipeline.core.named_directory import name_checkpoint
 from pipeline.core.options.flags import option
 from pipeline.errors import UserError
 from pipeline.loading.damaged import readable_samples
@@ -58,6 +59,7 @@ def run_recipe(
     Raises:
         SystemExit: after one line and with status 2 for a usage error, with status 1 for any other error.
     """
+    name_checkpoint(settings, evaluates=settings.evaluate)
     with report_failures():
         world = join_world(settings.placement, timeout_s=deadline(settings), directory=directory)
         if world.rank == 0:

@@ -27,6 +27,7 @@ class JobLink(NamedTuple):
         host: the launcher's host name.
         key_file: the path of the job's --key-file, or "".
         started_at: when the job began, in seconds since the epoch.
+        state_directory: where the launcher's host keeps the job, whatever TMPDIR is at a later start; "" up to 0.10.0.
     """
 
     key_digest: str
@@ -38,6 +39,7 @@ class JobLink(NamedTuple):
     host: str = ""
     key_file: str = ""
     started_at: float = 0.0
+    state_directory: str = ""
 
 
 def read_link(directory: Path) -> JobLink | None:
@@ -55,6 +57,7 @@ def read_link(directory: Path) -> JobLink | None:
             host=str(values.get("host", "")),
             key_file=str(values.get("key_file", "")),
             started_at=float(values.get("started_at", 0.0)),
+            state_directory=str(values.get("state_directory", "")),
         )
     return None
 

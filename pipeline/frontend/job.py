@@ -21,6 +21,7 @@ from pipeline.core import patches
 from pipeline.core.attempt import current_attempt
 from pipeline.core.extra_arguments import USER_ARGS, started_for
 from pipeline.core.log import get_logger
+from pipeline.core.named_directory import name_checkpoint
 from pipeline.core.options.flags import option
 from pipeline.errors import UserError
 from pipeline.frontend.options import Options
@@ -68,6 +69,8 @@ def join_job(options: Options, *, amp_source: str = "keyword", wrapper: Distribu
     report_uncaught_errors()
     identity = _identity()
     settings = options.settings
+    if amp_source != "trainer":  # a Trainer names its directory once it knows whether it resumes
+        name_checkpoint(settings, evaluates=settings.evaluate)
     directory = _script_directory()
     attempt = current_attempt(os.environ)
     if attempt is None or not attempt.is_relaunch:  # else the launcher's layout replaces the script's

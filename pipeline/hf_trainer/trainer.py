@@ -28,6 +28,7 @@ from typing_extensions import override
 from pipeline.core import patches
 from pipeline.core.hidden_rank import hide_rank_from
 from pipeline.core.log import logging_rank
+from pipeline.core.named_directory import name_output_dir
 from pipeline.core.tested_versions import warn_if_untested
 from pipeline.errors import UserError
 from pipeline.frontend.job import report_uncaught_errors
@@ -122,6 +123,7 @@ class Trainer(transformers.Trainer):
 
     @override
     def train(self, resume_from_checkpoint: Any = None, *more: Any, **named: Any) -> Any:
+        name_output_dir(self.args, resume_from_checkpoint)
         return self.__training.train(resume_from_checkpoint, *more, **named)
 
     @override

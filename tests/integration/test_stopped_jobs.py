@@ -319,6 +319,81 @@ def test_a_job_follows_its_moved_directory_and_a_new_key_file_and_no_other_comma
 
 @thorough
 @pytest.mark.usefixtures("short_job")
+def test_a_computed_directory_continues_under_another_tmpdir_and_no_other_experiment_takes_it(
+    hosts: LocalHosts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    script = hosts.folder / "computes.py"
+    source = Path(replan_script.__file__).read_text()
+    script.write_text(source.replace("epochs=1,", 'epochs=1, checkpoint=os.environ["RUN"], resume=True,'))
+    hosts.script[1:2] = [str(script), "--snapshot-every", "1s"]
+    monkeypatch.setenv("RUN", "saved")
+    step = killed_after_a_snapshot(hosts, hosts.start("home", "-w", "1", "--replan", *hosts.script))
+    (state,) = hosts.states("home")
+    record = (state / "job.json").read_text()
+
+    monkeypatch.setenv("RUN", "another")
+    shutil.copy(state / "job.key", hosts.folder)
+    hosts.launcher("home").ends_with(2, "one key file per experiment")
+    assert (state / "job.json").read_text() == record
+
+    monkeypatch.setenv("RUN", "saved")
+    second = hosts.start("other", "-w", "1", "--replan", *hosts.script)
+    assert int(second.wait_for(RESUMED)[1]) >= step
+    finish_like_a_plain_loop(hosts, second)
+    assert second.text().count("to learn its checkpoint directory") == 1
+    assert hosts.states("home") == hosts.states("other") == []
+
+
+SLOW_TRAINER = """
+import os, time, heturun, torch, transformers
+class Model(torch.nn.Linear):
+    def forward(self, x, labels):
+        return {"loss": (super().forward(x) - labels).square().mean()}
+class Steps(transformers.TrainerCallback):
+    def on_step_end(self, args, state, control, **_):
+        print(f"step {state.global_step} is done", flush=True)
+        time.sleep(0.05)
+torch.manual_seed(0)
+rows = [{"x": x, "labels": x[:1]} for x in torch.randn(64, 4)]
+args = transformers.TrainingArguments(os.environ["RUN"], max_steps=9999, save_strategy="no", use_cpu=True)
+trainer = heturun.Trainer(Model(4, 1), args, train_dataset=rows, callbacks=[Steps])
+if "EVALUATES" in os.environ:
+    trainer.evaluate(rows)
+trainer.train()
+"""
+
+
+@thorough
+@pytest.mark.forkable(transformers=True)
+def test_a_trainers_key_file_continues_only_in_its_output_dir_and_a_start_without_it_is_warned(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pytest.importorskip("transformers", minversion="5.27")
+    (tmp_path / "train.py").write_text(SLOW_TRAINER)
+    with local_hosts(tmp_path, ["train.py"]) as hosts:
+        monkeypatch.setenv("RUN", "first")
+        first = hosts.launcher("home")
+        first.wait_for("step 5 is done")
+        first.process.terminate()
+        first.ends_with(128 + signal.SIGTERM)
+        step = int(first.wait_for(r"last snapshot: step (\d+)")[1])
+        shutil.rmtree(tmp_path / f"first/checkpoint-{step}")
+
+        with monkeypatch.context() as patch:
+            patch.setenv("RUN", "second")
+            patch.setenv("EVALUATES", "1")
+            hosts.launcher("home").ends_with(2, f"belong to output_dir {tmp_path.resolve()}/first")
+
+        without_key = hosts.start("home", "-w", "1", "--replan", *hosts.script)
+        without_key.wait_for(
+            rf"(?s)warning: [^\n]*snapshots of step {step} .*--key-file {tmp_path.resolve()}/job.key.* is new"
+        )
+        without_key.end()
+        assert int(hosts.launcher("home").wait_for(r"step (\d+) is done")[1]) == step + 1
+
+
+@thorough
+@pytest.mark.usefixtures("short_job")
 def test_a_repeated_roll_back_continues_its_own_snapshots_below_the_newest_checkpoint(hosts: LocalHosts) -> None:
     first = same_command(hosts, "--placement", "1x1", "--checkpoint-every", "4", "--keep", "9")
     first.wait_for(r"Batch \[18\]")

@@ -193,11 +193,11 @@ def test_the_same_command_continues_a_replanned_job_of_0_9_0_from_its_newest_sna
     [
         ("replan", "mid_epoch/step-00000012", 12),  # the checkpoint is newer than the snapshots
         ("replan_key", "mid_epoch/step-00000012", 12),
-        ("replan_computed", "mid_epoch/step-00000012", 12),  # nothing ties the newer snapshots to the directory
+        ("replan_computed", "a snapshot", 15),  # the snapshots are of the same run as the checkpoint
         ("replan_computed_key", "a snapshot", 15),
     ],
 )
-def test_the_same_command_continues_a_replanned_job_of_0_10_0_as_that_release_did(kind, origin, step, tmp_path):
+def test_the_same_command_continues_a_replanned_job_of_0_10_0_from_its_newest_state(kind, origin, step, tmp_path):
     job = RELEASE_0_10 / f"tally_{kind}"
     with killed_tally(job, tmp_path), local_hosts(tmp_path, [], **tally_variables(kind)) as hosts:
         launcher = hosts.start("home", *tally_command(kind, sys.executable, hosts.port))

@@ -47,18 +47,14 @@ def probe(
     """
     if relay:
         config = config.on_loopback()
-    plan = _with_own_device(JobShape.from_values(reference["shape"]), config).plan(config, _HOST)
+    env = lone_worker_environment(config, JobShape.from_values(reference["shape"]))
     with tempfile.TemporaryDirectory(prefix="heturun.probe.") as directory:
         path = Path(directory, "probe.json")
         log = Path(directory, "output")
         asked = {"identity": reference["identity"], "workers": config.workers, "gpus": config.gpus, "relay": relay}
         asked["directory"] = None if state_directory is None else str(state_directory)
         path.write_text(json.dumps(asked))
-        probe_variables = {"MASTER_ADDR": LOOPBACK, "LOCAL_WORLD_SIZE": str(max(1, config.workers)), PROBE: str(path)}
-        outer = {name: value for name, value in os.environ.items() if not is_outer_job_variable(name)}
-        changed = {**outer, **plan.env, **plan.processes[0].env, **probe_variables}
-        env = with_threads({name: value for name, value in changed.items() if value is not None})
-        status = _run(config, with_recorder(config.command, env), log)
+        status = _run(config, with_recorder(config.command, {**env, PROBE: str(path)}), log)
         answer = json.loads(path.read_text())
         if "problem" not in answer:
             last = [line.strip() for line in log.read_text(errors="replace").splitlines() if line.strip()][-1:]
@@ -68,11 +64,18 @@ def probe(
     return list(answer["devices"])
 
 
-def _with_own_device(shape: JobShape, config: HostConfig) -> JobShape:
-    """Move rank 0 to a device that this host has."""
+def lone_worker_environment(config: HostConfig, shape: JobShape, device: Device | None = None) -> dict[str, str]:
+    """Return the variables of an attempt's rank 0, moved to a device of this host; by default to its first."""
+    own_device = Device(_HOST, "gpu" if config.gpus else "cpu", 0)
+    if device is not None:
+        own_device = Device(_HOST, device.kind, device.index)
     others = [worker.device for worker in shape.placement.workers()[1:]]
-    placement = shape.placement.with_devices([Device(_HOST, "gpu" if config.gpus else "cpu", 0), *others])
-    return replace(shape, hosts={**shape.hosts, _HOST: 1}, placement=placement)
+    placement = shape.placement.with_devices([own_device, *others])
+    plan = replace(shape, hosts={**shape.hosts, _HOST: 1}, placement=placement).plan(config, _HOST)
+    alone = {"MASTER_ADDR": LOOPBACK, "LOCAL_WORLD_SIZE": str(max(1, config.workers))}
+    outer = {name: value for name, value in os.environ.items() if not is_outer_job_variable(name)}
+    changed = {**outer, **plan.env, **plan.processes[0].env, **alone}
+    return with_threads({name: value for name, value in changed.items() if value is not None})
 
 
 def _run(config: HostConfig, env: Mapping[str, str], log: Path) -> int:

@@ -72,7 +72,7 @@ class ServiceOptions:
         waits_for_name: also wait while the launcher's host name is unknown, which is more often a typing error.
         starter: the name of the launcher that has started the service; "" for `heturun join`.
         local_only: listen on the loopback interface only.
-        root, run: as for `StateDirectory`.
+        root, earlier_root, run: as for `StateDirectory`.
         export: the directory that receives the job's final weights.
     """
 
@@ -82,6 +82,7 @@ class ServiceOptions:
     starter: str = ""
     local_only: bool = False
     root: str | None = None
+    earlier_root: str | None = None
     run: str | None = None
     export: str | None = None
 
@@ -109,7 +110,8 @@ class HostService:
         self._note = note
         self._warnings: SimpleQueue[str] = SimpleQueue()  # warnings not yet sent to the launcher
         root = None if options.root is None else Path(options.root)
-        self._state = StateDirectory(key, root, run=options.run, warn=self._warn)
+        earlier_root = None if options.earlier_root is None else Path(options.earlier_root)
+        self._state = StateDirectory(key, root, earlier_root=earlier_root, run=options.run, warn=self._warn)
         self.directory = self._state.path
         self._id = secrets.token_hex(8)
         self._version = version_info()

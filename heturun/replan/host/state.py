@@ -138,11 +138,11 @@ class SavedState:
         _remove(self.path, lock)
 
 
-def saved_states(key: bytes | None = None, root: Path | None = None) -> list[SavedState]:
-    """Return this user's state directories for `key`, or for all keys. `root` is a further place to look in."""
+def saved_states(key: bytes | None = None, *roots: Path | None) -> list[SavedState]:
+    """Return this user's state directories for `key`, or for all keys. `roots` are further places to look in."""
     digest = "*" if key is None else key_digest(key)
     states = []
-    for place in _roots(root):
+    for place in _roots(*roots):
         with suppress(OSError):  # this user may not read that place
             paths = sorted(place.glob(f"heturun.{os.getuid()}.{digest}.*"))
             states += [SavedState.read(path) for path in paths if _is_private(path)]
@@ -154,6 +154,7 @@ class StateDirectory:
 
     Args:
         root: a place that is tried before those of `state_roots`.
+        earlier_root: a place that is only searched, since an earlier launcher has kept the job there.
         run: the job that the service will work for, if that is known; other jobs' snapshots are then left alone.
         warn: prints a line.
 
@@ -161,8 +162,17 @@ class StateDirectory:
         UserError: no directory can be created.
     """
 
-    def __init__(self, key: bytes, root: Path | None, *, run: str | None = None, warn: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        key: bytes,
+        root: Path | None,
+        *,
+        earlier_root: Path | None = None,
+        run: str | None = None,
+        warn: Callable[[str], None],
+    ) -> None:
         self._key = key
+        self._earlier_root = earlier_root
         self._digest = key_digest(key)
         self._warn = warn
         self._write_has_failed = False
@@ -179,7 +189,7 @@ class StateDirectory:
     def _lock_saved(self, root: Path | None, run: str | None) -> tuple[Path, IO[str]] | None:
         candidates = [
             (state.job.started_at, state.snapshot, state.has_this_host_name, -position, state.path)
-            for position, state in enumerate(saved_states(self._key, root))
+            for position, state in enumerate(saved_states(self._key, root, self._earlier_root))
             if state.job is not None and state.snapshot is not None and run in (None, state.run)
         ]
         for candidate in sorted(candidates, reverse=True):
@@ -260,7 +270,7 @@ class StateDirectory:
             _remove(self.path, self._lock)
         if not finished or self.job is None:
             return
-        for state in saved_states(self._key, self.path.parent):  # directories of services that have left
+        for state in saved_states(self._key, self.path.parent, self._earlier_root):  # of services that have left
             is_of_directory = state.job is None or (
                 state.job.is_linked and state.job.directory in ("", self.job.directory)
             )
@@ -300,11 +310,8 @@ def newest_snapshot(directory: Path) -> SnapshotId | None:
     return None
 
 
-def _roots(first: Path | None) -> list[Path]:
-    roots = state_roots(os.environ)
-    if first is None:
-        return roots
-    return list(dict.fromkeys([first, *roots]))
+def _roots(*first: Path | None) -> list[Path]:
+    return list(dict.fromkeys([*filter(None, first), *state_roots(os.environ)]))
 
 
 def _stem(digest: str) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hmac
 import json
+import posixpath
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
@@ -33,7 +34,7 @@ class StoredJob:
         reference: the model, data and options that a newcomer must have; see `heturun.replan.host.probe`.
         version: the version of the launcher under which `reference` was published.
         is_linked: whether the job has no key file, and is found through its --checkpoint directory (`start_rule.py`).
-        directory: the job's --checkpoint directory on the launcher's host, or "".
+        directory: the job's --checkpoint directory or its Trainer's output_dir, on the launcher's host; or "".
         host: the launcher's host name; "" if unknown.
         origin: the real path that the job's first command gave to --resume, or ""; None if unknown.
         checkpoint: the name of the directory's newest checkpoint when the launcher began, or ""; None if unknown.
@@ -60,6 +61,12 @@ class StoredJob:
     @property
     def is_relayed(self) -> bool:
         return any(map(is_service_name, self.members))
+
+    @property
+    def last_checkpoint(self) -> str | None:
+        """The name of the last checkpoint that the job has written or found; "" for none, None if it is unknown."""
+        written = (self.description or {}).get("checkpoint")
+        return self.checkpoint if written is None else posixpath.basename(str(written))
 
     def to_values(self) -> dict[str, Any]:
         return asdict(self)

@@ -8,24 +8,25 @@ import sys
 from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import replace
+from pathlib import Path
 
 from heturun.replan.host.keys import read_key
 from heturun.replan.host.state import KEY_FILE, KEY_LINK, SNAPSHOTS, SavedState, saved_states
-from heturun.replan.host.stored_job import Claim
+from heturun.replan.host.stored_job import Claim, StoredJob
 from pipeline.checkpointing.manifest import HEAD_BYTES, head
 from pipeline.errors import UserError
 
 LOOPBACK_PREFIXES = ("127.", "[::1]")
 
 
-def local_claims(directory: str, key_digest: str, names: Collection[str]) -> list[Claim]:
+def local_claims(directory: str, key_digest: str, names: Collection[str], root: str | None = None) -> list[Claim]:
     """Return this host's records of the jobs that have this directory, this key or one of these names.
 
-    A record comes with its key only if the directory may identify its job.
+    A record comes with its key only if the directory may identify its job. `root` is a further place to look in.
     """
     host = socket.gethostname()
     claims = []
-    for state in saved_states():
+    for state in saved_states(None, None if root is None else Path(root)):
         job = state.job
         if job is None:
             continue
@@ -34,23 +35,28 @@ def local_claims(directory: str, key_digest: str, names: Collection[str]) -> lis
             continue
         if not job.host and _had_launcher(state):
             job = replace(job, host=host)
-        key = None
-        if state.name in names or (has_path and job.host == host):
-            with suppress(UserError):  # another state directory may have the key
-                key = read_key(state.path / KEY_FILE, remedy="")
-        claim = Claim(
-            state.digest,
-            job,
-            found_on=host,
-            holders=() if state.snapshot is None else (host,),
-            snapshot_step=0 if state.snapshot is None else state.snapshot.step,
-            checkpoint_run=_run_of_snapshots(state),
-            key=key,
-            key_file=str(state.key_file()),
-            is_in_use=key is not None and state.is_in_use(),
-        )
-        claims.append(claim)
+        claims.append(claim_of(state, job, with_key=state.name in names or (has_path and job.host == host)))
     return claims
+
+
+def claim_of(state: SavedState, job: StoredJob, *, with_key: bool) -> Claim:
+    """Return what one of this host's state directories has of a job."""
+    host = socket.gethostname()
+    key = None
+    if with_key:
+        with suppress(UserError):  # another state directory may have the key
+            key = read_key(state.path / KEY_FILE, remedy="")
+    return Claim(
+        state.digest,
+        job,
+        found_on=host,
+        holders=() if state.snapshot is None else (host,),
+        snapshot_step=0 if state.snapshot is None else state.snapshot.step,
+        checkpoint_run=head(snapshot_manifest(state, HEAD_BYTES)).run,
+        key=key,
+        key_file=str(state.key_file()),
+        is_in_use=key is not None and state.is_in_use(),
+    )
 
 
 def _had_launcher(state: SavedState) -> bool:
@@ -61,13 +67,13 @@ def _had_launcher(state: SavedState) -> bool:
     return is_one_machine or (state.path / KEY_LINK).is_symlink()
 
 
-def _run_of_snapshots(state: SavedState) -> str:
-    """Return the run id that a job's snapshots share with its checkpoints; "" if it is unknown."""
+def snapshot_manifest(state: SavedState, size: int = -1) -> bytes:
+    """Return the manifest of one of a job's snapshots, or its first `size` bytes; empty if this host has none."""
     with suppress(OSError):  # a running job has just deleted the snapshot
         for path in (state.path / SNAPSHOTS).glob("*/part-*.manifest"):
             with path.open("rb") as file:
-                return head(file.read(HEAD_BYTES)).run
-    return ""
+                return file.read(size)
+    return b""
 
 
 def main() -> int:

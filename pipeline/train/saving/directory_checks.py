@@ -28,7 +28,8 @@ def check_checkpoint_directory(settings: Settings, collectives: Collectives) -> 
             checkpoint; or, under --replan, the launcher's host could not publish the final checkpoint.
     """
     world = collectives.world
-    if world.control is None and world.rank == 0:
+    is_hidden = started_for(os.environ).get("checkpoint", "") is None  # the launcher has not seen the directory
+    if world.rank == 0 and settings.attempt is None and (world.control is None or is_hidden):
         _warn_of_snapshots(settings)
     if settings.checkpoint is None:
         return
@@ -50,7 +51,7 @@ def check_checkpoint_directory(settings: Settings, collectives: Collectives) -> 
 
 
 def _warn_of_snapshots(settings: Settings) -> None:
-    """Warn if a --replan job has snapshots newer than the checkpoint. heturun's launcher makes this check itself."""
+    """Warn if a --replan job has snapshots newer than the checkpoint. The launcher checks a directory that it sees."""
     directory = settings.resume_directory or settings.checkpoint
     warning = None if directory is None else warning_from_link(Path(directory))
     if warning is not None:

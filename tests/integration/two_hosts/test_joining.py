@@ -96,8 +96,9 @@ def test_a_host_joins_others_are_refused_and_it_replaces_the_killed_launcher(
 
 @thorough
 @pytest.mark.forkable
-def test_a_launcher_that_has_lost_its_state_gets_the_job_from_the_clusters_other_host(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("accident", ["the launcher's host has lost its state", "the other host stays down"])
+def test_the_same_command_continues_from_the_snapshot_on_one_of_two_hosts(
+    accident: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     set_deadlines(monkeypatch, **QUICK_HOST_LOSS)
     (slow := tmp_path / "slow").touch()
@@ -116,8 +117,11 @@ def test_a_launcher_that_has_lost_its_state_gets_the_job_from_the_clusters_other
         first.process.terminate()
         step = int(first.wait_for(r"the job stops after (\d+) updates")[1])
         first.process.wait(LIMIT_S)
-        (state,) = net.private("w0").glob("heturun.*/job.json")
-        shutil.rmtree(state.parent)
+        if accident == "the other host stays down":
+            net.switch_off("w2")
+        else:
+            (state,) = net.private("w0").glob("heturun.*/job.json")
+            shutil.rmtree(state.parent)
 
         slow.unlink()
         second = start(net, "w0", tmp_path / "second", *command)

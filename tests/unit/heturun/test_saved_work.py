@@ -1,14 +1,19 @@
-"""Which job a command finds in the records and links that release 0.9.0 wrote, and what a finished job deletes."""
+"""Which job a command finds in the records and links of earlier releases, and what a finished job deletes."""
 
+import fcntl
 import json
+import os
 import shutil
 import socket
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from heturun.commands.run import planned
+from heturun.launch import journal_file
 from heturun.launch.journal import Journal, Topic
 from heturun.launch.journal_file import NAME as JOURNAL_NAME
 from heturun.launch.journal_file import JournalFile
@@ -20,8 +25,9 @@ from heturun.replan.saved_work import SavedWork, check_plain_start
 from pipeline.checkpointing.job_link import LINK_FILE
 from pipeline.checkpointing.manifest import Manifest, to_text
 from pipeline.cluster.version_check import version_info
+from pipeline.core.named_directory import NamedDirectory
 from pipeline.errors import UserError
-from tests.helpers.local_hosts import write_snapshot
+from tests.helpers.local_hosts import wait_until, write_snapshot
 
 KEY = bytes(range(32))
 FLAGS = "--placement 1x1 --checkpoint ck --resume"
@@ -211,10 +217,59 @@ def test_a_job_that_still_runs_is_not_taken_over(what_runs):
     launcher.close(is_eventful=False)
 
 
+@pytest.mark.parametrize(("touched", "run"), [(None, "aaaa"), (JOURNAL_NAME, None), (".lock", None)])
+def test_another_hosts_lock_on_the_journal_counts_only_while_its_job_shows_life(touched, run, monkeypatch):
+    def sleep(seconds):
+        clock.now += seconds
+        if touched is not None:
+            os.utime(Path("ck", touched), (clock.now, clock.now))
+
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now, sleep=sleep)
+    monkeypatch.setattr(journal_file, "time", clock)
+    monkeypatch.setattr(journal_file, "is_written_on_this_host", lambda path: False)
+    running_job().close(finished=False)
+    Path("ck/.lock").touch()
+    with Path("ck", JOURNAL_NAME).open("w") as held:
+        fcntl.flock(held, fcntl.LOCK_EX)
+        assert found()[0] == run
+        with nullcontext() if touched else pytest.raises(UserError, match="add --replan"):
+            check_plain_start(plan_of(FLAGS), afresh=False)
+
+
+def test_a_launcher_touches_its_journal_while_it_has_nothing_to_write(monkeypatch):
+    monkeypatch.setattr(journal_file, "RETRY_S", 0.01)
+    path = Path("ck", JOURNAL_NAME)
+    path.touch()
+    os.utime(path, (0, 0))
+    launcher = JournalFile(Path("ck"))
+    assert launcher.take_over()
+    launcher.start()
+    wait_until(lambda: path.stat().st_mtime > 0)
+    launcher.close(is_eventful=False)
+
+
+@pytest.mark.parametrize(
+    ("path", "run_of_checkpoint", "run", "warns"),
+    [("ck", "77", "aaaa", False), ("ck", "88", None, True), ("other", "77", None, False)],
+)
+def test_a_job_of_0_10_0_with_a_computed_directory_is_known_by_its_snapshots(path, run_of_checkpoint, run, warns):
+    state = running_job(is_linked=False, directory="", origin="", checkpoint="", has_link=False)
+    state.store(replace(state.job, description={"checkpoint": "ck/step-00000100"}))
+    (snapshot,) = state.path.glob("snapshots/attempt-*")
+    (snapshot / "part-0.manifest").write_text(to_text(Manifest(175, {"settings": {"checkpoint": path}}, {}, "77")))
+    state.close(finished=False)
+    Path("ck", LINK_FILE).unlink()
+    Path("ck/step-00000100/checkpoint.json").write_text(to_text(Manifest(100, {}, {}, run_of_checkpoint)))
+    notes = []
+    start = searched("--placement 1x1", notes, named=NamedDirectory("ck", True)).start
+    assert (start.job and start.job.run, "step 175" in "".join(notes)) == (run, warns)
+
+
 def test_a_copy_of_the_directory_has_no_claim_on_the_job():
     running_job().close(finished=False)
     shutil.copytree("ck", "copy")
-    assert found(FLAGS.replace("ck ", "copy ")) == (None, False, "")
+    run, has_key, notes = found(FLAGS.replace("ck ", "copy "))
+    assert (run, has_key) == (None, False) and "step 175" in notes and "is a copy of" in notes
 
 
 def test_a_job_that_was_killed_before_it_wrote_its_link_continues_on_its_host():

@@ -1,11 +1,12 @@
 """Sequences of starts, saves and accidents on real records, against a model that knows whose state is whose."""
 
+import io
 import json
 import random
 import shutil
 import socket
-from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from contextlib import contextmanager, redirect_stderr
+from dataclasses import dataclass, field, replace
 from functools import cache
 
 import pytest
@@ -21,6 +22,7 @@ from heturun.replan.key_record import KeyRecord
 from heturun.replan.saved_work import SavedWork, StartRefused, check_plain_start, warning_for_reader
 from pipeline.checkpointing.job_link import warning_from_link
 from pipeline.checkpointing.manifest import Manifest, to_text
+from pipeline.core.named_directory import NamedDirectory
 from tests.conftest import thorough
 from tests.helpers.local_hosts import write_snapshot
 
@@ -29,7 +31,11 @@ HOSTS = ("w0", "w1")
 
 @dataclass(frozen=True)
 class Typed:
-    """A command. `resume` is None without that option, "" if it is bare, else the name of a checkpoint."""
+    """A command. `resume` is None without that option, "" if it is bare, else the name of a checkpoint.
+
+    `host` is a machine with its disks, and `pod` changes its name. With the `script` "computed" or "trainer", the
+    command shows no directory, and a worker names it.
+    """
 
     project: str = "a"
     host: str = "w0"
@@ -37,6 +43,12 @@ class Typed:
     key: str = ""
     resume: str | None = ""
     afresh: bool = False
+    pod: str = ""
+    script: str = "flags"
+
+    @property
+    def host_name(self):
+        return self.host + self.pod
 
 
 @dataclass(eq=False)
@@ -62,6 +74,7 @@ class Job:
     holders: frozenset = frozenset()
     checkpoint: str = ""  # the name of its last one
     is_ahead: bool = False  # whether its snapshots are newer than that
+    projects: dict = field(default_factory=dict)  # what the record next to each of its key files says
 
 
 @cache
@@ -70,36 +83,50 @@ def plan_with(resume):
     return planned(["-w", "1", "--replan", "python3", "-c", "", "--placement", "1x1", "--checkpoint", "ck", *flags])[1]
 
 
+@cache
+def plan_without_directory():
+    return planned(["-w", "1", "--replan", "python3", "-c", "", "--placement", "1x1"])[1]
+
+
 class Site:
     """Two hosts with their own state directories. The projects lie on a shared disk, or each host has its own."""
 
     def __init__(self, root, monkeypatch, *, is_shared):
         self.root = root
         self.is_shared = is_shared
-        self.host = "w0"
         self.folders = {}
         self.jobs = {}
         self.saves = 0
         self.running = None
         self.refusal = ""
-        for name in ("projects", "projects.w1", "keys"):
+        self.notes = ""
+        self.pods = dict.fromkeys(HOSTS, "")
+        self.tmpdir = "tmp"
+        for name in ("projects", "projects.w1", "keys", *HOSTS):
             (root / name).mkdir()
-        monkeypatch.setattr(socket, "gethostname", lambda: self.host)
-        monkeypatch.setattr(host_state, "state_roots", lambda environment: [root / self.host])
+        self.switch_to("w0")
+        monkeypatch.setattr(socket, "gethostname", lambda: self.host + self.pods[self.host])
+        monkeypatch.setattr(host_state, "state_roots", lambda environment: [root / "disk" / self.tmpdir])
         monkeypatch.setattr("os.fsync", lambda descriptor: None)
+
+    def switch_to(self, host):
+        """Both hosts have their own disk under the same path."""
+        self.host = host
+        (self.root / "disk").unlink(missing_ok=True)
+        (self.root / "disk").symlink_to(host)
 
     def log_in(self, host):
         if host != self.host and not self.is_shared:
             (self.root / "projects").rename(self.root / f"projects.{self.host}")
             (self.root / f"projects.{host}").rename(self.root / "projects")
-        self.host = host
+        self.switch_to(host)
 
     @contextmanager
     def visiting(self, host):
         home = self.host
-        self.host = host
+        self.switch_to(host)
         yield
-        self.host = home
+        self.switch_to(home)
 
     def place(self, project):
         return project, "" if self.is_shared else self.host
@@ -121,62 +148,97 @@ class Site:
     def start(self, typed):
         """Give a command, check both rules, and return the step at which it goes on; None if it is refused."""
         self.log_in(typed.host)
+        self.pods[typed.host] = typed.pod
         self.running = None
         folder = self.folders.setdefault(self.place(typed.project), Folder())
-        plan = replace(plan_with(typed.resume), directory=str(self.directory(typed.project).parent))
+        plan = plan_with(typed.resume)
+        named = None
+        if typed.script != "flags" and typed.replan:
+            plan = plan_without_directory()
+            resume_from = f"ck/{typed.resume}" if typed.resume else None
+            named = NamedDirectory("ck", typed.resume is not None, resume_from, is_trainer=typed.script == "trainer")
+        plan = replace(plan, directory=str(self.directory(typed.project).parent))
         before = self.files()
         work = job = None
         self.refusal = ""
+        printed = io.StringIO()
         try:
             if typed.replan:
                 key_file = self.root / "keys" / typed.key if typed.key else None
-                work = SavedWork(
-                    plan, Journal(), print, afresh=typed.afresh, key_file=key_file, ask_hosts=self.ask_hosts
-                )
+                options = {"named": named, "afresh": typed.afresh, "key_file": key_file, "ask_hosts": self.ask_hosts}
+                work = SavedWork(plan, Journal(), printed.write, **options)
                 record = work.find().job
                 work.accept()
                 job = record and self.jobs[record.run]
             else:
-                check_plain_start(plan, afresh=typed.afresh)
+                with redirect_stderr(printed):
+                    check_plain_start(plan, afresh=typed.afresh)
         except StartRefused as error:
             self.refusal = str(error)
             assert self.files() == before
             assert not typed.afresh and "--start-afresh" in self.refusal
             assert " of step " in self.refusal and " on w" in self.refusal
+            last = folder.job
+            if last is not None and self.is_owner(folder, last) and last.holders:
+                is_repeated = typed.replan and typed.key == last.typed.key and typed.resume == ""
+                assert not is_repeated, "a repeated command is refused, although its state has survived"
+            if not typed.key:
+                assert folder.linked is not None, "a directory without a link is refused"
+            if not typed.key and typed.replan and folder.linked.holders:
+                assert self.is_owner(folder, folder.linked), "a copy is refused"
             return None
 
+        self.notes = printed.getvalue()
         self.check_rules(typed, folder, job)
         if typed.resume is None and job is None and folder.checkpoint_step:
             return None  # the workers refuse a directory with checkpoints
         step = folder.checkpoint_step if typed.resume is not None else 0
-        if job is not None and job.is_ahead:
+        if job is not None and (job.is_ahead or job.checkpoint != folder.checkpoint):
             step = job.step
         elif job is None and typed.resume:
             step = int(typed.resume.split("-")[1])
         self.launch(typed, folder, work, job, step)
         return step
 
+    def is_named_elsewhere(self, folder, job):
+        """Return whether a job's recorded directory is another one, is visible from this host, and still names it."""
+        recorded = self.folders.get(self.place(job.typed.project), Folder())
+        return recorded is not folder and recorded.linked is job
+
     def is_owner(self, folder, job):
         """Return whether a folder names a job, and is no copy of a recorded directory that still does."""
-        recorded = self.folders.get(self.place(job.typed.project), Folder())
-        return folder.linked is job and (recorded is folder or recorded.linked is not job)
+        return job is not None and folder.linked is job and not self.is_named_elsewhere(folder, job)
 
     def check_rules(self, typed, folder, job):
         newest = folder.job
-        counts = newest is not None and self.is_owner(folder, newest) and folder.checkpoint == newest.checkpoint
-        if counts and newest.is_ahead and newest.holders and not typed.afresh:
+        counts = self.is_owner(folder, newest) and folder.checkpoint == newest.checkpoint
+        needs_key = typed.script == "trainer" and not (counts and typed.key and typed.key == newest.typed.key)
+        if counts and newest.is_ahead and newest.holders and not typed.afresh and not needs_key:
             is_new_roll_back = bool(typed.resume) and typed.resume != newest.origin
             assert job is (None if is_new_roll_back else newest), "the start goes on below its directory's newest state"
         if job is None:
+            self.check_warning(typed, folder)
             return
-        has_same_path = typed.project == job.typed.project
-        is_asked_for = typed.host != job.typed.host and typed.resume is not None
-        is_by_key = bool(typed.key) and (has_same_path or is_asked_for)
-        assert self.is_owner(folder, job) or is_by_key, "the start takes another directory's state"
-        is_known_here = self.place(job.typed.project) == self.place(typed.project) and typed.host == job.typed.host
-        if is_known_here or not is_by_key:
-            assert job not in folder.given_up, "the start takes up what was given up"
         assert not typed.afresh
+        has_old_record = typed.key != job.typed.key and job.projects.get(typed.key) == typed.project
+        if not self.is_owner(folder, job) and job.holders and not has_old_record:
+            assert typed.key and folder.linked is None, "the start takes another directory's state"
+            assert not self.is_named_elsewhere(folder, job), "the start takes the state of another experiment"
+            if typed.project != job.typed.project:
+                assert typed.host_name != job.typed.host_name and typed.resume is not None
+                assert f"/{job.typed.project}/ck" in self.notes and f"/{typed.project}/ck" in self.notes
+        if self.is_owner(folder, job) and self.place(job.typed.project) == self.place(typed.project):
+            assert job not in folder.given_up or typed.host != job.typed.host, "the start takes up what was given up"
+
+    def check_warning(self, typed, folder):
+        """A new job in a copy or in a directory without a link names the newer snapshots that it could know of."""
+        if typed.afresh or typed.resume or self.is_owner(folder, folder.linked):
+            return
+        for job in self.jobs.values():
+            is_related = job is folder.linked or job.typed.project == typed.project
+            is_visible = job.holders if typed.replan else typed.host in job.holders
+            if is_related and is_visible and job.step > folder.checkpoint_step:
+                assert "snapshots of step" in self.notes, "the start goes on below newer state without a warning"
 
     def launch(self, typed, folder, work, job, step):
         self.directory(typed.project).mkdir(parents=True, exist_ok=True)
@@ -185,6 +247,8 @@ class Site:
             key = work.key or work.start.key or random.Random(f"{self.saves} {len(self.jobs)}").randbytes(32)
             if work.key_file is not None and work.key is None:
                 write_key(work.key_file, key)
+            if job is None and not typed.key and not self.is_owner(folder, folder.linked):
+                assert work.start.key is None, "the job would delete another directory's snapshots when it finishes"
             if job is None:
                 record = work.new_job(f"{len(self.jobs):04d}")
                 job = self.jobs[record.run] = Job(record.run, key, typed, typed.resume)
@@ -193,6 +257,7 @@ class Site:
                 record = replace(work.placed(work.start.job), attempt=work.start.job.attempt + 1)
                 job.typed = typed
                 folder.given_up -= {job}
+            job.projects[typed.key] = typed.project
         self.running = [typed, folder, work, job, record, step]
         if record is not None and record.saved:
             self.store(record)
@@ -204,11 +269,13 @@ class Site:
         self.running[4] = record
         for host in HOSTS:
             with self.visiting(host):
-                state = StateDirectory(job.key, None, run=job.run, warn=pytest.fail)
+                state = StateDirectory(job.key, None, earlier_root=work.earlier_root, run=job.run, warn=pytest.fail)
                 state.store(record)
                 if host in snapshot_on:
                     shutil.rmtree(state.path / "snapshots", ignore_errors=True)
                     write_snapshot(state.path, record.step, attempt=record.attempt)
+                if host == job.typed.host:
+                    work.state_directory = str(state.path)
                 if work.key_file is not None and host == job.typed.host:
                     link_key_file(state.path, work.key_file)
                 state.close(finished=False)
@@ -232,8 +299,8 @@ class Site:
         job.is_ahead = True
         job.holders = frozenset(holders)
         record = replace(record, saved=True, step=job.step)
-        work.link(record, key_digest(job.key), waits=True)
         self.store(replace(record, has_link=True), snapshot_on=holders)
+        work.link(record, key_digest(job.key), waits=True)
 
     def checkpoint(self, steps):
         typed, folder, work, job, record, _ = self.running
@@ -262,9 +329,15 @@ class Site:
         shutil.copytree(self.directory(project).parent, self.directory(target).parent)
         self.folders[self.place(target)] = replace(self.folders[self.place(project)])
 
+    def delete(self, project):
+        print(f"  delete {project}")
+        shutil.rmtree(self.directory(project).parent)
+        del self.folders[self.place(project)]
+
     def wipe(self, host):
         print(f"  wipe {host}")
-        shutil.rmtree(self.root / host, ignore_errors=True)
+        shutil.rmtree(self.root / host)
+        (self.root / host).mkdir()
         for job in self.jobs.values():
             job.holders -= {host}
 
@@ -299,6 +372,17 @@ def test_a_copy_resumes_its_checkpoint_even_after_the_original_has_moved_and_gon
     site.move("a", "b")
     assert site.start(Typed("b")) == 147
     assert site.start(Typed("copy")) == 100
+
+
+@pytest.mark.parametrize("replan", [True, False])
+def test_a_copy_is_warned_with_the_step_and_the_directory_that_continues(site, replan):
+    stopped(site)
+    site.copy("a", "copy")
+    assert site.start(Typed("copy", replan=replan)) == 0
+    assert "snapshots of step 147 on w0" in site.notes
+    assert site.notes.strip().endswith(f"give --replan and --resume with --checkpoint {site.directory('a')}")
+    site.checkpoint(5)
+    assert site.start(Typed()) == 147
 
 
 def test_a_restored_backup_resumes_its_own_checkpoint(site):
@@ -343,22 +427,45 @@ def test_a_launcher_that_has_lost_its_state_gets_the_job_from_another_host(site,
     assert site.start(Typed()) == (100 if has_checkpoint else None)
 
 
-def test_an_equal_path_on_another_host_is_refused_with_a_remedy_that_works(tmp_path, monkeypatch):
-    site = Site(tmp_path, monkeypatch, is_shared=False)
+@pytest.mark.parametrize("is_shared", [True, False], ids=["deleted", "another disk"])
+def test_a_directory_without_a_link_starts_on_another_host_and_is_told_a_remedy_that_works(
+    is_shared, tmp_path, monkeypatch
+):
+    site = Site(tmp_path, monkeypatch, is_shared=is_shared)
     stopped(site)
-    site.wipe("w0")
-    assert site.start(Typed(host="w1")) is None
-    assert "step 147 on w1" in site.refusal and "launcher ran on w0" in site.refusal
-    key_file = site.refusal.partition("--key-file ")[2].partition(",")[0]
+    site.delete("a")
+    assert site.start(Typed(host="w1")) == 0
+    assert "warning: " in site.notes and "step 147 on w1" in site.notes
+    key_file = site.notes.partition("--key-file ")[2].partition(";")[0]
+    site.snapshot(5)
+    assert site.start(Typed(host="w1", key=key_file)) is None
+    site.move("a", "aside")
     assert site.start(Typed(host="w1", key=key_file)) == 147
 
 
 @pytest.mark.parametrize(("key", "step"), [("", 0), ("job.key", 147)])
 def test_a_missing_link_means_a_deleted_directory_unless_the_job_has_a_key_file(site, key, step):
     stopped(site, Typed(key=key))
-    shutil.rmtree(site.directory("a"))
-    site.folders.clear()
+    site.delete("a")
     assert site.start(Typed(key=key)) == step
+
+
+def test_a_key_files_job_does_not_block_its_deleted_directory_for_a_command_without_the_file(site):
+    stopped(site, Typed(key="job.key"))
+    site.delete("a")
+    assert site.start(Typed()) == 0
+    assert "step 147" in site.notes and f"--key-file {site.root}/keys/job.key" in site.notes
+
+
+@pytest.mark.parametrize("key", ["", "job.key"])
+def test_the_link_leads_to_the_snapshots_under_another_tmpdir(site, key):
+    stopped(site, Typed(key=key))
+    site.tmpdir = "of-systemd"
+    assert site.start(Typed(key=key)) == 147
+    site.snapshot(3, holders=["w0"])
+    assert len(list(site.root.glob("w0/*/heturun.*"))) == 1
+    site.tmpdir = "of-a-shell"
+    assert site.start(Typed(key=key)) == 150
 
 
 @pytest.mark.parametrize("key", ["", "job.key"])
@@ -378,9 +485,47 @@ def test_a_roll_back_applies_and_its_repetition_continues_its_own_snapshots(site
 @pytest.mark.parametrize(
     ("host", "resume", "step"), [("w0", None, None), ("w0", "", None), ("w1", None, None), ("w1", "", 147)]
 )
-def test_a_key_file_continues_under_another_path_only_on_another_host_with_resume(site, host, resume, step):
+def test_a_key_file_continues_a_vanished_directory_only_on_another_host_with_resume(site, host, resume, step):
     stopped(site, Typed(key="job.key"))
+    site.delete("a")
     assert site.start(Typed("b", host=host, key="job.key", resume=resume)) == step
+    assert ("add --resume" in site.refusal) == ((host, resume) == ("w1", None))
+
+
+@pytest.mark.parametrize("script", ["flags", "computed", "trainer"])
+@pytest.mark.parametrize("host", HOSTS)
+def test_a_sweep_with_one_key_file_is_refused_on_any_host_and_its_first_task_continues(site, host, script):
+    first = Typed(key="job.key", script=script)
+    stopped(site, first)
+    assert site.start(replace(first, project="b", host=host)) is None
+    assert "one key file per experiment" in site.refusal and "time stamp" in site.refusal
+    assert site.start(replace(first, host=host, pod="-requeued")) == 147
+
+
+def test_a_directory_that_names_another_job_resumes_its_checkpoint_rather_than_the_key_files_job(site):
+    stopped(site, Typed(key="job.key"), has_checkpoint=True)
+    site.wipe("w0")
+    site.wipe("w1")
+    assert site.start(Typed("b", key="job.key", afresh=True)) == 0
+    site.snapshot(300)
+    site.delete("b")
+    assert site.start(Typed(host="w1", key="job.key")) == 100
+    assert "costs steps 101 to 147" in site.notes and "snapshots of step 300" in site.notes
+
+
+@pytest.mark.parametrize(("checkpoint", "warns"), [(None, True), (146, True), (147, False)])
+@pytest.mark.parametrize("resume", [None, ""])
+def test_a_trainer_continues_only_by_a_key_file_and_is_warned_of_newer_snapshots(site, resume, checkpoint, warns):
+    trainer = Typed(script="trainer", resume=resume)
+    stopped(site, trainer)
+    for step in (9, checkpoint) if checkpoint else ():
+        (site.directory("a") / f"checkpoint-{step}").mkdir()
+        (site.directory("a") / f"checkpoint-{step}/trainer_state.json").write_text("{}")
+    assert site.start(trainer) == site.start(replace(trainer, key="new.key")) == 0
+    assert ("snapshots of step 147" in site.notes) == warns
+    (key_file,) = site.root.glob("disk/*/heturun.*/job.key")
+    assert (f"--key-file {key_file}" in site.notes) == warns
+    assert site.start(replace(trainer, key=str(key_file))) == 147
 
 
 def test_two_experiments_with_one_key_file_each_continue_their_own_job(site):
@@ -415,12 +560,17 @@ def changed(site, typed, rng):
         {"resume": None},
         {"resume": rng.choice(checkpoints or [""])},
         {"afresh": True},
+        {"project": rng.choice("abc"), "host": rng.choice(HOSTS), "replan": True, "key": "one.key"},  # a sweep's task
     ]
-    return replace(typed, **{"afresh": False, "resume": "", **rng.choice(choices)})
+    return replace(rescheduled(typed, rng), **{"afresh": False, "resume": "", **rng.choice(choices)})
+
+
+def rescheduled(typed, rng):
+    return replace(typed, pod=rng.choice([typed.pod, f"-{rng.randrange(1000)}"]))
 
 
 def play(site, rng, *, starts):
-    typed = Typed(key=rng.choice(["", "one.key"]))
+    typed = Typed(key=rng.choice(["", "one.key"]), script=rng.choice(["flags", "computed"]))
     for _ in range(starts):
         print(typed)  # a failure shows the sequence
         step = site.start(typed)
@@ -434,14 +584,16 @@ def play(site, rng, *, starts):
                     site.checkpoint(rng.randrange(1, 30) * 100)
             is_unattended = typed.resume is not None and not typed.afresh
             if saves and is_unattended:  # the job is killed, and a scheduler repeats its command
-                assert site.start(typed) is not None, site.refusal
+                assert site.start(rescheduled(typed, rng)) is not None, site.refusal
 
         project = typed.project
         target = rng.choice("abc")
-        accident = rng.choice(["none", "none", "move", "copy", "wipe"])
+        accident = rng.choice(["none", "none", "move", "copy", "wipe", "delete"])
         can_rename = site.directory(project).exists() and not site.directory(target).exists()
         if accident == "wipe":
             site.wipe(rng.choice(HOSTS))
+        elif accident == "delete" and site.directory(project).exists():
+            site.delete(project)
         elif accident == "move" and can_rename:
             site.move(project, target)
             typed = replace(typed, project=target)
