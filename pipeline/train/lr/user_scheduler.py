@@ -333,7 +333,7 @@ def _arguments(scheduler: Any, *, torch_only: bool = False) -> dict[str, str]:
     The result also has the counters of a custom class, unless `torch_only` leaves such classes out.
     """
     ignored = (*PROGRESS_FIELDS, *PLATEAU_FIELDS, "base_lrs", "_schedulers")
-    arguments = {}
+    arguments: dict[str, str] = {}
     for number, part in enumerate(_nested(scheduler)):
         if part is None or (torch_only and not is_torch_scheduler(part)):
             continue
