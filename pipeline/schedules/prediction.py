@@ -6,7 +6,9 @@ from pipeline.schedules.pipedream import pipedream_window
 from pipeline.schedules.pipeline_spec import PipelineSpec
 
 # The time of a prediction over that of a fused AdamW step, by their passes over memory. That step makes 7.
-TRIAL_STEP_COST = 16 / 7  # also copies the weights and both moments, and takes the gradient's norm and a scaled copy
+# A trial step also copies the weights and both moments (6), takes the gradient's norm and a scaled copy (3), and checks
+# that the result is finite (5).
+TRIAL_STEP_COST = 21 / 7
 LAST_STEP_COST = 8 / 7
 
 

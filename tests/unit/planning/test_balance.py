@@ -94,7 +94,7 @@ def test_the_optimiser_step_counts_once_per_update(words, counts):
 def test_a_trial_step_counts_on_every_stage_but_the_last():
     costs = [BlockCost("b", 1.0, 2.0, 0, 4, update_s=7.0)] * 2
     stages = costs_of(costs, grid(2, 1), "--accumulate 4 --predict-weights").stages((1, 1))
-    assert [stage.update_s for stage in stages] == pytest.approx([(7 + 16) / 4, 7 / 4])
+    assert [stage.update_s for stage in stages] == pytest.approx([(7 + 21) / 4, 7 / 4])
 
 
 def test_averaging_counts_only_where_a_cpu_does_it():
