@@ -185,8 +185,9 @@ def _is_current(directory: Directory, job: StoredJob) -> bool:
     name = "" if newest is None else newest.name
     link = directory.link
     if link is not None and link.run == job.run and link.step and link.checkpoint == name:
-        is_latest_word = link.step >= job.step or link.host != job.host  # else the link is from a restored backup
-        if is_latest_word:  # the records may be older, or may describe another host's directory
+        # A link that is behind its job is from a restored backup, unless a key file has led the job to another disk.
+        has_begun_here = job.is_linked or (bool(name) and job.checkpoint == name)
+        if link.step >= job.step or (link.host != job.host and not has_begun_here):
             return True
     return job.last_checkpoint == name
 

@@ -385,14 +385,18 @@ def test_a_copy_is_warned_with_the_step_and_the_directory_that_continues(site, r
     assert site.start(Typed()) == 147
 
 
-def test_a_restored_backup_resumes_its_own_checkpoint(site):
-    stopped(site, has_checkpoint=True)
+@pytest.mark.parametrize("host", HOSTS)
+@pytest.mark.parametrize("key", ["", "job.key"])
+def test_a_restored_backup_resumes_its_own_checkpoint_wherever_the_discarded_attempt_ran(site, key, host):
+    stopped(site, Typed(key=key), has_checkpoint=True)
     site.copy("a", "backup")
+    assert site.start(Typed(key=key, host=host)) == 147
+    site.snapshot(1)
     site.checkpoint(53)
     site.snapshot(62)
     shutil.rmtree(site.directory("a").parent)
     site.move("backup", "a")
-    assert site.start(Typed()) == 100
+    assert site.start(Typed(key=key)) == 100
 
 
 @pytest.mark.parametrize("has_checkpoint", [False, True])
