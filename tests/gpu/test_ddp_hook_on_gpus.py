@@ -172,10 +172,12 @@ def time_on_the_stand_in():
     wrapped(inputs).sum().backward()
     launches = cuda_stand_in.counts().since(before).nccl_launches
 
+    optimizer = torch.optim.SGD(model.parameters())  # the weights are then sampled after its steps too
     before = cuda_stand_in.counts()
     with logged_lines() as lines:
         for _ in range(55):
             wrapped(inputs).sum().backward()
+            optimizer.step()
             time.sleep(0.08)  # for the device, which the host does not wait for
             dist.all_reduce(torch.zeros(1))  # the stand-in's collectives do not hold a rank back
     return lines, launches, cuda_stand_in.counts().since(before).synchronisations
