@@ -15,7 +15,15 @@ from pipeline.transport.device_wait import DEFAULT_WAITER
 from tests import simulated_gpu
 from tests.conftest import thorough
 from tests.simulated_gpu import counters
-from tests.unit.replicas.test_background_mixer import Replica, mixed_stage, zeros
+from tests.unit.replicas.test_background_mixer import (
+    CORRECTED,
+    DECAYED,
+    Replica,
+    corrected_after_decay,
+    mixed_stage,
+    normalised_stage,
+    zeros,
+)
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("simulated_gpu")]
 
@@ -92,6 +100,23 @@ def _pins_with_and_without_the_guard():
 
 def test_no_memory_is_pinned_while_an_update_would_have_to_wait():
     assert simulated_gpu.run(_pins_with_and_without_the_guard) == {False}
+
+
+def _correct_decayed_state():
+    """Return the corrected vector, and the host's waits during a further correction."""
+    stage = normalised_stage("adamax", "cuda")
+    corrected = corrected_after_decay(stage, 5)
+    vector = StageVector(stage, state=True, buffers=True)
+    delta = DECAYED.to("cuda")
+    vector.add(delta)  # the first change looks for masks
+    counters.waits.clear()
+    vector.add(delta, group_size=2)
+    return corrected, dict(counters.waits)
+
+
+def test_state_keeps_its_floor_and_the_host_does_not_wait_for_that():
+    corrected, waits = simulated_gpu.run(_correct_decayed_state)
+    assert torch.equal(corrected, CORRECTED) and not waits
 
 
 def _average_mixed_weights(device):

@@ -36,9 +36,9 @@ from pipeline.transport.device_wait import DEFAULT_WAITER
 PARTNER = 8.0  # each of the partner's weights
 
 
-def stage_of(build, device):
+def stage_of(build, device, optimizer=None):
     model = LayeredModel(name="one", blocks=(Block("all", "", build),), stem=0, head=0, sample=lambda size: ())
-    optimizer = partial(torch.optim.SGD, lr=1.0, momentum=0.5)
+    optimizer = optimizer or partial(torch.optim.SGD, lr=1.0, momentum=0.5)
     return make_stage(model, (1,), 0, optimizer, seed=1, criterion=Classification(), device=torch.device(device))
 
 
@@ -163,6 +163,62 @@ def test_a_round_within_an_update_gives_the_bits_of_one_correction_of_the_whole_
     expected = whole.parameters(whole.read())
     for name, weights in vector.parameters(vector.read()).items():
         assert torch.equal(weights, expected[name]), name
+
+
+class RenamedAdam(torch.optim.Optimizer):
+    """Has the state of Adam under keys that say nothing about its signs."""
+
+    def __init__(self, parameters):
+        super().__init__(parameters, {"lr": 0.0})
+
+    def step(self):
+        for group in self.param_groups:
+            for parameter in group["params"]:
+                self.state[parameter].update(a=torch.zeros_like(parameter), b=torch.zeros_like(parameter))
+
+
+OPTIMISERS = {"adam": torch.optim.Adam, "adamax": torch.optim.Adamax, "renamed": RenamedAdam}
+
+
+def normalised_stage(optimizer, device="cpu"):
+    """Return a stage whose vector has 16 each of: weights, biases, their two moments in turn, means, variances."""
+    stage = stage_of(partial(nn.BatchNorm1d, 16), device, OPTIMISERS[optimizer])
+    for slot, parameter in enumerate(stage.weights.parameters):
+        stage.weights.add_gradient(slot, torch.ones_like(parameter))
+    stage.update(0.1)
+    return stage
+
+
+# After a round that sent 100, with a partner at 8: a correction of -46, which may exceed what has decayed since.
+DECAYED = torch.tensor([-1.0, 1.0, 60.0, 100.0] * 8 + ([-1.0, 1.0, 60.0, 100.0] * 4 + [0.0, 1.0, 60.0, 100.0] * 4) * 3)
+CORRECTED = torch.tensor([-47, -45, 14, 54] * 8 + ([-47, -45, 14, 54] * 4 + [0, 0.5, 30, 54] * 4) * 3)
+
+
+def corrected_after_decay(stage, parts):
+    vector = StageVector(stage, state=True, buffers=True)
+    vector.write(torch.full((128,), 100.0, device=vector.device))
+    replica = Replica(vector, parts=parts)
+    replica.mixer.mix()
+    replica.run_rounds()
+    vector.write(DECAYED.to(vector.device))
+    replica.mixer.drain()
+    return vector.read().cpu()
+
+
+@pytest.mark.parametrize(("optimizer", "parts"), [("adam", 1), ("adam", 5), ("adamax", 5), ("renamed", 5)])
+def test_a_late_correction_leaves_state_that_cannot_be_negative_its_share_of_a_blocking_mean(optimizer, parts):
+    assert torch.equal(corrected_after_decay(normalised_stage(optimizer), parts), CORRECTED)
+
+
+def test_whole_rounds_are_counted_and_not_the_age_of_their_parts():
+    replica = Replica(StageVector(zeros()))
+    replica.while_travelling = lambda number: [replica.update() for _ in range(10)]
+    for _ in range(3):
+        assert not replica.mixer.round_count.is_too_long
+        replica.update()
+        replica.run_rounds()
+    assert max(replica.stats.now().staleness) == 11
+    assert replica.mixer.round_count.updates_per_round == 41 and replica.mixer.round_count.is_too_long
 
 
 def test_a_slow_replica_attends_three_long_rounds_per_update_with_what_it_has_yet_to_add():

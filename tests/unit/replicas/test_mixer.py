@@ -38,6 +38,7 @@ from pipeline.sync.timing import Timing
 from pipeline.train.lr.schedules import cosine, warm_up
 from pipeline.transport.local import local_transports
 from tests.helpers.pipeline_harness import Job, Unsplit, assert_equal, small_mlp
+from tests.unit.replicas.test_background_mixer import normalised_stage
 
 WAIT_S = 20.0
 
@@ -202,6 +203,21 @@ def test_overlapped_corrections_come_later_and_preserve_the_mean() -> None:
     torch.testing.assert_close(models[0].x - 1, models[1].x)
     for mixer in mixers:
         mixer.close()
+
+
+def test_a_late_correction_of_the_whole_vector_leaves_variances_their_share_of_a_blocking_mean() -> None:
+    room = Room(3)
+    vectors = [StageVector(normalised_stage("adam"), state=True, buffers=True) for _ in range(3)]
+    mixers = [mixer_of(vectors[n], PartialReduce(timing="alongside"), comm_context(room, n)) for n in range(3)]
+    for vector, mixer, sent in zip(vectors, mixers, (90.0, 0.0, 0.0), strict=True):
+        vector.write(torch.full((128,), sent))
+        mixer.updated()
+        mixer.mix()
+    vectors[0].write(torch.full((128,), 6.0))
+    for mixer in mixers:
+        mixer.drain()
+        mixer.close()
+    assert vectors[0].read()[::16].tolist() == [-54, -54, -54, 2, -54, 2, -54, 2]
 
 
 class RecordingMomentum:
