@@ -5,6 +5,8 @@ side stream            '── swap, correction ──^
 
 Each stream waits only for the tensor that it takes over from the other. A plug-in's own state may be shared between
 its rounds and the training thread, so plug-ins keep the compute stream.
+
+torch's allocator keeps a pool for each stream, so activations cannot reuse the memory of a swap's temporaries.
 """
 
 from __future__ import annotations
@@ -31,6 +33,7 @@ class SideStreamMixer(Mixer):
         self._side = self._copier.stream(weights.device, "swaps")
         self._corrected: Any = None  # the side stream's event after the pending correction
         super().__init__(weights, sync, comm_context, **options)  # peers are served from here on
+        self._x = self._x.new_empty(0)
 
     # --- on the threads of the swaps
 
@@ -51,6 +54,11 @@ class SideStreamMixer(Mixer):
         self._corrected = self._side.record_event()
 
     # --- on the training thread
+
+    @override
+    def _read_weights(self) -> Tensor:
+        """Keep no buffer between sync points, since rounds never use it."""
+        return self._weights.read() if self._published is None else self._published
 
     @override
     def _pending_correction(self) -> Tensor | None:

@@ -1,9 +1,12 @@
 """Partial reduce and AD-PSGD on the stand-in, whose host can run several passes ahead of its device."""
 
+from dataclasses import replace
 from statistics import median
 
 import pytest
 
+from pipeline.settings import Settings
+from pipeline.train.profiling.sync_memory import sync_footprint
 from tests.conftest import thorough
 from tests.cuda_stand_in import Hardware
 from tests.cuda_stand_in.timed_jobs import TimedJob, run_job
@@ -31,3 +34,13 @@ def test_four_stages_with_tied_weights_do_not_deadlock(tmp_path, flags, hardware
     outcome = run_job(job, tmp_path, hardware=hardware)
     assert min(outcome.batches) > 0 and sum(outcome.batches) >= 24
     assert outcome.ages
+
+
+@thorough
+def test_the_estimate_covers_the_memory_that_adpsgd_reserves(tmp_path_factory):
+    """The slow replica answers several swaps per update, which needs the most memory."""
+    alone = TimedJob(flags="", replicas=1, pass_s=0.5, batches=8, megabytes=100, activations=10)
+    swapping = replace(alone, flags="--adpsgd", replicas=4, slowdown=3)
+    reserved = [run_job(job, tmp_path_factory.mktemp("job")).reserved_bytes for job in (alone, swapping)]
+    copies = round((reserved[1] - reserved[0]) / 100e6)
+    assert 2 <= copies <= sync_footprint(Settings(sync="adpsgd"), 4, moments=1, on_gpu=True).kept

@@ -44,7 +44,9 @@ def passive_neighbours(live: Sequence[int], pipeline: int) -> tuple[int, ...]:
 
 def correction(mine: Tensor, theirs: Tensor) -> Tensor:
     """Return what each side adds to its weights after a swap; `theirs` may be on the host while `mine` is on a GPU."""
-    return (theirs.to(mine.device) - mine).mul_(0.5)
+    if theirs.device == mine.device:
+        return (theirs - mine).mul_(0.5)
+    return theirs.to(mine.device).sub_(mine).mul_(0.5)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -23,6 +23,7 @@ NCCL_SCRATCH = Footprint(0, 1, 0)  # gossip receives whole tensors on the GPU; a
 MEAN_BESIDE_A_BATCH = Footprint(1, 0, 0)  # under 2BW, the next batch runs during a blocking round
 IN_PARTS = Footprint(1.5, 1.5, 1.2)  # overlapped rounds keep the corrections and the parts in transit
 IN_PARTS_ON_GPU = Footprint(0, 0, 1.2, staged=1)  # the corrections and the parts are in host memory
+SWAPS_ON_GPU = Footprint(7, 8, 8)  # includes the side stream's memory pool, which activations cannot reuse
 AVERAGED_MOMENT = Footprint(3, 3, 3)  # sent, received, mixed
 OUTER = Footprint(2, 2, 2)  # anchor and momentum, in host memory
 ROUND_VECTORS = 4  # copies of a fragment while its round runs
@@ -55,6 +56,8 @@ def sync_footprint(
         per_moment = footprint._replace(stop=0)
     elif name == "preduce" and on_gpu:
         footprint = IN_PLACE
+    elif name == "adpsgd" and on_gpu and settings.adpsgd_matching != "sync":
+        footprint = SWAPS_ON_GPU
     if name == "local_sgd" and settings.team > 1:
         footprint = AVERAGING
     if footprint == IN_PLACE and schedule_of(settings.pipeline).delayed:
