@@ -26,21 +26,24 @@ from pipeline.core.actions import Action, Handlers, Op
 from pipeline.transport.device_wait import DeviceWaiter
 
 SPARE_S = 0.01  # work that the GPU should have left once the host has launched the pass after an update
+OBSERVE_EVERY_S = 2.0  # the clocks of a host and its GPU drift apart by far less than `SPARE_S` in this time
 REMEMBERED_INTERVALS = 3
 REMEMBERED_LAUNCHES = 8
 
 
 class _Mark:
-    """A timing event that remembers when, on the host's clock, it was last seen unfinished."""
+    """A timing event that the GPU reaches, on the host's clock, between `unfinished_at` and `finished_at`."""
 
     def __init__(self, event: Any, now: Callable[[], float]) -> None:
         self.event = event
         self.unfinished_at = now()
+        self.finished_at = inf
         self._now = now
 
     def query(self) -> bool:
         asked_at = self._now()
         if self.event.query():
+            self.finished_at = min(self.finished_at, self._now())
             return True
         self.unfinished_at = asked_at
         return False
@@ -65,6 +68,7 @@ class UpdatePace:
         self._queued: deque[_Mark] = deque()  # the marks that the GPU may not have reached
         self._reached: Any = None  # the event of the last mark that it has reached
         self._reached_at = 0.0  # when it did, on the host's clock
+        self._observed_at = now()
         self._intervals_s: deque[float] = deque(maxlen=REMEMBERED_INTERVALS)
         # A launch lasts from the end of a wait until the next pass is queued.
         self._launch_began: float | None = None
@@ -77,6 +81,8 @@ class UpdatePace:
         self._queued.clear()
         self._reached = self._record_event()
         self._reached_at = self._now()
+        if self._launch_began is not None:  # in a caller's loop, each program ends with its update
+            self._launches_s.append(self._in_actions_s)
         self._launch_began = None
 
     def wrap(self, handlers: Handlers) -> Handlers:
@@ -104,8 +110,15 @@ class UpdatePace:
                 self._launches_s.append(self._in_actions_s)
                 self._gaps_s.append(end - self._launch_began - self._in_actions_s)
                 self._launch_began = None
+                self._observe_mark(end)
 
         return act
+
+    def _observe_mark(self, now: float) -> None:
+        """Occasionally watch the GPU reach the newest mark, which it might otherwise always do during a launch."""
+        if self._queued and now - self._observed_at > OBSERVE_EVERY_S:
+            self._observed_at = now
+            self._waiter.wait_event(self._queued[-1], "an earlier backward")
 
     def _lead_s(self) -> float:
         # Only the shortest gap counts. A progress line waits for the GPU, so its gap is longer than any lead.
@@ -130,7 +143,7 @@ class UpdatePace:
         self._intervals_s.append(interval_s)
         self._reached = mark.event
         # The GPU's clock drifts against the host's, so its sum is kept between the times that the host has observed.
-        self._reached_at = min(max(self._reached_at + interval_s, mark.unfinished_at), self._now())
+        self._reached_at = min(max(self._reached_at + interval_s, mark.unfinished_at), mark.finished_at)
 
 
 def update_pace(device: torch.device, waiter: DeviceWaiter) -> UpdatePace:

@@ -26,7 +26,7 @@ def test_a_slow_gpu_gets_its_share_of_the_batches_and_averages_are_fresh(tmp_pat
     assert outcome.rounds_per_update > (0.25 if flags == "--preduce" else 0.6)
 
 
-@thorough(except_cases=["*clip*ideal"])
+@thorough(except_cases=["*clip*real"])
 @pytest.mark.parametrize("hardware", [Hardware(link_bytes_per_s=1e6), Hardware(ideal_host=True)], ids=["real", "ideal"])
 @pytest.mark.parametrize("flags", ["--preduce", "--preduce --clip-grad-norm 1", "--adpsgd --pipeline 1f1b"])
 def test_four_stages_with_tied_weights_do_not_deadlock(tmp_path, flags, hardware):

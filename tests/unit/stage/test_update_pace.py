@@ -49,7 +49,7 @@ class Machine:
     def wait_for_gpu(self):
         self.time_s = max(self.time_s, self.busy_until)
 
-    def train(self, passes_s, *, loads_s=(0.0,), after_update=lambda number: None):
+    def train(self, passes_s, *, loads_s=(0.0,), backward_s=0.0, update_s=LAUNCH_S, after_update=lambda number: None):
         def forward(action):
             self.sleep(LAUNCH_S)
             self.idle_s.append(max(0.0, self.time_s - self.busy_until))
@@ -57,10 +57,15 @@ class Machine:
 
         def update(action):
             self.leads_s.append(self.busy_until - self.time_s)
-            self.sleep(LAUNCH_S)
+            self.sleep(update_s)
 
         loads = cycle(loads_s)
-        handlers = {Op.LOAD: lambda action: self.sleep(next(loads)), Op.FORWARD: forward, Op.UPDATE: update}
+        handlers = {
+            Op.LOAD: lambda action: self.sleep(next(loads)),
+            Op.FORWARD: forward,  # it queues the device's work for the whole batch
+            Op.BACKWARD: lambda action: self.sleep(backward_s),
+            Op.UPDATE: update,
+        }
         paced = self.pace.wrap(handlers)
         self.wait_for_gpu()
         self.pace.begin()
@@ -83,6 +88,20 @@ def test_updates_are_launched_shortly_before_they_are_due_however_the_clocks_dri
     machine.train([0.1] * 200)
     assert min(machine.leads_s[3:]) > 0.005 and max(machine.leads_s) < 0.015
     assert max(machine.idle_s[3:]) == 0
+
+
+@pytest.mark.parametrize("drift", [0.002, -0.002])
+def test_drift_is_corrected_although_the_host_is_launching_whenever_the_gpu_reaches_a_mark(machine, drift):
+    machine.drift = drift
+    machine.train([0.2] * 300, loads_s=(0.06,), backward_s=0.1)
+    assert max(machine.idle_s[5:]) == 0
+    assert max(machine.leads_s[5:]) < 0.06 + 0.02
+
+
+def test_a_callers_loop_hides_the_launch_of_its_update(machine):
+    for _ in range(5):
+        machine.train([0.1], update_s=0.025)
+    assert 0.025 < min(machine.leads_s[2:]) <= max(machine.leads_s) < 0.04
 
 
 def test_a_fast_gpu_keeps_several_passes_queued(machine):
