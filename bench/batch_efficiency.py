@@ -5,6 +5,7 @@
     cp out/batch-efficiency/batch_efficiency.csv bench/ && make tables
 
 Every measured run has 500 updates, and every row has three seeds. The learning rates are tuned for each batch size.
+The synchronous one is tuned on all seeds, since one seed's best rate can be unstable on another.
 Only the manual reads this table; `heturun plan` and `heturun simulate` use that of `bench/sample_efficiency.py`.
 
 Repeating the command resumes it. To measure a setting again, delete its lines from the files runs-*.jsonl.
@@ -42,7 +43,7 @@ def main() -> None:
         for factor in BATCH_FACTORS:
             global_batch = factor * TASKS[name].global_batch
             task = TASKS[name]._replace(global_batch=global_batch)
-            study = Study(name, task, path, out / f"runs-{global_batch}.jsonl", UPDATES)
+            study = Study(name, task, path, out / f"runs-{global_batch}.jsonl", UPDATES, tuning_seeds=SEEDS)
             for setting in SETTINGS:
                 row = {"global_batch": global_batch, **study.row(setting, SEEDS)}
                 print(*(row.get(column) for column in COLUMNS), flush=True)

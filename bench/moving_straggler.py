@@ -2,6 +2,7 @@
 
     python bench/moving_straggler.py
     python bench/moving_straggler.py --spell 60 ddp 'heturun --replan' 'heturun --preduce --no-overlap-sync'
+    python bench/moving_straggler.py --stretch 4 ddp 'stand-in --preduce'
 
 Both are real jobs on this machine. The model's passes sleep for as long as ResNet-50's take on an older card, and each
 replica has a loader process whose samples take time too. The model decides by the wall clock when it is slow, so
@@ -9,6 +10,10 @@ neither system is told. A setting is one of:
 
     ddp                 stock DDP under torchrun, which exchanges only after an update's last batch
     'heturun FLAGS'     heturun.fit with these flags, under heturun's launcher
+    'stand-in FLAGS'    the same on the tests' CUDA stand-in, whose devices have a queue, with 100 MB of weights
+
+The other settings have 340 weights. --stretch lengthens passes, loading and spells alike, so that a few cores keep
+up with the averaging of all replicas. DDP does not run on the stand-in, whose all-reduce waits for nobody.
 
 All settings run at the same time, since they mostly sleep. In a round, each replica is slow for one spell.
 
@@ -32,6 +37,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from statistics import median
 
+ROOT = Path(__file__).resolve().parent.parent
 WORKER = Path(__file__).resolve().with_name("moving_straggler_worker.py")
 SETTINGS = ("ddp", "heturun --preduce")
 BASELINE = "ddp"
@@ -46,22 +52,30 @@ def start(setting: str, options: argparse.Namespace, folder: Path, stack: ExitSt
     kind, *flags = shlex.split(setting)
     replicas = str(options.replicas)
     command = ["torch.distributed.run", "--standalone", "--nproc-per-node", replicas, str(WORKER)]
-    if kind == "heturun":
+    environment = {**os.environ, "OMP_NUM_THREADS": "1"}
+    if kind == "stand-in":
+        sys.path.insert(0, str(ROOT))
+        from tests.cuda_stand_in import Hardware
+
+        environment |= {**Hardware().environment(), "PYTHONPATH": str(ROOT)}
+        flags += ["--device", "cuda"]
+    if kind != BASELINE:
         layout = ["--placement", f"1x{replicas}", "--pipeline", "dp", "--no-plots"]
         command = ["heturun", "-w", replicas, sys.executable, str(WORKER), *layout, *flags]
     race = {
         "kind": kind,
         "replicas": options.replicas,
-        "spell_s": options.spell,
+        "spell_s": options.spell * options.stretch,
+        "stretch": options.stretch,
         "factor": options.factor,
-        "samples_per_s": SAMPLES_PER_S,
+        "samples_per_s": SAMPLES_PER_S / options.stretch,
     }
     (folder / "race.json").write_text(json.dumps(race))
     with (folder / "log").open("w") as log:
         job = subprocess.Popen(
             [sys.executable, "-m", *command],
             cwd=folder,
-            env={**os.environ, "OMP_NUM_THREADS": "1"},
+            env=environment,
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,
@@ -91,7 +105,7 @@ def wait_until(is_done: Callable[[], bool], jobs: Mapping[Path, subprocess.Popen
 
 def race(settings: list[str], options: argparse.Namespace) -> dict[str, list[float]]:
     """Return each setting's speed in each round."""
-    round_s = options.replicas * options.spell
+    round_s = options.replicas * options.spell * options.stretch
     with tempfile.TemporaryDirectory() as scratch:
         folders = {setting: Path(tempfile.mkdtemp(dir=scratch)) for setting in settings}
         with ExitStack() as stack:
@@ -103,7 +117,7 @@ def race(settings: list[str], options: argparse.Namespace) -> dict[str, list[flo
             ends = began + options.rounds * round_s
             wait_until(lambda: time.time() > ends, jobs, limit_s=ends - began + START_S)
 
-        ideal_samples = options.replicas * SAMPLES_PER_S * round_s
+        ideal_samples = options.replicas * SAMPLES_PER_S * round_s / options.stretch
         speeds = {}
         for setting, folder in folders.items():
             samples = samples_by_round(folder, began=began, round_s=round_s, options=options)
@@ -144,12 +158,13 @@ def main() -> None:
     parser.add_argument("--replicas", type=int, default=4)
     parser.add_argument("--factor", type=float, default=3, help="how many times slower the straggler is")
     parser.add_argument("--spell", type=float, default=5, help="seconds for which each replica is slow")
+    parser.add_argument("--stretch", type=float, default=1, help="multiplies all times")
     parser.add_argument("--rounds", type=int, default=3)
     options = parser.parse_args()
     for setting in options.settings:
-        if setting != BASELINE and setting.split()[:1] != ["heturun"]:
-            parser.error(f"{setting}: expected {BASELINE}, or 'heturun FLAGS'")
-    if options.replicas < 2 or min(options.factor, options.spell, options.rounds) <= 0:
+        if setting != BASELINE and setting.split()[:1] not in (["heturun"], ["stand-in"]):
+            parser.error(f"{setting}: expected {BASELINE}, 'heturun FLAGS' or 'stand-in FLAGS'")
+    if options.replicas < 2 or min(options.factor, options.spell, options.stretch, options.rounds) <= 0:
         parser.error("expected at least 2 replicas, and positive numbers")
     print_table(race(list(dict.fromkeys(options.settings)), options), options)
 

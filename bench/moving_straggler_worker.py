@@ -19,6 +19,7 @@ BATCH_SIZE = 64
 ACCUMULATE = 2
 WIDTH = 16
 CLASSES = 4
+STAND_IN_WIDTH = 5000  # a square matrix of this width has ResNet-50's 100 MB
 SAMPLES = 2_000_000  # so that no race reaches the end of an epoch
 LOAD_S = 0.001  # per sample
 HIDDEN_GAP_S = 0.005  # as on a GPU, so short a piece of the host's work between two passes costs nothing
@@ -37,11 +38,18 @@ class Device:
 
     def compute(self, samples: int, share: float) -> None:
         now = time.time()
-        if now - self._busy_until > HIDDEN_GAP_S:
+        has_queue = self._race["kind"] == "stand-in"
+        if now - self._busy_until > (0 if has_queue else HIDDEN_GAP_S):
             self._busy_until = now
-        slowdown = self._race["factor"] if self._is_slow(now) else 1
-        self._busy_until += slowdown * share * samples / self._race["samples_per_s"]
-        time.sleep(max(0, self._busy_until - now))
+        slowdown = self._race["factor"] if self._is_slow(self._busy_until) else 1
+        seconds = slowdown * share * samples / self._race["samples_per_s"]
+        self._busy_until += seconds
+        if has_queue:
+            from tests.cuda_stand_in import occupy
+
+            occupy(seconds)
+        else:
+            time.sleep(max(0, self._busy_until - now))
 
     def _is_slow(self, now: float) -> bool:
         if self._began is None:
@@ -53,7 +61,7 @@ class Device:
 
     def note_pass(self, samples: int) -> None:
         with Path(f"passes-{self._rank}").open("a") as passes:
-            print(json.dumps([time.time(), samples]), file=passes)
+            print(json.dumps([self._busy_until, samples]), file=passes)
 
 
 class Sleep(torch.autograd.Function):
@@ -79,11 +87,14 @@ class Layer(nn.Linear):
 
 
 class Points(Dataset[tuple[Tensor, int]]):
+    def __init__(self, stretch: float) -> None:
+        self._load_s = LOAD_S * stretch
+
     def __len__(self) -> int:
         return SAMPLES
 
     def __getitem__(self, index: int) -> tuple[Tensor, int]:
-        time.sleep(LOAD_S)
+        time.sleep(self._load_s)
         label = index % CLASSES
         return torch.randn(WIDTH) + label, label
 
@@ -101,11 +112,11 @@ def mark_training() -> None:
     register_optimizer_step_post_hook(count)
 
 
-def train_with_ddp(model: nn.Module) -> None:
+def train_with_ddp(model: nn.Module, points: Points) -> None:
     dist.init_process_group("gloo")
     ddp = nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True)
     optimizer = torch.optim.SGD(model.parameters(), LEARNING_RATE)
-    loader = DataLoader(Points(), BATCH_SIZE, sampler=DistributedSampler(Points()), num_workers=1)
+    loader = DataLoader(points, BATCH_SIZE, sampler=DistributedSampler(points), num_workers=1)
     for number, (inputs, labels) in enumerate(loader, 1):
         ends_update = number % ACCUMULATE == 0
         with nullcontext() if ends_update else ddp.no_sync():
@@ -116,12 +127,18 @@ def train_with_ddp(model: nn.Module) -> None:
             optimizer.zero_grad()
 
 
-def train_with_heturun(model: nn.Module) -> None:
+def loss_without_labels(model: nn.Module, batch: Any) -> Any:
+    """The stand-in cannot return the result of heturun's check of the labels."""
+    return model(batch[0]).square().mean()
+
+
+def train_with_heturun(model: nn.Module, points: Points, *, on_stand_in: bool) -> None:
     from heturun import fit
 
     fit(
         model,
-        Points(),
+        points,
+        loss=loss_without_labels if on_stand_in else None,
         optimizer="sgd",
         learning_rate=LEARNING_RATE,
         batch_size=BATCH_SIZE,
@@ -136,10 +153,14 @@ def main() -> None:
     mark_training()
     torch.manual_seed(0)
     model = nn.Sequential(Layer(WIDTH, WIDTH), nn.Linear(WIDTH, CLASSES))
+    if race["kind"] == "stand-in":
+        width = STAND_IN_WIDTH
+        model = nn.Sequential(Layer(WIDTH, width), nn.Linear(width, width), nn.Linear(width, CLASSES))
+    points = Points(race["stretch"])
     if race["kind"] == "ddp":
-        train_with_ddp(model)
+        train_with_ddp(model, points)
     else:
-        train_with_heturun(model)
+        train_with_heturun(model, points, on_stand_in=race["kind"] == "stand-in")
 
 
 if __name__ == "__main__":

@@ -121,9 +121,13 @@ class Study:
     Args:
         runs: the file to which each run's loss is appended. Its lines omit the batch size, so each size needs a file.
         updates: the length of a measured run, by its number of stages.
+        tuning_seeds: the synchronous learning rate has the lowest mean loss over this many seeds.
     """
 
-    def __init__(self, name: str, task: Task, data: Path, runs: Path, updates: Mapping[int, int]) -> None:
+    def __init__(
+        self, name: str, task: Task, data: Path, runs: Path, updates: Mapping[int, int], *, tuning_seeds: int = 1
+    ) -> None:
+        self._tuning_seeds = tuning_seeds
         self._name = name
         self._task = task
         self._data = task.data(data)
@@ -155,7 +159,10 @@ class Study:
         return sample_efficiency(loss, lambda length: self.loss(SYNCHRONOUS, round(length * updates), rate, seed))
 
     def synchronous_rate(self, updates: int) -> float:
-        return tuned_rate(lambda rate: self.loss(SYNCHRONOUS, updates, rate), self._task.first_rate)
+        def mean_loss(rate: float) -> float:
+            return statistics.fmean(self.loss(SYNCHRONOUS, updates, rate, seed) for seed in range(self._tuning_seeds))
+
+        return tuned_rate(mean_loss, self._task.first_rate)
 
     def rate(self, setting: Setting) -> float:
         """Return the synchronous rate, or its half or its double if that is clearly better in a short run."""
