@@ -14,6 +14,7 @@ from torch.distributed.algorithms.model_averaging.averagers import PeriodicModel
 from torch.distributed.optim import PostLocalSGDOptimizer, ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel as Wrapper
 from torch.nn.utils import parameters_to_vector
+from torch.utils.checkpoint import checkpoint
 
 from heturun.ddp import HookState, comm_hook
 from pipeline.api import ddp_report
@@ -203,6 +204,26 @@ def uneven_inputs(wrap):
     return wrapper
 
 
+class TwoParts(nn.Module):
+    """Calls its second part through `call`."""
+
+    def __init__(self, call, dtype):
+        super().__init__()
+        self.first = make_model()
+        self.second = make_model().to(dtype)
+        self.call = call
+        self.dtype = dtype
+
+    def forward(self, inputs):
+        return self.call(self.second, self.first(inputs).to(self.dtype))
+
+
+def two_parts(wrap, *, call=nn.Module.__call__, dtype=torch.float32):
+    wrapper = wrap(TwoParts(call, dtype))
+    train(wrapper, sgd(wrapper))
+    return wrapper
+
+
 def calling_forward(wrap):
     wrapper = wrap(make_model())
     train(wrapper.forward, sgd(wrapper))
@@ -230,6 +251,9 @@ HEALTHY = [
     ignored_parameters_that_the_program_averages,
     skipped_overflows_and_a_closure,
     uneven_inputs,
+    partial(two_parts, call=partial(checkpoint, use_reentrant=True)),
+    partial(two_parts, call=partial(checkpoint, use_reentrant=False)),
+    partial(two_parts, dtype=torch.bfloat16),
     calling_forward,
     no_optimiser,
 ]
