@@ -25,8 +25,8 @@ from pipeline.sync.compression.ops.chunking import PIECE, max_abs
 from pipeline.sync.protocol import Part
 
 MASK = 1e36  # weights beyond this magnitude stand for minus infinity; a sum of a few overflows float32
-# torch's keys of optimiser state and statistics whose sign is known. Any other tensor's sign is checked.
-SIGNED = ("momentum_buffer", "exp_avg", "grad_avg", "running_mean")
+# The keys of optimiser state and statistics whose sign is known. Any other tensor's sign is checked.
+SIGNED = ("momentum_buffer", "velocity", "exp_avg", "grad_avg", "running_mean")
 NON_NEGATIVE = ("exp_avg_sq", "running_var")
 
 

@@ -30,6 +30,7 @@ from pipeline.replicas.shm.carrier import SharedMemoryCarrier
 from pipeline.replicas.sync_driver import CommContext, MixStats
 from pipeline.report.event_log import EventLog
 from pipeline.stage.build import make_stage
+from pipeline.stage.optim.lars import Lars
 from pipeline.transport.buffer_pool import BufferPool
 from pipeline.transport.device_wait import DEFAULT_WAITER
 
@@ -178,6 +179,7 @@ class RenamedAdam(torch.optim.Optimizer):
 
 
 OPTIMISERS = {"adam": torch.optim.Adam, "adamax": torch.optim.Adamax, "renamed": RenamedAdam}
+OPTIMISERS["lars"] = partial(Lars, lr=1.0)
 
 
 def normalised_stage(optimizer, device="cpu"):
@@ -208,6 +210,13 @@ def corrected_after_decay(stage, parts):
 @pytest.mark.parametrize(("optimizer", "parts"), [("adam", 1), ("adam", 5), ("adamax", 5), ("renamed", 5)])
 def test_a_late_correction_leaves_state_that_cannot_be_negative_its_share_of_a_blocking_mean(optimizer, parts):
     assert torch.equal(corrected_after_decay(normalised_stage(optimizer), parts), CORRECTED)
+
+
+def test_a_late_correction_may_change_the_sign_of_a_velocity():
+    vector = StageVector(normalised_stage("lars"), state=True)
+    vector.write(torch.ones(64))
+    vector.add(torch.full((64,), -3.0), group_size=2)
+    assert vector.read().tolist() == [-2.0] * 64
 
 
 def test_whole_rounds_are_counted_and_not_the_age_of_their_parts():
