@@ -246,19 +246,25 @@ def _draw_bar(axes: Any, aggregate: Aggregate, bars: Bars, *, place: int, colour
     values = [value / bars.unit.size for value in bars.values(aggregate)]
     reached = list(filter(math.isfinite, values))
     end = left
+    dot: tuple[float, int] | None = None
     if values and not any(map(math.isnan, values)) and median(values) < math.inf:
         end = max(reached)
         style: dict[str, Any] = {"color": colour, "alpha": 0.4 if aggregate.figures.is_unfinished else 1.0}
         if aggregate.figures.uncompressed:
             style |= {"fill": False, "hatch": "////"}
         if bars.as_dots:
-            axes.plot(median(values), place, "o", color=colour, zorder=3)
+            dot = (median(values), place)
+            axes.plot(*dot, "o", color=colour, zorder=3)
         else:
             axes.barh(place, median(values), height=0.7, **style)
         if len(reached) > 1:
             axes.plot([min(reached), end], [place, place], "|-", color=axes.title.get_color(), linewidth=1)
     label = _bar_label(aggregate, values, bars)
-    axes.annotate(label, (end, place), (6, 0), textcoords="offset points", va="center", fontsize=8, linespacing=0.9)
+    font: dict[str, Any] = {"fontsize": 8, "linespacing": 0.9}
+    if dot is None:
+        axes.annotate(label, (end, place), (6, 0), textcoords="offset points", va="center", **font)
+    else:  # above the dot, since a label beyond the whisker would be read against the wrong value
+        axes.annotate(label, dot, (0, 4), textcoords="offset points", ha="center", va="bottom", **font)
 
 
 def _bar_label(aggregate: Aggregate, values: Sequence[float], bars: Bars) -> str:

@@ -147,6 +147,7 @@ def test_seeds_are_a_median_in_a_band_and_the_first_figure_has_their_ranges(axes
     assert final.get_xlabel() == "final accuracy (%)"
     dot, spread = final.lines[:2]
     assert [*dot.get_xdata(), *spread.get_xdata()] == pytest.approx([90, 80, 90])
+    assert [label.xy[0] for label in final.texts] == pytest.approx([90, 30])  # the second whisker ends at 100
     assert 0 < final.get_xlim()[0] < 30 and final.get_xlim()[1] > 100
 
     (time,) = charts["time-to-target"]
