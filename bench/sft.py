@@ -65,7 +65,7 @@ def measure(method: str, way: str, options: argparse.Namespace) -> Figures:
     worst = Figures(*map(max, zip(*ranks, strict=True)))
     peaks = ", ".join(f"{rank.memory_mib:.0f}" for rank in ranks)
     print(f"{method}, {way}: {worst.update_s:.2f} s per update, {peaks} MiB, loss {worst.loss:.4f}", flush=True)
-    for choice in re.findall(r"schedule \S+; blocks per stage.*|\d+ micro-batch\w* a batch", output):
+    for choice in re.findall(r"schedule \S+; blocks per stage.*|\d+ micro-batch\w* per batch", output):
         print(f"    {choice}", flush=True)
     return worst
 

@@ -29,7 +29,10 @@ def main(argv: Sequence[str] | None = None) -> int:
         *_, (importer, _) = traceback.walk_tb(error.__traceback__)
         if str(importer.f_globals.get("__name__")).partition(".")[0] not in ("heturun", "pipeline"):
             raise  # an import in the user's own code
-        print(f"heturun: this command needs {error.name}; install it, or heturun without --no-deps", file=sys.stderr)
+        print(
+            f"heturun: this command needs {error.name}; install it, or reinstall heturun without --no-deps",
+            file=sys.stderr,
+        )
         return 2
     except KeyboardInterrupt:  # running jobs handle SIGINT themselves
         return 128 + signal.SIGINT

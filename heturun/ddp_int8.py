@@ -71,7 +71,7 @@ class ModelWatch:
             return
         self._may_warn = False
         logger.warning(
-            f"warning: --compressor int8 has had no effect{when}, since {self._program_name} has trained no "
+            f"warning: --compressor int8 has had no effect{when}, since {self._program_name} has not trained a "
             "DistributedDataParallel model in its own process; FSDP, DeepSpeed and ranks that the program starts "
             "itself are not covered, and replicas that nothing has wrapped exchange no gradients"
         )

@@ -282,7 +282,7 @@ class HostLimits(NamedTuple):
 
     workers: int
     gpus: int | None = None
-    raised: str = "give it workers:"
+    raised: str = "set its workers to"
 
 
 def load_placement(spec: str | None, *, directory: Path) -> Placement:

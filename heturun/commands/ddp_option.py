@@ -88,7 +88,9 @@ def _check_command(command: Sequence[str]) -> None:
             f"pass the program directly, as in heturun -w 2 --ddp python3 train.py{settings}"
         )
     if command[0].endswith(".py") and shutil.which(command[0]) is None:
-        raise UserError(f"--ddp: {command[0]} is not here; if only the workers have it, write python3 {command[0]}")
+        raise UserError(
+            f"--ddp: {command[0]} does not exist on this host; if only the workers have it, write python3 {command[0]}"
+        )
 
 
 def as_ddp_job(plan: ProcessPlan) -> ProcessPlan:

@@ -16,7 +16,7 @@ from pipeline.sync.registry import SERVED, canonical_sync_name
 
 SETUP = ("layout", "devices", "precision")
 EARLIER_RELEASE = (
-    "measured by heturun 0.5.0 or earlier, which could miss time and samples of asynchronous runs; give another --out"
+    "measured by heturun 0.5.0 or earlier, which could miss time and samples of asynchronous runs; use another --out"
 )
 WITHOUT_REPLIES = "measured by heturun 0.6.0 or earlier, which did not count the bytes that parameter servers send"
 HAS_GAP = "its metrics lack some records, so it may have met a target sooner than they show"
@@ -69,7 +69,7 @@ def differences(comparison: Comparison) -> list[str]:
         labels_by_settings[tuple(sorted(values.items()))].append(label)
     for labels in labels_by_settings.values():
         if len(labels) > 1:
-            lines.append(f"{listed(labels)} do not differ: all of heturun's settings are the same")
+            lines.append(f"{listed(labels)} have identical heturun settings")
     return lines
 
 
@@ -127,7 +127,7 @@ def warning_lines(comparison: Comparison) -> list[str]:
             who = "all runs"
         lines.append(f"{who}: {warning}")
     if _mixes_programs(comparison):
-        lines.append("the program or HETURUN_ARGS has changed between the trials; if that matters, give another --out")
+        lines.append("the program or HETURUN_ARGS has changed between the trials; if that matters, use another --out")
     return lines
 
 

@@ -291,9 +291,9 @@ def _settings(record: Record) -> dict[str, Any]:
 def _describe_attempts(history: History) -> list[str]:
     if history.attempts == 1:
         return []
-    warning = f"it was started {history.attempts} times; idle time, sync wait and memory are those of the last start"
+    warning = f"it was started {history.attempts} times; idle time, sync wait and memory are those of the last attempt"
     if history.repeated_s:
-        warning += f", and its times leave out {history.repeated_s:,.1f} s of training that had to be repeated"
+        warning += f", and its times exclude {history.repeated_s:,.1f} s of training that had to be repeated"
     return [warning]
 
 

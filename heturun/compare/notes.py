@@ -25,7 +25,7 @@ class Notes(NamedTuple):
         sentences = conclusions(aggregates)
         has_one_round = all(result.trial.round == 1 for result in comparison.all_results)
         if comparison.command and has_one_round and ONE_ROUND in sentences:
-            sentences[sentences.index(ONE_ROUND)] += " Repeat the command with --rounds 3."
+            sentences[sentences.index(ONE_ROUND)] += " Run the command again with --rounds 3."
         if comparison.command and any(UNRANKED in sentence for sentence in sentences):
             remedy = "More --rounds" if comparison.target is None else "More --rounds, or a smaller --eval-steps,"
             sentences.append(f"{remedy} may settle the order of the runs that cannot be ranked.")

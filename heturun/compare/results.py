@@ -388,17 +388,21 @@ def resume_comparison(
 def _check_continues(stored: Comparison, requested: Comparison, variants: Sequence[Variant], *, where: str) -> None:
     if (stored.target is None) != (requested.target is None):
         kind = "without" if stored.target is None else "with"
-        raise UserError(f"--out {where} has a comparison {kind} --target; give another --out, or remove it")
+        raise UserError(f"--out {where} contains a comparison {kind} --target; use another --out, or remove it")
     for name, option in MUST_MATCH.items():
         if getattr(stored, name) != getattr(requested, name):
-            raise UserError(f"--out {where} has a comparison with another {option}; give another --out, or remove it")
+            raise UserError(
+                f"--out {where} contains a comparison with a different {option}; use another --out, or remove it"
+            )
     _check_launcher(stored, requested, where=where)
     if requested.target != stored.target and stored.has_stopped_a_trial:
-        raise UserError(f"--out {where} has trials that stopped at {stored.target}; give another --out, or remove it")
+        raise UserError(
+            f"--out {where} contains trials that stopped at {stored.target}; use another --out, or remove it"
+        )
     known = {result.trial.variant.label: result.trial.variant for result in stored.results}
     for variant in variants:
         if known.get(variant.label, variant) != variant:
-            raise UserError(f"--run {variant.label}: in {where} it stands for other options; give it another name")
+            raise UserError(f"--run {variant.label}: {where} uses this name for different options; choose another name")
 
 
 def _check_launcher(stored: Comparison, requested: Comparison, *, where: str) -> None:
@@ -406,15 +410,15 @@ def _check_launcher(stored: Comparison, requested: Comparison, *, where: str) ->
     measured = [name for name in changed if name not in MAY_CHANGE]
     if measured:
         raise UserError(
-            f"--out {where} has a comparison with another set of launcher options ({', '.join(measured)}); "
-            "give them as before, or another --out"
+            f"--out {where} has a comparison with different launcher options ({', '.join(measured)}); "
+            "pass the same ones as before, or use another --out"
         )
     after_a_kill = [name for name in changed if name in AFTER_A_KILL]
     for result in stored.results:
         if after_a_kill and result.is_complete and _kills_pipelines(result.trial.hetero):
             raise UserError(
                 f"--out {where} has results for --hetero {result.trial.hetero}, which kills pipelines, so they depend "
-                f"on {', '.join(after_a_kill)}; give that as before, or another --out"
+                f"on {', '.join(after_a_kill)}; pass the same as before, or use another --out"
             )
 
 

@@ -108,14 +108,14 @@ def place_trial(trial: Trial, comparison: Comparison, out: Path, *, note: Callab
             folders = {**earlier.set_aside, earlier.program: earlier.folder}
             if earlier.has_ended:
                 del folders[earlier.program]
-                note(f"{trial}, starts afresh: its metrics in {earlier.folder} have a gap")
+                note(f"{trial}, starts from scratch: its metrics in {earlier.folder} have a gap")
     if program in folders:
         directory = out / TRIALS / Path(folders.pop(program)).name
         note(f"{trial}, continues in {directory}")
     elif folders:
         note(
-            f"{trial}, starts afresh: its program or {USER_ARGS} has changed; undo that to continue from the "
-            f"checkpoints that stay in {', '.join(folders.values())}"
+            f"{trial}, starts from scratch: its program or {USER_ARGS} has changed; "
+            f"undo that to continue from the checkpoints that stay in {', '.join(folders.values())}"
         )
     nothing_yet = RunMetrics(is_unfinished=True)
     return Result(trial=trial, figures=nothing_yet, folder=str(directory), program=program, set_aside=folders)

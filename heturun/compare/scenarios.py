@@ -108,7 +108,7 @@ def _period(rule: Slow) -> str:
 
 def _spells(rule: SlowPeriods) -> str:
     words = f"{_range(rule.slowdown)} times slower for {_range(rule.lasts_s)} s of every {rule.every_s:g}"
-    return words if rule.probability == 1 else f"{words}, with a chance of {100 * rule.probability:g} %"
+    return words if rule.probability == 1 else f"{words}, with a probability of {100 * rule.probability:g} %"
 
 
 def _range(interval: Interval) -> str:

@@ -61,7 +61,7 @@ def lock_directory(out: Path) -> Iterator[None]:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)  # released however this process ends
         except BlockingIOError:
             raise UserError(
-                f"--out {out}: another heturun compare writes there; wait for it, or choose another directory"
+                f"--out {out}: another heturun compare is writing to it; wait for it, or choose another directory"
             ) from None
         yield
 
@@ -97,7 +97,9 @@ def read_run(place: Path, *, warmup: int, threads: bool = False, has_finished: b
     except FormatError:
         raise
     except (ValueError, KeyError, TypeError) as error:
-        raise UserError(f"{place}: its files are not those of a training run ({describe_parse_error(error)})") from None
+        raise UserError(
+            f"{place}: does not contain the output of a training run ({describe_parse_error(error)})"
+        ) from None
     return replace(figures, is_unfinished=is_unfinished)
 
 
@@ -213,7 +215,7 @@ def load_standalone_runs(places: Sequence[Path], *, warmup: int = 1) -> Comparis
         if replace(result.figures, warnings=()) == RunMetrics():
             raise UserError(
                 f"{place}: no training run; expected {RESULTS}, {SUMMARY}, the file of --metrics (*.jsonl), or a "
-                "*.log, as in the --out directory of a job that has begun to train"
+                "*.log, as in the --out directory of a job that has started training"
             )
         results.append(result)
     trials = trials_of_jobs({result.folder: result.figures.settings for result in results})

@@ -356,7 +356,7 @@ RUN_COLUMNS = (
     ),
     _column_in(
         TRAFFIC,
-        "sent in all",
+        "sent in total",
         "the same, and the activations and gradients between stages",
         attrgetter("sent_bytes"),
     ),

@@ -22,7 +22,9 @@ def check_target(target: Target, result: Result) -> None:
     figures = result.figures
     if not figures.validations:
         if result.is_complete and not figures.gaps:
-            raise UserError(f"--target {target}: {result.folder} has no validation; train with a validation set")
+            raise UserError(
+                f"--target {target}: {result.folder} has no validation results; train with a validation set"
+            )
         return
     target.check_metric(figures.validations[-1].metrics, whose=f"the validations of {result.folder}")
     is_built_in = figures.settings.get("task", FIT) != FIT and not figures.settings.get("loss")

@@ -22,10 +22,10 @@ from pipeline.sync.registry import SYNCHRONISERS, canonical_sync_name, sync_opti
 NO_STRAGGLERS = "0"  # the --hetero value for no stragglers
 ALL = "all"
 SET_HERE = {
-    "--out": "give it before --",
+    "--out": "put it before --",
     "--runs": "it goes into --out",
     "--metrics": "it goes into --out",
-    "--max-steps": "give --warmup and --steps before --",
+    "--max-steps": "put --warmup and --steps before --",
 }
 
 
@@ -122,12 +122,12 @@ def check_variants(variants: Sequence[Variant], heteros: Sequence[str], *, has_t
     labels = [variant.label for variant in variants]
     twice = next((label for label in labels if labels.count(label) > 1), None)
     if twice is not None:
-        raise UserError(f"--run {twice} was given twice; one run is enough, --rounds repeats it")
+        raise UserError(f"--run {twice} was given twice; list it once, and use --rounds to repeat it")
     taken = {name: f"heturun compare sets it; {instead}" for name, instead in SET_HERE.items()}
     if has_target:
-        taken["--seed"] = "with --target, the rounds have the seeds 0, 1, ...; leave it out"
+        taken["--seed"] = "with --target, the rounds use the seeds 0, 1, ...; remove the option"
     if heteros:
-        taken["--hetero"] = "it is also given before --; give it once"
+        taken["--hetero"] = "it is also set before --; set it only once"
     for variant in variants:
         variant_flags = _names(variant.options)
         wrong = next((name for name in variant_flags if name in taken), None)

@@ -28,7 +28,7 @@ from pipeline.core.io.formatting import with_current_plurals
 from pipeline.core.target import Target
 from pipeline.sync.registry import MIXING
 
-ONE_ROUND = "One round cannot rank the runs, since it shows nothing of the noise."
+ONE_ROUND = "One round cannot rank the runs, since it gives no estimate of the noise."
 UNRANKED = "cannot be ranked"
 WITHIN = f"to within {100 * (LEAST_LEAD - 1):.0f} %"
 
@@ -135,7 +135,7 @@ def _staleness(ages_differ: bool, figures: RunMetrics) -> str:
     if figures.weight_lag:
         causes.append(with_current_plurals(figures.weight_lag))
     elif figures.settings.get("synchroniser") in MIXING:
-        causes.append("replicas that drift apart between averages")
+        causes.append("replicas that drift apart between averaging rounds")
     return " and ".join(causes)
 
 
@@ -179,7 +179,7 @@ def _first_at_target(target: str, times: Mapping[str, Times], units: Units) -> s
     elif len(first) == 1:
         sentence = f"{first[0]} reaches {target} first, after {soonest}"
     elif are_level([times[label] for label in first]):
-        sentence = f"{listed(first)} reach {target} equally soon, {WITHIN}, after {soonest}"
+        sentence = f"{listed(first)} reach {target} equally quickly, {WITHIN}, after {soonest}"
     else:
         span = units.duration(*(medians[label] for label in first))
         sentence = f"{listed(first)} reach {target} after a median of {span}, but {UNRANKED}"

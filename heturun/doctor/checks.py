@@ -28,7 +28,7 @@ FILES_PER_WORKER = 64
 ADVISED_FILES = 1024
 ADVISED_SHARED_BYTES = 1 << 30  # used by data loader processes, MPI and NCCL
 SLOW_BYTES_PER_S = 1e9  # a little below what 10 Gbit/s Ethernet carries
-SAME_EVERYWHERE = "install the same on every host"
+SAME_EVERYWHERE = "install the same version on every host"
 # ssh has connected, but its key exchange, which needs full packets, has not ended. A quiet ssh gives only its status.
 STALLED_LOGIN = re.compile(r"no answer within|Connection to \S+ port \d+ timed out|Timeout, server|status 255")
 MTU_REMEDY = "the hosts' MTU may exceed that of a switch or tunnel; try ip link set INTERFACE mtu 1400 on both"
@@ -100,7 +100,7 @@ def _not_reached(visit: HostReport) -> Finding:
     remedy = hint_for(visit.trouble, node) or f"try ssh {login(node)}"
     if STALLED_LOGIN.search(visit.trouble):
         remedy = f"if ping works, {MTU_REMEDY}; otherwise, {remedy}"
-    return Finding("hosts", f"{node.host} was not reached: {lines[-1]}", remedy)
+    return Finding("hosts", f"{node.host} could not be reached: {lines[-1]}", remedy)
 
 
 def shared(values: Sequence[tuple[str, str]]) -> str:
@@ -160,7 +160,11 @@ def _torch(reached_hosts: Sequence[ReachedHost]) -> list[Finding]:
     if len(releases) > 1 or "none" in releases:
         return [Finding("torch", shared(versions), SAME_EVERYWHERE)]
     if len(builds) > num_vendors:
-        return [Finding("torch", shared(versions), advice="if NCCL fails between hosts, install one build on all")]
+        return [
+            Finding(
+                "torch", shared(versions), advice="if NCCL fails between hosts, install the same build on all hosts"
+            )
+        ]
     return [Finding("torch", shared(versions))]
 
 
@@ -187,7 +191,7 @@ def _network_remedy(each: ReachedHost) -> str:
     if each.facts.address is None:
         return "correct `interface:` or `address:` in the cluster file"
     local = address_is_local(each.facts.address) and not each.visit.here
-    return "others cannot reach that; give the host `interface:` in the cluster file" if local else ""
+    return "other hosts cannot reach that address; set `interface:` for this host in the cluster file" if local else ""
 
 
 def address_is_local(address: str) -> bool:
@@ -203,7 +207,7 @@ def _gpus_remedy(each: ReachedHost) -> str:
     wanted = each.visit.node.gpus
     gpu_count = len(each.facts.gpus)
     if wanted is not None and gpu_count < wanted:
-        return f"the cluster file has `gpus: {wanted}`; correct it, or look at nvidia-smi and CUDA_VISIBLE_DEVICES"
+        return f"the cluster file has `gpus: {wanted}`; correct it, or check nvidia-smi and CUDA_VISIBLE_DEVICES"
     return ""
 
 
@@ -321,7 +325,9 @@ def _link(link: LinkResult) -> Finding:
     if link.why == ONLY_SMALL_MESSAGES:
         return Finding(about, link.why, MTU_REMEDY)
     if link.carried is None:
-        return Finding(about, link.why, "open TCP between the hosts in their firewalls, or choose another `interface:`")
+        return Finding(
+            about, link.why, "allow TCP between the hosts in their firewalls, or choose another `interface:`"
+        )
     latency_s, rate = link.carried
     return Finding(about, f"{latency_s * 1e3:.3g} ms, {rate * 8e-9:.3g} Gbit/s")
 

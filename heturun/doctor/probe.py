@@ -97,7 +97,7 @@ def take_inventory(*, env: Mapping[str, str | None], directory: str, timeout_s: 
         if line.startswith(RESULT_MARK):
             return dict(json.loads(line.removeprefix(RESULT_MARK)))
     error_lines = done.stderr.strip().splitlines() or [f"exit status {done.returncode}"]
-    return {"problem": f"listing the GPUs has failed: {error_lines[-1][:MAX_ERROR_LENGTH]}"}
+    return {"problem": f"listing the GPUs failed: {error_lines[-1][:MAX_ERROR_LENGTH]}"}
 
 
 def run_ranks(

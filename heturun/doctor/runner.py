@@ -130,7 +130,7 @@ class Probe:
         except Empty:
             raise ProbeError(f"no answer within {within_s:g} s") from None
         if reply is None:
-            raise ProbeError("\n".join(self._output) or f"it ended with status {self._process.wait()}")
+            raise ProbeError("\n".join(self._output) or f"it exited with status {self._process.wait()}")
         return reply
 
     def end(self) -> None:

@@ -21,6 +21,6 @@ def check_start(config: Path | None, *, identity: Path | None, within_s: float) 
     with exit_on_signal(), tempfile.TemporaryDirectory(prefix="heturun-") as directory:
         status = run_heturun(argv, Path(directory, "log.txt"), printed=output.append)
     if status == 0:
-        return Finding("start", "an empty job has run on every worker")
+        return Finding("start", "an empty job ran on every worker")
     error = last_line("".join(output))
-    return Finding("start", f"an empty job has failed: {error}", "if mpirun is the cause, give heturun --launcher ssh")
+    return Finding("start", f"an empty job failed: {error}", "if mpirun is the cause, pass --launcher ssh to heturun")

@@ -89,7 +89,7 @@ def _scontrol(*arguments: str) -> str:
         problem = " ".join((done.stderr or done.stdout).split())
     raise UserError(
         f"scontrol {' '.join(arguments)}: {problem}; run heturun in a running Slurm job with Slurm's programs on the "
-        "PATH, or give -w N, or -c FILE.yml with --launcher ssh"
+        "PATH, or pass -w N, or -c FILE.yml with --launcher ssh"
     )
 
 
@@ -172,9 +172,8 @@ def on_allocation(layout: Placement, allocation: Allocation, *, device: str | No
         allocated = cluster.node(host).gpus
         if allocated is not None and needed > allocated:
             raise UserError(
-                f"layout {layout.name} needs {plural(needed, 'GPU')} on {host}, but Slurm job {allocation.job} "
-                f"has {allocated} there; ask for --gpus-per-node={needed}, choose another --placement, or give "
-                "--device cpu"
+                f"layout {layout.name} needs {plural(needed, 'GPU')} on {host}, but Slurm job {allocation.job} has "
+                f"{allocated} there; ask for --gpus-per-node={needed}, choose another --placement, or pass --device cpu"
             )
     return moved
 

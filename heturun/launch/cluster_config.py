@@ -69,11 +69,15 @@ def parse_gpus(value: object, key: str) -> tuple[GpuSpec, ...]:
 
 def _gpu(value: object, key: str) -> GpuSpec:
     if not isinstance(value, dict) or not all(name in GpuSpec._fields for name in value):
-        raise UserError(f"{key}: expected {', '.join(GpuSpec._fields)}, found {quoted(value)}; write e.g. {EXAMPLE}")
+        raise UserError(
+            f"{key}: expected {', '.join(GpuSpec._fields)}, found {quoted(value)}; write, for example, {EXAMPLE}"
+        )
     for name in ("memory_gb", "speed"):
         number = value.get(name, 1)
         if isinstance(number, bool) or not isinstance(number, int | float) or not 0 < number < float("inf"):
-            raise UserError(f"{key}.{name}: expected a number above 0, found {quoted(number)}; write e.g. {EXAMPLE}")
+            raise UserError(
+                f"{key}.{name}: expected a number above 0, found {quoted(number)}; write, for example, {EXAMPLE}"
+            )
     return GpuSpec(**{**value, "name": str(value.get("name", ""))})
 
 
@@ -114,7 +118,7 @@ class Cluster:
     @property
     def limits(self) -> dict[str, HostLimits]:
         """The worker and GPU limits of each host."""
-        raised = "give it workers:" if self.from_file else "give -w"
+        raised = "set its workers to" if self.from_file else "use -w"
         return {node.host: HostLimits(node.workers, node.gpus, raised) for node in self.nodes}
 
     @property
@@ -152,14 +156,14 @@ def load_cluster(path: Path) -> Cluster:
         UserError: one line with the file, the key, the problem and the remedy.
     """
     text = read_text(
-        path, remedy="heturun init writes config/local.yml and others, or give -w N instead", limit=MAX_YAML_BYTES
+        path, remedy="heturun init writes config/local.yml and others, or pass -w N instead", limit=MAX_YAML_BYTES
     )
     try:
         values = parse_yaml(text)
         if isinstance(values, dict):
             _keep_variables_as_typed(values, parse_yaml(text, as_text=True))
     except ValueError as error:
-        raise UserError(f"{path}: {error}; correct it, config/local.yml is an example") from None
+        raise UserError(f"{path}: {error}; correct it, using config/local.yml as an example") from None
     try:
         return parse_cluster(values)
     except UserError as error:
@@ -203,9 +207,7 @@ def _node(entry: object, where: str) -> Node:
         raise UserError(f"{where}.host: missing; add the host's name, e.g. host: localhost")
     checked = {key: _CHECKS[key](value, f"{where}.{key}") for key, value in entry.items()}
     if "tunnel" in checked and checked.setdefault("interface", checked["tunnel"]) != checked["tunnel"]:
-        raise UserError(
-            f"{where}.interface: {checked['interface']} is not the tunnel {checked['tunnel']}; leave it out"
-        )
+        raise UserError(f"{where}.interface: {checked['interface']} is not the tunnel {checked['tunnel']}; remove it")
     return Node(**{"cards" if key == "gpus" else key: value for key, value in checked.items()})
 
 
@@ -220,16 +222,16 @@ def _check_hosts(cluster: Cluster) -> None:
         raise UserError(f"nodes: no host is chief; add `chief: true` to one of {shorten(', '.join(names), 200)}")
     if len(chiefs) > 1:
         raise UserError(
-            f"nodes: {len(chiefs)} chiefs ({shorten(', '.join(chiefs), 200)}); leave `chief: true` at one of them"
+            f"nodes: {len(chiefs)} chiefs ({shorten(', '.join(chiefs), 200)}); keep `chief: true` on only one of them"
         )
     for i, node in enumerate(cluster.nodes):
         if not (node.workers or node.servers or node.chief):
-            raise UserError(f"nodes[{i}].workers: {node.host} has zero; give it 1 or more, or leave the host out")
+            raise UserError(f"nodes[{i}].workers: {node.host} has zero; set it to 1 or more, or remove the host")
     for what, number in (("workers", cluster.workers), ("servers", cluster.servers)):
         if number > MAX_WORKERS:
-            raise UserError(f"nodes: {number:,} {what} in all, past the limit of {MAX_WORKERS:,}; give fewer")
+            raise UserError(f"nodes: {number:,} {what} in total, which exceeds the limit of {MAX_WORKERS:,}; use fewer")
     if cluster.workers == 0:
-        raise UserError("nodes: zero workers in all; add e.g. `workers: 4` to a host")
+        raise UserError("nodes: zero workers in total; add, for example, `workers: 4` to a host")
 
 
 def _check_keys(mapping: Mapping[object, object], keys: tuple[str, ...], what: str) -> None:
@@ -243,7 +245,7 @@ def _environment(value: object) -> dict[str, str]:
         return {}
     if not isinstance(value, dict):
         raise UserError(
-            f"env: expected NAME: value lines, found {_describe(value)}; write e.g. NCCL_DEBUG: WARN under it"
+            f"env: expected NAME: value lines, found {_describe(value)}; write, for example, NCCL_DEBUG: WARN under it"
         )
     return {_variable(name): _value(name, content) for name, content in value.items()}
 

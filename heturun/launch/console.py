@@ -123,7 +123,7 @@ class Console:
             log.flush()
         except OSError as error:
             del self._logs[rank]
-            self.note(f"--log-dir: {log.name} cannot be written ({error.strerror}); this log ends here")
+            self.note(f"--log-dir: {log.name} cannot be written ({error.strerror}); no further output is written to it")
 
     def note(self, *lines: str, topic: Topic = Topic.NOTE, part: str = "", cause: str = "") -> None:
         """Print launcher messages on stderr, and add them to the journal."""
@@ -253,4 +253,4 @@ def _open_logs(processes: Sequence[Process | Helper], log_dir: Path, begun: Coll
                 print(f"--- heturun was started again at {datetime.now():%Y-%m-%d %H:%M:%S}", file=logs[process.rank])
         return logs
     except OSError as error:
-        raise UserError(f"--log-dir {log_dir}: {error.strerror}; give a directory that can be written") from error
+        raise UserError(f"--log-dir {log_dir}: {error.strerror}; use a writable directory") from error

@@ -24,5 +24,5 @@ def check_encryption(plan: ProcessPlan, *, relay: bool = False) -> None:
     for node in plan.all_nodes:
         if allocated_node(plan, node.host) is not None and not hosts.is_here(node.host, node.address):
             raise UserError(
-                f"--require-encryption: srun would send the job's key to {node.host} unencrypted; give --launcher ssh"
+                f"--require-encryption: srun would send the job's key to {node.host} unencrypted; pass --launcher ssh"
             )

@@ -11,11 +11,11 @@ from pipeline.core.options.argparser import launcher_option_error
 REMEDIES = (  # (pattern in the error message, remedy)
     (
         r"permission denied|too many authentication",
-        "authorise this machine with ssh-copy-id {login}, or give the key with -i",
+        "authorise this machine with ssh-copy-id {login}, or pass the key with -i",
     ),
-    (r"could not resolve|name or service", "correct its name, or give it `address:` in the cluster file"),
+    (r"could not resolve|name or service", "correct its name, or set its `address:` in the cluster file"),
     (r"host key verification|identification has changed", "if the host was reinstalled: ssh-keygen -R {host}"),
-    (r"connection refused", "start its ssh server, or give its `port:` in the cluster file"),
+    (r"connection refused", "start its ssh server, or set its `port:` in the cluster file"),
     (
         r"exchange_identification|connection (closed|reset) by (?!unknown)\S+ port",
         "its ssh server drops logins; check its log, and MaxStartups in its sshd_config",
@@ -27,8 +27,8 @@ REMEDIES = (  # (pattern in the error message, remedy)
 # The error of a missing rendezvous variable, as worded by torch, Accelerate or a script that reads the variable.
 NO_RENDEZVOUS = re.compile(r"MASTER_(ADDR|PORT) (expected|env not set)|KeyError: 'MASTER_(ADDR|PORT)'")
 NO_RENDEZVOUS_REMEDY = (
-    "the program expects torchrun's variables; give heturun --ddp before the command, or --trainer to let heturun "
-    "train the model of a transformers Trainer"
+    "the program expects torchrun's variables; "
+    "put --ddp before the command, or --trainer to let heturun train the model of a transformers Trainer"
 )
 # The error of a script's own parser: argparse's, and that of transformers' HfArgumentParser.
 _UNKNOWN_ARGUMENTS = re.compile(r"(?:unrecognized arguments|not used by the HfArgumentParser): (.*)")

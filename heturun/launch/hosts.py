@@ -53,8 +53,8 @@ def address_towards(host: str) -> str:
     target = resolve(host)
     if target is None:
         raise UserError(
-            f"host {host} has no address; correct its name or give it `address:` in the cluster file; to run on this "
-            "machine alone, give -c config/local.yml, which heturun init writes"
+            f"host {host} has no address; correct its name or set its `address:` in the cluster file; "
+            "to run on this machine alone, pass -c config/local.yml, which heturun init writes"
         )
     family = socket.AF_INET6 if target.version == 6 else socket.AF_INET
     with socket.socket(family, socket.SOCK_DGRAM) as sock:

@@ -275,8 +275,8 @@ def check_no_twin(file: JournalFile, checkpoints: Path, command: str) -> None:
             if _touched_at(checkpoints / ENDING) != ending_at:  # the workers wait for the other job's last checkpoint
                 return
             raise UserError(
-                f"--checkpoint {checkpoints}: another job writes there (heturun runs the same command on this host); "
-                "give another directory, or end that job first"
+                f"--checkpoint {checkpoints}: another job is writing to it (heturun is running the same command on "
+                "this host); use another directory, or stop that job first"
             )
         time.sleep(0.2)
 

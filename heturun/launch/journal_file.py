@@ -171,7 +171,7 @@ class JournalFile:
                 if is_last:
                     self._rescue(error)
                 elif self.warn is not None and not self._has_warned:
-                    self.warn(f"the journal cannot be written for now ({error}); its lines are kept until it can")
+                    self.warn(f"the journal cannot be written at the moment ({error}); its lines are kept until it can")
                 self._has_warned = True
             with suppress(OSError):  # on an error, the count of repeated steps is merely too low
                 self._store_step(is_last=is_last)

@@ -56,7 +56,7 @@ class Backlog:
 
 
 def _dropped(count: int) -> bytes:
-    return f"heturun: {count} line{'s were' if count > 1 else ' was'} dropped here: nobody read them in time".encode()
+    return f"heturun: {count} line{'s were' if count > 1 else ' was'} dropped here: they were not read in time".encode()
 
 
 class NonBlockingWriter:

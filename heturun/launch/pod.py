@@ -161,7 +161,7 @@ class Pod:
                 try:
                     return event.channel.peer_address
                 except OSError:
-                    raise PodFailed("pod 0 is lost; the job has to start again") from None
+                    raise PodFailed("pod 0 is lost; the job has to restart") from None
 
     def _next_while_joining(self, awaited: str, began: float) -> Event:
         while (left_s := began + self._options.join_timeout - time.monotonic()) > 0:
@@ -223,9 +223,9 @@ class Pod:
             if kind in ("signal", "preempted"):
                 raise self._preempt(number)
             if kind == "closed" and channel is not None:
-                raise PodFailed(f"pod {self._peers[channel]} has failed or is lost; the job has to start again")
+                raise PodFailed(f"pod {self._peers[channel]} has failed or is lost; the job has to restart")
             if kind == "exit" and number:
-                raise PodFailed(f"a worker ended with status {number}", number)
+                raise PodFailed(f"a worker exited with status {number}", number)
             if kind == "finished":
                 return
             running = running - (kind == "exit")
@@ -272,7 +272,7 @@ def _numbers(text: str) -> list[int]:
 def parser() -> argparse.ArgumentParser:
     result = argparse.ArgumentParser(prog="python3 -m heturun.launch.pod", description="Run one pod's workers.")
     add = result.add_argument
-    add("--leader", required=True, metavar="HOST:PORT", help="where pod 0 listens")
+    add("--leader", required=True, metavar="HOST:PORT", help="address at which pod 0 listens")
     add("--ranks", required=True, nargs="+", type=_numbers, metavar="R,R", help="the ranks of each pod")
     add("--gpu-ranks", type=_numbers, default=[], metavar="R,R", help="ranks that must not fall back to a CPU")
     add("--grace", type=float, default=DEFAULT_GRACE_S, metavar="S", help="seconds for saving after SIGTERM")

@@ -347,9 +347,8 @@ def fallback_note(fallback: Placement, layout: Placement, *, device: str | None 
     where = "this machine" if device else f"this machine's {'GPUs' if on_gpus else 'CPUs'}"
     flag = " --device cuda" if on_gpus and not device else ""
     return (
-        f"layout {layout.name} is for hosts {', '.join(layout.hosts)}; on {where}: --placement "
-        f"{fallback.name} ({fallback.shape_text}){flag}; "
-        "to choose another, give --placement or edit my_device in device_list.py"
+        f"layout {layout.name} is for hosts {', '.join(layout.hosts)}; on {where}: --placement {fallback.name} "
+        f"({fallback.shape_text}){flag}; to choose another, pass --placement or edit my_device in device_list.py"
     )
 
 

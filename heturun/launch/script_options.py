@@ -104,7 +104,7 @@ class ScriptOptions:
         written_checkpoint = flags.get("--checkpoint")
         flags = _with_expanded_paths(flags, env)
         if "--placement" in flags and flags["--placement"] is None:
-            raise UserError("--placement at the end of the command: give the name of a layout after it")
+            raise UserError("--placement at the end of the command: add a layout name after it")
 
         resume_from = flags.get("--resume")
         if not resume_from or resume_from.startswith("-"):  # a bare --resume
@@ -235,7 +235,7 @@ def script_flags(script: TrainingScript, command: Sequence[str], env: Mapping[st
     for name in call.unknown:
         if name in SHAPES_THE_RUN and option(name) not in named:
             what, remedy = ("**options", "them as flags") if name == "**" else (f"{name}=", option(name))
-            print(f"heturun: {script.path} computes {what}, so defaults are assumed; give {remedy}", file=sys.stderr)
+            print(f"heturun: {script.path} computes {what}, so defaults are assumed; pass {remedy}", file=sys.stderr)
     return _followed_by([word for words in call.keywords.values() for word in words], flags)
 
 

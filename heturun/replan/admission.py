@@ -123,8 +123,8 @@ def why_other_job(member: Member, job: StoredJob, digest: str) -> str | None:
     running = job_name(digest, job.run)
     return (
         f"it has step {member.saved_step} of the unfinished job {brought}, but the launcher runs job {running} with "
-        f"the same key; to continue {brought}, end the launcher with Ctrl-C, run `heturun jobs --delete {running}` "
-        f"wherever that is listed, and start this host before the launcher; to give it up, run `heturun jobs --delete "
+        f"the same key; to continue {brought}, stop the launcher with Ctrl-C, run `heturun jobs --delete {running}` "
+        "wherever that is listed, and start this host before the launcher; to discard it, run `heturun jobs --delete "
         f"{brought}` on this host, and join again"
     )
 

@@ -74,7 +74,7 @@ class ExportDelivery:
             except OSError as error:
                 if deadline is None:
                     deadline = time.monotonic() + RETRY_FOR_S
-                    self._note(f"sending the weights to host {host} has failed ({error}); trying for {RETRY_FOR_S:g} s")
+                    self._note(f"sending the weights to host {host} failed ({error}); retrying for {RETRY_FOR_S:g} s")
                 if time.monotonic() >= deadline or self._has_given_up.wait(RETRY_EVERY_S):
                     return str(error)
 

@@ -89,7 +89,7 @@ class HostPool:
         if member.disk_problem:
             return "its disk is full"
         if self._is_left_out(member):
-            return "its worker has failed, and it is tried again later"
+            return "its worker has failed, and will be retried later"
         return ""
 
     def named(self, host: str | None) -> Member | None:

@@ -56,7 +56,7 @@ def read_address(path: Path, *, option: str, remedy: str) -> Endpoint | None:
 
 def write_invitation(path: Path, key: bytes, endpoint: Endpoint) -> None:
     """Write an invitation with mode 0600, unless the file has that endpoint already."""
-    if path.exists() and read_address(path, option="--invite", remedy="give another path") == endpoint:
+    if path.exists() and read_address(path, option="--invite", remedy="use another path") == endpoint:
         return
     lines = (
         "# Keep this as secret as a password. To use it: heturun join FILE -- COMMAND",
@@ -74,7 +74,7 @@ def choose_endpoint(path: Path, *, listen: int | None, public_address: str | Non
     """
     earlier = None
     if os.path.lexists(path):
-        earlier = read_address(path, option="--invite", remedy="give the name of a new file")
+        earlier = read_address(path, option="--invite", remedy="use a new file name")
     port = listen or (earlier and earlier.port)
     if public_address is not None:
         host, public_port = _parse_address(public_address)

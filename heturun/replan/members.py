@@ -131,7 +131,7 @@ class Members:
         try:
             listener = wire.listen(local_only=self._local_only, port=listen or 0)
         except OSError as error:
-            raise UserError(f"--listen {listen}: {os.strerror(error.errno or 0)}; give another port") from None
+            raise UserError(f"--listen {listen}: {os.strerror(error.errno or 0)}; use another port") from None
         self._port = int(listener.getsockname()[1])
         self._listening_since = time.monotonic()
         self._pending = PendingConnections(listener)
@@ -203,7 +203,7 @@ class Members:
         for host, failure in failures.items():
             if not may_lack_hosts or host == self._own.host:
                 raise UserError(failure)
-            self._note(f"{failure.partition('; ')[0]}; going on without it")
+            self._note(f"{failure.partition('; ')[0]}; continuing without it")
         if self._afresh:
             abandoned = self._record.read()
             if abandoned is not None:
@@ -307,8 +307,8 @@ class Members:
             self._announce_invitation(self._invited_at)
         elif self.network.is_relayed:
             self._note(
-                f"hosts can join with: heturun join HOST:PORT --key-file {self._key_file} -- COMMAND; for HOST:PORT, "
-                f"put in this host's public address and the port that is mapped to {self._port}"
+                f"hosts can join with: heturun join HOST:PORT --key-file {self._key_file} -- COMMAND; "
+                f"for HOST:PORT, substitute this host's public address and the port that is mapped to {self._port}"
             )
         elif self._key_file is not None:
             address = wire.join_address(socket.gethostname(), self._port)
@@ -316,13 +316,13 @@ class Members:
 
     def _announce_invitation(self, address: str) -> None:
         self._note(
-            f"hosts can join with: heturun join {self._key_file} -- COMMAND; that file is as secret as a password, and "
-            f"leads them to {address}"
+            f"hosts can join with: heturun join {self._key_file} -- COMMAND; keep that file as secret as a password; "
+            f"it points them to {address}"
         )
         if is_private(address):
             self._note(
-                f"only this network reaches that address; for others, forward a port of your router to {self._port}, "
-                "and give --public-address HOST:PORT"
+                "only this network reaches that address; "
+                f"for others, forward a port of your router to {self._port}, and pass --public-address HOST:PORT"
             )
 
     def _stored(self) -> list[tuple[str, StoredJob, int | None]]:
@@ -366,8 +366,8 @@ class Members:
     def _why_not_continued(self, job: StoredJob, error: UserError) -> str:
         step = f" at step {job.step}" if job.step else ""
         return (
-            f"{self.saved_work.command.key_option} is that of an unfinished job{step}, which this host cannot "
-            f"continue: {error}; for a new job, give a new key file or --start-afresh"
+            f"{self.saved_work.command.key_option} belongs to an unfinished job{step}, which this host cannot "
+            f"continue: {error}; for a new job, use a new key file or --start-afresh"
         )
 
     def _wait_for_members(self, job: StoredJob) -> None:
@@ -445,7 +445,11 @@ class Members:
             self.saved_work.unlink()
         elif self._is_open and self._job is not None and not self.superseded:
             self.saved_work.link(self._job, self._digest, waits=True)
-        text = "the job has finished" if self.finished else "the job has ended early; its launcher says why"
+        text = (
+            "the job has finished"
+            if self.finished
+            else "the job has ended early; see its launcher's output for the reason"
+        )
         ended = [member for member in connected if self._ends_with_launcher(member)]
         for member in ended:
             self._end(member, 0 if self.finished else 1, text)
@@ -557,7 +561,7 @@ class Members:
             with suppress(OSError):  # the host is lost
                 problem = self.ask(member.name, {"type": "disk"}, timeout_s=requests.CONNECT_S).get("problem")
                 if problem and not member.disk_problem:
-                    self._note(f"warning: host {member.name} gets no worker until it can write again: {problem}")
+                    self._note(f"warning: host {member.name} gets no work until it can write again: {problem}")
                 member.disk_problem = problem
 
         in_parallel(check, self.alive())
@@ -569,7 +573,7 @@ class Members:
             return
         if reason:
             self._pauses[host] = None
-            self._end(member, 1, f"sent away: {reason}")
+            self._end(member, 1, f"rejected by the launcher: {reason}")
         else:
             self._pauses[host] = AFTER_LEAVING_S
             self._end(member, 0, "this host has left the job")
@@ -786,7 +790,7 @@ class Members:
             with self._admitting:
                 if self._needs_first_host:
                     return self.network.why_unreachable(member) or self._add(member, hostname)
-        self._note(f"{hostname} has dialled; comparing its model, data and options with the job's")
+        self._note(f"{hostname} has connected; comparing its model, data and options with the job's")
         problem = self.network.why_unreachable(member)
         problem = problem or admission.why_different(member, self._job.reference)
         with self._admitting:  # others may have joined meanwhile
@@ -822,7 +826,7 @@ class Members:
             if member.starter != self._name:
                 host = admission.free_name(host, hostname, {self._own.host, *self._members})
             elif host in self._members:
-                return f"{host} is a member already"
+                return f"{host} is already a member"
             node = self._nodes.get(host, member.node) if member.starter else member.node
             member.node = replace(node, host=host, workers=member.node.workers)
             if job is not None and stored is not None and stored.run == job.run and stored.attempt > job.attempt:

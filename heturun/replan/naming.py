@@ -66,12 +66,12 @@ def ask_for_directory(plan: ProcessPlan, note: Callable[[str], object], *, afres
     if status == 0:  # the workers will end without training too
         return None
 
-    failure = f"the script has ended with status {status} before it named its checkpoint directory"
+    failure = f"the script exited with status {status} before it named its checkpoint directory"
     if not afresh and any(state.job and state.job.directory and state.job.saved for state in saved_states()):
         sys.stderr.writelines(f"{line}\n" for line in output)
         raise StartRefused(
-            f"{failure}, which may be that of an unfinished job on this host; fix the error above, or give "
-            "--start-afresh to train without any snapshots"
+            f"{failure}, which may be that of an unfinished job on this host; "
+            "fix the error above, or pass --start-afresh to train without any snapshots"
         )
     note(f"warning: {failure}, so only a key file can continue this job")  # the workers report the error, or restart
     return None
@@ -80,8 +80,8 @@ def ask_for_directory(plan: ProcessPlan, note: Callable[[str], object], *, afres
 def why_not_replanned(plan: ProcessPlan) -> str:
     """Return the error for a program that has ended without using heturun."""
     return (
-        f"--replan: {shown(plan.command):.80} has ended without training through {ENTRY_POINTS}; "
-        "use one of them, or leave out --replan"
+        f"--replan: {shown(plan.command):.80} exited without training through {ENTRY_POINTS}; "
+        "use one of them, or remove --replan"
     )
 
 

@@ -304,7 +304,7 @@ class ReplanState:
             return Decision(Step.PLAN, f"{_hosts(joined)} joined", restores=bool(joined & self.proven))
         recovered = [part for part in self.considered.left_out - situation.left_out if part.host in situation.hosts]
         if recovered:
-            return Decision(Step.PLAN, f"{', '.join(sorted(map(str, recovered)))} can be tried again", restores=True)
+            return Decision(Step.PLAN, f"{', '.join(sorted(map(str, recovered)))} can be retried", restores=True)
         decision = self._plan_for_speed(now)
         if decision is not None:
             return decision

@@ -202,7 +202,7 @@ class Relauncher:
                 self._continue(record)
                 return
         except (KeyError, TypeError, ValueError) as error:
-            raise UserError(f"the hosts' record of the job cannot be read ({error}); give --start-afresh") from None
+            raise UserError(f"the hosts' record of the job cannot be read ({error}); pass --start-afresh") from None
         if self._members.has_saved:
             self._state = self._state.continuing()
         self._pause = Pause("this launcher continues the job")
@@ -273,7 +273,7 @@ class Relauncher:
                 is_refused = self._is_continued and self._members.awaits_snapshots
                 raise JobEnds(USER_STATUS if is_refused else 1, f"{reason}; {obstacle}")
             elif step is WaitStep.TIME_OUT:
-                raise JobEnds(1, f"{obstacle}, and no more came within --wait-for-hosts {wait_s:g}")
+                raise JobEnds(1, f"{obstacle}, and no more hosts joined within --wait-for-hosts {wait_s:g}")
 
     def _try_hosts(self, intended: Launch | None) -> Launch | str:
         """Begin an attempt on the present hosts and return its layout, or return why they do not suffice."""
@@ -404,7 +404,7 @@ class Relauncher:
             line = f"relaunch {self._attempt.relaunches}: {reason}; {launch.describe()}"
             self._console.note(line, topic=Topic.RELAUNCH, part=ALL_WORKERS, cause=reason)
             if self._trained is not None and self._keeper.newest is None and self._saves.last_checkpoint is None:
-                self._console.note("nothing is saved, so training repeats from the job's first step")
+                self._console.note("nothing has been saved, so training restarts from the job's first step")
         elif launch.only_measures:
             self._console.note(f"measuring the model on {launch.placement.hosts[0]}, to plan the first layout")
         elif self._plans_first or launch.placement is not self._first.placement:
@@ -532,7 +532,10 @@ class Relauncher:
         if decision.delay_s and not left_out:
             plan = f"the job starts again in {decision.delay_s:.0f} s"
             if self._state.recovery.of(JOB).is_free:
-                plan += f", and is tried for up to {self._state.rules.wait_s:g} s (--wait-for-hosts), using no restart"
+                plan += (
+                    f", with retries for up to {self._state.rules.wait_s:g} s (--wait-for-hosts), which do not count "
+                    "as restarts"
+                )
             self._console.note(f"{reason}; {plan}", topic=Topic.WAIT)
             self._waiter.idle(decision.delay_s)
             self._state = self._state.waited(time.monotonic())
@@ -558,7 +561,7 @@ class Relauncher:
             return self._refuse(job, failure[0])
         closing = []
         if self._has_begun and cause is not Cause.USAGE_ERROR:
-            closing.append(f"heturun: the script has failed by itself, so the job ends; {self._saves.describe()}")
+            closing.append(f"heturun: the script itself has failed, so the job ends; {self._saves.describe()}")
         elif self._keeper.newest is not None or self._saves.last_checkpoint is not None:
             closing.append(f"heturun: the job ends; {self._saves.describe()}")
         return job.conclude(failure[0], summary=self._summary(), closing=closing)
@@ -578,8 +581,8 @@ class Relauncher:
         if step is Step.EXPEL and member.name != self._members.here:
             self._hosts.send_away(member, reason, self._waiter)
             if cause is Cause.HOST_DIFFERS:
-                return Pause(f"{reason}; it is sent away")
-            return Pause(f"host {member.name} is sent away: {reason}")
+                return Pause(f"{reason}; it is removed from the job")
+            return Pause(f"host {member.name} is removed from the job: {reason}")
         if step is Step.LEAVE_OUT:
             if not member.starter:  # the host's owner may be using its memory
                 self._replanner.give_less(member)
@@ -587,7 +590,7 @@ class Relauncher:
         if step is Step.SHRINK:
             self._plans_first = True
             self._replanner.give_less(member)
-            self._console.note(f"the layout does not fit, so another is planned: {reason}")
+            self._console.note(f"the layout does not fit, so heturun is planning another: {reason}")
             return Pause("")
         return None
 
@@ -662,7 +665,7 @@ class Relauncher:
         if not work:
             why = self._hosts.why_unable(member)
             if is_running and self._review is not None:
-                why = why or self._review.why_unchanged or "the present layout does not use it"
+                why = why or self._review.why_unchanged or "the current layout does not use it"
             work = f"no work: {why}" if why else "ready"
         view = HostView(name=member.name, work=work, is_launcher=member.name == self._members.here)
         link = self._links.slowest_of(member)

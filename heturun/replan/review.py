@@ -53,11 +53,11 @@ class _Improvement(NamedTuple):
 
 def _compared(speed: float, launch: Launch, other_speed: float, other: Launch) -> str:
     """Return two layouts' speeds in words, with their sample efficiencies if these differ."""
-    text = f"{speed:.1f} samples/s in place of {other_speed:.1f}"
+    text = f"{speed:.1f} samples/s instead of {other_speed:.1f}"
     if round(launch.efficiency, 2) == round(other.efficiency, 2):
         return text
     if launch.is_measured and other.is_measured:
-        return f"{text} (sample efficiency {launch.efficiency:.2f} in place of {other.efficiency:.2f})"
+        return f"{text} (sample efficiency {launch.efficiency:.2f} instead of {other.efficiency:.2f})"
     direction = "higher" if launch.efficiency > other.efficiency else "lower"
     return f"{text} (probably at a {direction} sample efficiency)"
 
@@ -153,7 +153,7 @@ class Review:
             if brought is not None:
                 self.state = self.state.draining(now, optional=False)
                 self.proposal = None
-                return Decision(Step.DRAIN, f"a host has brought the snapshot of step {brought.step}")
+                return Decision(Step.DRAIN, f"a host has provided the snapshot of step {brought.step}")
         going_back = self._judge_speed(situation.lost, now)
         if going_back is not None:
             return going_back
@@ -256,7 +256,10 @@ class Review:
         self.state = self.state.draining(now, optional=True, transfer_s=self.state.transfer_s)
         self.proposal = faster.launch
         speeds = _compared(speed, running, faster.samples_per_s, faster.launch)
-        return Decision(Step.DRAIN, f"the last relaunch has made the job slower, with {speeds}, so it goes back")
+        return Decision(
+            Step.DRAIN,
+            f"the last relaunch has made the job slower, with {speeds}, so it returns to the previous layout",
+        )
 
     def _measure(self, job: ReplannedJob, used: frozenset[str], now: float) -> None:
         self._measure_at = now + MEASURE_S
@@ -306,7 +309,7 @@ class Review:
         monitor = self.state.monitor
         if monitor.is_full and self._loads_slowly >= len(monitor.window):
             problem = f"every replica loads its data slowly, and takes at least {least:.1f} times its compute time"
-            remedy = "give more loader processes (--workers), or use faster storage"
+            remedy = "use more loader processes (--workers), or use faster storage"
             job.console.advise("--workers for all", f"{problem}; {remedy}")
 
     def _advise_partial_reduce(self, job: ReplannedJob) -> None:
@@ -379,7 +382,10 @@ class Review:
             current, proposed, left_s=left_s, transfer_s=transfer_s, restores=decision.restores, lasts=decision.lasts
         )
         if not repays:
-            why = f"{_compared(proposed / launch.efficiency, launch, current_speed, running)} would not repay the pause"
+            why = (
+                f"{_compared(proposed / launch.efficiency, launch, current_speed, running)} would not make up for the "
+                "pause"
+            )
             if proposed < predicted:
                 why = "the job was measured to be slower with the other one"
             elif proposed <= current:

@@ -170,7 +170,7 @@ class SavedWork:
         if key_file is not None:
             self.command = replace(self.command, key_option=f"{key_option} {key_file}")
             if os.path.lexists(key_file):
-                remedy = "give the name of a new file, and heturun creates a key"
+                remedy = "use a new file name, and heturun will create a key"
                 self.key = read_key(key_file, remedy=remedy, option=key_option)
                 self.command = replace(self.command, key_digest=stored_job.key_digest(self.key))
         self.inputs = None

@@ -52,6 +52,6 @@ class Saves:
             snapshots = "its snapshots"
             if self._members.saved_step:
                 snapshots += f" of step {self._members.saved_step}"
-            remedy = "run heturun join on" if self._members.admits_hosts else "give the job"
-            return f"{remedy} the hosts that have {snapshots}, or give --start-afresh for a new job"
+            remedy = "run heturun join on" if self._members.admits_hosts else "add"
+            return f"{remedy} the hosts that have {snapshots}, or pass --start-afresh for a new job"
         return "; ".join(saves) or "nothing is saved"

@@ -66,7 +66,7 @@ def _why_ended(node: Node, output: bytes) -> str:
 
 
 def why_late(host: str, timeout_s: float) -> str:
-    return f"host {host} has not answered within {timeout_s:g} s; check it, or give more time with --timeout"
+    return f"host {host} has not answered within {timeout_s:g} s; check it, or allow more time with --timeout"
 
 
 class HostSurvey:

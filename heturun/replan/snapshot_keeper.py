@@ -176,7 +176,7 @@ class SnapshotKeeper:
         known = {snapshot for inventory in inventories.values() for snapshot in inventory}
         lost = max(known, default=None)
         if lost is not None and lost not in plan.complete(inventories):
-            instead = "no other is complete" if newest is None else f"using that of step {newest.step}"
+            instead = "no other is complete" if newest is None else f"using the snapshot of step {newest.step}"
             self._note(f"the snapshot of step {lost.step} is incomplete or damaged; {instead}")
         self._has_prepared = True
         self._completed = set()
@@ -205,8 +205,8 @@ class SnapshotKeeper:
             if failure and host not in self._unmigrated:
                 self._unmigrated.add(host)
                 self._note(
-                    f"{host} cannot convert its snapshots of heturun 0.2.0: {failure}; they are kept, so fix that and "
-                    "start heturun there again"
+                    f"{host} cannot convert its snapshots from heturun 0.2.0: {failure}; "
+                    "they are kept, so fix that and restart heturun on that host"
                 )
             with suppress(AttributeError, KeyError, TypeError, ValueError):  # no inventory: the host counts as silent
                 inventories[host] = {SnapshotId.parse(name): set(parts) for name, parts in reply["held"].items()}

@@ -21,7 +21,7 @@ from typing import NamedTuple
 from heturun.replan.host.stored_job import Claim, StoredJob
 from pipeline.checkpointing.job_link import JobLink
 
-AFRESH = "or give --start-afresh to train without them"
+AFRESH = "or pass --start-afresh to train without them"
 GOES_BACK = "--resume goes back to an earlier checkpoint"
 
 
@@ -250,10 +250,10 @@ def _by_key(command: Command, directory: Directory, claim: Claim) -> Start:
     if not belongs:
         notes.append(
             f"warning: {_snapshots(claim)} belong to {job.directory}, and now continue in {command.directory}, since "
-            f"{command.key_option} is their job's; if this is another experiment, end it and give it a new key file"
+            f"{command.key_option} is their job's; if this is another experiment, stop it and use a new key file"
         )
     if command.origin and not _has_same_origin(command, job):
-        notes.append(f"--resume {command.origin} is not read, since {command.key_option} is that of an unfinished job")
+        notes.append(f"--resume {command.origin} is not read, since {command.key_option} belongs to an unfinished job")
     is_known_directory = belongs and bool(job.directory and command.directory)
     is_bare_resume = command.resumes and not command.origin and not command.is_trainer
     may_change = is_bare_resume and is_known_directory and not directory.has_launcher
@@ -276,7 +276,7 @@ def _by_directory(command: Command, directory: Directory, claim: Claim) -> Start
     """Continue the directory's job, or refuse a command that cannot, unless the job's snapshots do not count."""
     job = claim.job
     if _is_running(command, directory, claim):
-        return Start(note=_unused(claim, "that job still runs, and is not taken over"), is_separate=True)
+        return Start(note=_unused(claim, "that job is still running, and is not taken over"), is_separate=True)
     reason = _why_rolled_back(command, job)
     if not reason and not _is_current(directory, job):
         reason = _changed(command)
@@ -291,7 +291,7 @@ def _by_directory(command: Command, directory: Directory, claim: Claim) -> Start
         return Start(job=_continued(command, job), key=claim.key)
     if _is_newer(directory, job):
         return _refuse(command, claim, obstacle)
-    note = "" if job.is_linked else _unused(claim, "the checkpoint is as new")
+    note = "" if job.is_linked else _unused(claim, "the checkpoint is at least as recent")
     return Start(key=_key_to_reuse(command, claim), note=note)
 
 
@@ -304,11 +304,11 @@ def _obstacle(command: Command, claim: Claim) -> str:
         missing = "--replan" if command.resumes else "--replan and --resume"
         return f"only --replan reads snapshots; add {missing} to continue them"
     if command.key_digest not in ("", claim.digest):
-        return f"{command.key_option} has another key; to continue them, name a new file, which then gets their key"
+        return f"{command.key_option} has a different key; to continue them, name a new file, which then gets their key"
     if not command.resumes:
         return "this command has no --resume; add that to continue them"
     if command.origin and not _has_same_origin(command, job):
-        return f"--resume names {command.origin}; give --resume alone to continue them"
+        return f"--resume names {command.origin}; pass --resume alone to continue them"
     return ""
 
 
@@ -316,7 +316,7 @@ def _without_record(command: Command, directory: Directory, claim: Claim) -> Sta
     """Fall back to the checkpoint, since no host that has answered has the job."""
     newest = directory.newest
     if newest is None:
-        remedy = "give the job a host that keeps them, as heturun jobs shows there"
+        remedy = "add a host that has them (run heturun jobs there to check)"
         return _refuse(command, claim, f"it has no checkpoint, and no host that has answered has them; {remedy}")
     reason = "no host that has answered has them"
     if command.resumes and not command.origin:
@@ -339,7 +339,7 @@ def _new_job(command: Command, directory: Directory, jobs: Sequence[Claim]) -> S
     remedy = f"{_with_key_file(command, claim)}; once this job has saved, first move {command.directory} aside"
     if claim.name in directory.elsewhere:
         reason = f"this is a copy of {claim.job.directory}"
-        remedy = "give --replan and --resume" if claim.job.is_linked else _with_key_file(command, claim)
+        remedy = "pass --replan and --resume" if claim.job.is_linked else _with_key_file(command, claim)
         remedy += f" with {_option(command)} {claim.job.directory}"
     elif claim.name in directory.names:
         reason = "a Trainer continues a job only by its key file"
@@ -392,8 +392,8 @@ def _with_key_file(command: Command, claim: Claim) -> str:
     if claim.job.is_relayed:
         flags += " --relay"
     if claim.found_on in ("", command.host):
-        return f"give {flags} --key-file {claim.key_file or 'FILE'}"
-    return f"copy {claim.found_on}:{claim.key_file} to FILE on this host, and give {flags} --key-file FILE"
+        return f"pass {flags} --key-file {claim.key_file or 'FILE'}"
+    return f"copy {claim.found_on}:{claim.key_file} to FILE on this host, and pass {flags} --key-file FILE"
 
 
 def _refuse(command: Command, claim: Claim, obstacle: str) -> Start:
@@ -403,12 +403,12 @@ def _refuse(command: Command, claim: Claim, obstacle: str) -> Start:
 
 
 def _refuse_other_directory(command: Command, claim: Claim, *, may_have_moved: bool) -> Start:
-    remedy = "give that directory"
+    remedy = "use that directory"
     if may_have_moved:
         remedy += ", or add " + ("resume_from_checkpoint=True" if command.is_trainer else "--resume")
     refusal = (
-        f"{command.key_option} is that of an unfinished job: {_snapshots(claim)} belong to {_option(command)} "
+        f"{command.key_option} belongs to an unfinished job: {_snapshots(claim)} belong to {_option(command)} "
         f"{claim.job.directory}, not {command.directory}; use one key file per experiment, and a fixed directory "
-        f"without a time stamp; to continue them, {remedy}; for a new job, give a new key file or --start-afresh"
+        f"without a time stamp; to continue them, {remedy}; for a new job, use a new key file or --start-afresh"
     )
     return Start(refusal=refusal, is_by_key=True)

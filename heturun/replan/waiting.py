@@ -78,7 +78,9 @@ class Waiter:
                 line_at = inf
                 self._note("copying the last snapshot to a second host")
             if time.monotonic() >= deadline:
-                self._note(f"the last snapshot was not copied within {self._grace_s:g} s; --grace S gives more time")
+                self._note(
+                    f"the last snapshot was not copied within {self._grace_s:g} s; raise --grace to allow more time"
+                )
                 break
             with suppress(Empty):
                 if self.events.get(timeout=0.02) == Signalled(signal.SIGINT):

@@ -15,7 +15,7 @@ from pipeline.cluster.secure import channel
 from pipeline.errors import UserError
 
 CONNECT_S = channel.HANDSHAKE_S
-OTHER_VERSION = "that job was started with another version of heturun; run `heturun top` of that version"
+OTHER_VERSION = "that job was started with another version of heturun; run that version's `heturun top`"
 
 
 class JobEndpoint(NamedTuple):
@@ -100,16 +100,16 @@ def attach(pid: int | None, jobs: Sequence[JobEndpoint]) -> StatusClient:
         client.close()
     if clients:
         listed = "\n".join(f"    heturun top {client.job.pid}    {client.job.command}" for client in clients)
-        raise UserError(f"{len(clients)} jobs run here; choose one:\n{listed}")
+        raise UserError(f"{len(clients)} jobs are running here; choose one:\n{listed}")
     if silent_job is not None:
         raise UserError(
-            f"the job with process {silent_job.pid} has not answered for {CONNECT_S:g} s; it may be suspended or its "
-            "machine overloaded, so try again"
+            f"the job with process {silent_job.pid} has not answered for {CONNECT_S:g} s; "
+            "it may be suspended or its machine may be overloaded; try again"
         )
     if has_older_job:
         raise UserError(OTHER_VERSION)
     which = "" if pid is None else f" with process {pid}"
     raise UserError(
-        f"no job of yours{which} runs on this machine; run this where heturun or heturun join runs, as the same "
-        "user and with the same TMPDIR"
+        f"no job of yours{which} is running on this machine; "
+        "run this where heturun or heturun join runs, as the same user and with the same TMPDIR"
     )

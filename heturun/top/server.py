@@ -48,7 +48,9 @@ def parse_listen_address(text: str) -> tuple[str, int]:
     except ValueError:
         port = -1
     if not 0 <= port < 1 << 16:
-        raise UserError(f"--serve {text}: expected a port, as 8080, or an address of this machine, as 0.0.0.0:8080")
+        raise UserError(
+            f"--serve {text}: expected a port, such as 8080, or an address of this machine, such as 0.0.0.0:8080"
+        )
     return host, port
 
 
@@ -132,9 +134,7 @@ def serve(client: StatusClient, where: str) -> None:
     try:
         server = PageServer(client, host, port)
     except OSError as error:
-        raise UserError(
-            f"--serve {where}: {error.strerror or error}; give another port, or 0 for a free one"
-        ) from error
+        raise UserError(f"--serve {where}: {error.strerror or error}; use another port, or 0 for a free one") from error
     threading.Thread(target=server.serve_forever, name="page", daemon=True).start()
     print(f"heturun: the job is at {server.url}", flush=True)
     try:

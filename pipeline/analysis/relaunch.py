@@ -118,8 +118,8 @@ def _check_lasting(hetero: Slowdowns, settings: Settings) -> None:
             changing.append(rule)
     if changing:
         raise UserError(
-            f"--hetero {settings.hetero} changes with time, and simulate predicts --replan only for lasting speeds; "
-            "give e.g. slow:pipeline=0,factor=3, or leave out --replan"
+            f"--hetero {settings.hetero} changes with time, and simulate predicts --replan only for constant speeds; "
+            "try slow:pipeline=0,factor=3, or remove --replan"
         )
 
 

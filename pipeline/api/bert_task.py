@@ -39,8 +39,8 @@ def pretraining_task(settings: Settings, splits: Splits, criterion: Criterion) -
     typed = [name for name in settings.validation_options if name not in settings.from_preset]
     if settings.dataset == "wiki" and splits.val is None and settings.validate_every and typed:
         raise UserError(
-            f"{option(typed[0])} needs a validation set, and no shard in {settings.data} has "
-            "_test_ in its name; rename one, or give heturun prepare-wiki --test-shards 1"
+            f"{option(typed[0])} needs a validation set, and no shard in {settings.data} has _test_ in its name; "
+            "rename one, or run heturun prepare-wiki with --test-shards 1"
         )
     vocabulary = find_vocabulary(settings)
     if settings.dynamic_masking:
@@ -75,9 +75,9 @@ def _max_predictions(splits: Splits) -> int | None:
 
 def _with_dynamic_masks(splits: Splits, vocabulary: Vocabulary | None, *, seed: int) -> Splits:
     if splits.train.max_predictions is None:
-        raise UserError("--dynamic-masking needs --dataset wiki; mask the tokens in your own data set")
+        raise UserError("--dynamic-masking needs --dataset wiki; with a custom data set, mask the tokens yourself")
     if vocabulary is None:
-        raise UserError("--dynamic-masking needs the vocabulary that the shards were made with; give --vocab")
+        raise UserError("--dynamic-masking needs the vocabulary that the shards were made with; pass --vocab")
     return replace(splits, train=with_dynamic_masks(splits.train, special_tokens(vocabulary.ids), seed=seed))
 
 
@@ -94,21 +94,21 @@ def find_vocabulary(settings: Settings) -> Vocabulary | None:
     of_option = None if not settings.vocab else _usable(Path(settings.vocab))
     if of_data is not None and of_option is not None and of_data.ids != of_option.ids:
         raise UserError(
-            f"--vocab {settings.vocab} is not the vocabulary next to the shards in {settings.data}; leave out "
-            "--vocab, or prepare the shards with it"
+            f"--vocab {settings.vocab} is not the vocabulary next to the shards in {settings.data}; "
+            "remove --vocab, or prepare the shards with it"
         )
     vocabulary = of_data or of_option or _of_checkpoints(settings.resume_directory)
     of_weights = None if settings.init is None else _of_initial_weights(settings.init)
     if vocabulary is not None and of_weights is not None and vocabulary.ids != of_weights.ids:
         logger.warning(
-            f"warning: --init {settings.init} was trained with another vocabulary than the shards have, so its token "
-            f"embeddings do not fit them; prepare the shards with --vocab {settings.init}"
+            f"warning: --init {settings.init} was trained with a different vocabulary from the shards, so its token "
+            f"embeddings do not match them; prepare the shards with --vocab {settings.init}"
         )
     vocabulary = vocabulary or of_weights
     if vocabulary is not None and len(vocabulary.ids) > embedded:
         logger.warning(
-            f"warning: the vocabulary has {len(vocabulary.ids)} tokens, the model embeds {embedded}; "
-            f'give --bert-config with "vocab_size": {len(vocabulary.ids)} or more'
+            f"warning: the vocabulary has {len(vocabulary.ids)} tokens, but the model's embedding has {embedded}; "
+            f'pass a --bert-config with "vocab_size": {len(vocabulary.ids)} or more'
         )
         return None
     return vocabulary
@@ -118,7 +118,7 @@ def _usable(path: Path) -> Vocabulary | None:
     try:
         return load_vocabulary(path)
     except UserError as error:  # training itself needs no vocabulary
-        logger.warning(f"warning: no tokenizer can be made of {error}")
+        logger.warning(f"warning: cannot build a tokenizer from {error}")
         return None
 
 

@@ -48,7 +48,7 @@ class AutomaticHooks:
         trained = [each for each in trained_parameters(wrapper) if not nn.parameter.is_lazy(each)]
         if not _is_like_default_group(wrapper.process_group, wrapper.device_type):
             self.has_met_a_model = True
-            _leave(wrapper, model, "has a process group of only some ranks, or with another backend")
+            _leave(wrapper, model, "has a process group that covers only some ranks, or uses a different backend")
             return
         if private(wrapper, "_use_python_reducer"):
             self.has_met_a_model = True
@@ -117,7 +117,7 @@ def _is_like_default_group(group: dist.ProcessGroup, device_type: str) -> bool:
 def _leave(wrapper: DistributedDataParallel, model: nn.Module, reason: str) -> None:
     if wrapper.process_group.rank() == 0:
         name = type(model).__name__
-        logger.warning(f"warning: --compressor int8 leaves the DDP model {name} as it is, since it {reason}")
+        logger.warning(f"warning: --compressor int8 leaves the DDP model {name} unchanged, since it {reason}")
 
 
 @without_dynamo

@@ -73,7 +73,9 @@ class _Layout:
         offset = 0
         for parameter in parameters:
             if parameter not in names:
-                raise UserError("DDP trains a parameter that the hook's model lacks; give HookState DDP's own model")
+                raise UserError(
+                    "DDP trains a parameter that the hook's model lacks; pass the model that DDP wraps to HookState"
+                )
             if is_quantised(parameter.shape, parameter.dtype, limit):
                 self.matrices.append(Matrix(names[parameter], offset, parameter.numel()))
             else:

@@ -32,7 +32,7 @@ from pipeline.torch_internals import private, without_dynamo
 
 logger = get_logger(__name__)
 
-_WEIGH = "leave out sampler=, and write loss = sampler.weigh(loss, len(labels))"
+_WEIGH = "remove sampler=, and write loss = sampler.weigh(loss, len(labels))"
 
 
 class HookState:
@@ -61,9 +61,9 @@ class HookState:
 
     def __init__(self, model: nn.Module, *, compressor: str | None = INT8, sampler: ShareSampler | None = None) -> None:
         if not isinstance(model, nn.Module):
-            raise UserError(f"HookState got {model!r:.60}; give it the model that DDP trains")
+            raise UserError(f"HookState got {model!r:.60}; pass the model that DDP trains")
         if compressor not in (INT8, "none", None):
-            raise UserError(f'HookState got compressor={compressor!r}; give "int8", or "none" to average exactly')
+            raise UserError(f'HookState got compressor={compressor!r}; pass "int8", or "none" for no compression')
         self._model = model.module if isinstance(model, DistributedDataParallel) else model
         self._compressor = compressor
         self.sampler = sampler
@@ -97,7 +97,7 @@ class HookState:
     @sampler.setter
     def sampler(self, sampler: ShareSampler | None) -> None:
         if not isinstance(sampler, ShareSampler | None):
-            raise UserError(f"HookState got a {type(sampler).__name__} as sampler; give a ShareSampler, or none")
+            raise UserError(f"HookState got a {type(sampler).__name__} as sampler; pass a ShareSampler, or None")
         if sampler is not None:
             sampler.leave_weights_to_hook()
         self._sampler = sampler
@@ -187,7 +187,10 @@ class HookState:
         all_settings = gather_from_ranks(settings, group, device)
         for rank, other in enumerate(all_settings):
             if other != all_settings[0]:
-                raise UserError(f"rank 0's hook has {all_settings[0]}, but rank {rank}'s {other}; give all the same")
+                raise UserError(
+                    f"the hook has {all_settings[0]} on rank 0 but {other} on rank {rank}; "
+                    "use the same settings on every rank"
+                )
 
     def _check_shares(self) -> None:
         if self._has_checked_shares or self.sampler is None or not self.sampler.is_unequal:
@@ -202,7 +205,7 @@ class HookState:
         if dist.get_rank() == 0:
             logger.warning(
                 "warning: HookState's sampler= assumes that the loss is a mean over the rank's samples, and is wrong "
-                f'for a sum or a global count; {_WEIGH}, or for those give ShareSampler reduction="sum"'
+                f'for a sum or a global count; {_WEIGH}, or in those cases pass reduction="sum" to ShareSampler'
             )
 
     def _weight(self) -> float:
@@ -233,7 +236,9 @@ def comm_hook(state: HookState, bucket: GradBucket) -> torch.futures.Future[Tens
 
 def _check_wrapper(wrapper: DistributedDataParallel) -> None:
     if wrapper.process_group.size() != dist.get_world_size():
-        raise UserError("heturun's hook averages over all ranks; give DDP no process_group of only some")
+        raise UserError(
+            "heturun's hook averages over all ranks; do not pass DDP a process_group that covers only some of them"
+        )
 
 
 def _checked_wrapper_of(parameter: Tensor) -> DistributedDataParallel | None:

@@ -220,7 +220,7 @@ class Report:
         _said.add("gain")
         gain = "nothing between hosts"
         if self.sent_bytes:
-            gain = f"{human_bytes(self.sent_bytes)} between hosts in place of {human_bytes(self.stock_bytes)}"
+            gain = f"{human_bytes(self.sent_bytes)} between hosts instead of {human_bytes(self.stock_bytes)}"
         exchanges = plural(self.exchanges, "exchange")
         logger.info(f"int8 has sent {gain}, in {exchanges} of gradients; the replicas' weights {verdict}")
 

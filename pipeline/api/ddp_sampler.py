@@ -32,10 +32,12 @@ logger = get_logger(__name__)
 _LOADER_MODULES = (BatchSampler.__module__, "accelerate.data_loader")
 _PREPARED_LOADERS = ("DataLoaderShard", "DataLoaderDispatcher", "BatchSamplerShard")  # Accelerate's classes
 _REMEDY = (
-    "write loss = sampler.weigh(loss, len(labels)) for a mean over the rank's samples, or give ShareSampler "
-    'reduction="sum" for a sum or a loss that is divided by a count over all ranks'
+    'write loss = sampler.weigh(loss, len(labels)) for a mean over the rank\'s samples, or pass reduction="sum" to '
+    "ShareSampler for a sum or a loss that is divided by a count over all ranks"
 )
-_TWO_WEIGHTS = "HookState's sampler= would weight a loss that has its weight already, or needs none; leave out sampler="
+_TWO_WEIGHTS = (
+    "HookState's sampler= would weight a loss that is already weighted, or needs no weighting; remove sampler="
+)
 MAX_READ_AHEAD = 256  # batches of the next pass that a loader may have read while the previous pass is still trained
 
 _numbers = count()
@@ -73,9 +75,9 @@ class ShareSampler(DistributedSampler[int]):
         # The base class's constructor would need the process group.
         is_list = isinstance(batch_sizes, Sequence) and len(batch_sizes) > 0
         if not is_list or not all(isinstance(size, Integral) and size > 0 for size in batch_sizes):
-            raise UserError(f"ShareSampler got {batch_sizes!r}; give a positive batch size per rank, such as [48, 16]")
+            raise UserError(f"ShareSampler got {batch_sizes!r}; pass a positive batch size per rank, such as [48, 16]")
         if reduction not in ("mean", "sum"):
-            raise UserError(f'ShareSampler got reduction={reduction!r}; give "mean" or "sum"')
+            raise UserError(f'ShareSampler got reduction={reduction!r}; pass "mean" or "sum"')
         self.dataset = dataset
         self.batch_sizes = tuple(map(int, batch_sizes))
         self.num_replicas = len(batch_sizes)
@@ -110,12 +112,12 @@ class ShareSampler(DistributedSampler[int]):
             return 0
         if not dist.is_initialized():
             raise UserError(
-                "ShareSampler has no rank yet; make its loader after init_process_group or Accelerator(), or in "
+                "ShareSampler has no rank yet; create its loader after init_process_group or Accelerator(), or in "
                 "Lightning's train_dataloader"
             )
         if dist.get_world_size() != self.num_replicas:
             raise UserError(
-                f"ShareSampler got {self.num_replicas} batch sizes for {dist.get_world_size()} ranks; give one per rank"
+                f"ShareSampler got {self.num_replicas} batch sizes for {dist.get_world_size()} ranks; pass one per rank"
             )
         return dist.get_rank()
 
@@ -229,12 +231,12 @@ class ShareSampler(DistributedSampler[int]):
         lengths = [max(1, sizes[rank]) for sizes in batches]
         if not isinstance(loss, Tensor) or not isinstance(samples, Integral):
             kinds = f"a {type(loss).__name__} and a {type(samples).__name__}"
-            raise UserError(f"weigh got {kinds}; give it a tensor and a number, as in weigh(loss, len(labels))")
+            raise UserError(f"weigh got {kinds}; pass a tensor and a number, as in weigh(loss, len(labels))")
         if samples not in lengths:
             expected = " or ".join(map(str, dict.fromkeys(lengths)))
             raise UserError(
-                f"weigh got {samples} samples, but a batch of rank {rank} has {expected}; give it the mean over one "
-                "whole batch of this sampler, and that batch's length"
+                f"weigh got {samples} samples, but a batch of rank {rank} has {expected}; "
+                "pass the mean over one whole batch of this sampler, and that batch's length"
             )
         self._weights_taken += loss.requires_grad
         weights = [self._weight(sizes, rank) for sizes in batches if max(1, sizes[rank]) == samples]
@@ -266,7 +268,9 @@ class ShareSampler(DistributedSampler[int]):
         would not identify the last batch, since loaders read ahead, and a batch may have several losses.
         """
         if max(self.batch_sizes) == 1:
-            raise UserError("with batches of 1, weigh cannot tell a repeated sample; give ShareSampler drop_last=True")
+            raise UserError(
+                "with a batch size of 1, weigh cannot detect a repeated sample; pass drop_last=True to ShareSampler"
+            )
         total = torch.full((1,), samples, device=loss.device)
         work: Any = dist.all_reduce(total, async_op=True)
         if len(weights) == 1 or self._is_far_from_last:
@@ -299,8 +303,8 @@ class ShareSampler(DistributedSampler[int]):
             caller = frame.f_locals.get("self") if module in _LOADER_MODULES else None
             if type(caller).__name__ in _PREPARED_LOADERS and self.num_replicas > 1:
                 raise UserError(
-                    "Accelerate has prepared the loader of a ShareSampler, and would shard it again; leave it out of "
-                    "prepare, and move its batches to accelerator.device"
+                    "Accelerate has prepared the loader of a ShareSampler, and would shard it again; "
+                    "do not pass that loader to prepare, and move its batches to accelerator.device"
                 )
             if type(caller) is BatchSampler and caller.sampler is self:
                 self._check_batches(caller)
@@ -310,11 +314,13 @@ class ShareSampler(DistributedSampler[int]):
         if batcher.batch_size != self.batch_size:
             raise UserError(
                 f"the loader of rank {self.rank} has batch_size={batcher.batch_size}, but its share is "
-                f"{self.batch_size}; give it batch_size=sampler.batch_size"
+                f"{self.batch_size}; set batch_size=sampler.batch_size"
             )
         has_full_batch = {max(1, last) == size for last, size in zip(self._last_sizes, self.batch_sizes, strict=False)}
         if batcher.drop_last and len(has_full_batch) > 1:
-            raise UserError("the loader would drop the last batch on only some ranks; give ShareSampler drop_last=True")
+            raise UserError(
+                "the loader would drop the last batch on only some ranks; pass drop_last=True to ShareSampler"
+            )
 
     @property
     def _lacks_weights(self) -> bool:
@@ -346,21 +352,24 @@ class ShareSampler(DistributedSampler[int]):
         descriptions = values_of_ranks(f"sampler/{self._number}/{self._size}", self.describe())
         for rank, other in enumerate(descriptions):
             if other != descriptions[0]:
-                raise UserError(f"rank 0's sampler has {descriptions[0]}, but rank {rank}'s {other}; give all the same")
+                raise UserError(
+                    f"the sampler has {descriptions[0]} on rank 0 but {other} on rank {rank}; "
+                    "use the same value on every rank"
+                )
         if is_resumed and self.shuffle and not self._has_epochs and self.rank == 0:
             logger.warning(
-                "warning: the optimiser has been resumed, but ShareSampler has the order of a first epoch; call "
-                "sampler.set_epoch(epoch) before every epoch, or a resume within a later one misses samples"
+                "warning: the optimiser has been resumed, but ShareSampler still uses the first epoch's order; "
+                "call sampler.set_epoch(epoch) before every epoch, or a resume within a later epoch will miss samples"
             )
         if 0 in self._last_sizes and not self._weights_taken and self.rank == 0:
             logger.warning(
-                f"warning: an epoch's last batch has {plural(sum(self._last_sizes), 'sample')} for "
-                f"{self.num_replicas} ranks, so a repeated one counts too; pass the loss through sampler.weigh, or "
-                "give ShareSampler drop_last=True"
+                f"warning: an epoch's last batch has {plural(sum(self._last_sizes), 'sample')} for {self.num_replicas} "
+                "ranks, so a repeated sample also counts towards the loss; pass the loss through sampler.weigh, or "
+                "pass drop_last=True to ShareSampler"
             )
 
     def _missing_weights(self) -> str:
-        problem = f"nothing weights the loss of the unequal shares {list(self.batch_sizes)}"
+        problem = f"the loss is not weighted for the unequal shares {list(self.batch_sizes)}"
         return f"{problem}, since the hook that has the sampler is not registered" if self._has_hook else problem
 
     def _warn_of_weights(self) -> None:

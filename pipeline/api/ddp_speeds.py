@@ -84,8 +84,8 @@ class Slowdowns:
         factor = summaries[rank].median_s / fastest.median_s
         others = f", the slowest of {len(lasting)} slow ranks" if len(lasting) > 1 else ""
         return (
-            f"warning: rank {rank} ({summaries[rank].place}) computes {factor:.1f} times as long as rank "
-            f"{summaries.index(fastest)}{others}; {_suitable_shares(summaries)} would suit, with "
+            f"warning: rank {rank} ({summaries[rank].place}) takes {factor:.1f} times as long to compute as rank "
+            f"{summaries.index(fastest)}{others}; {_suitable_shares(summaries)} would balance them, using "
             "heturun.ddp.ShareSampler"
         )
 
@@ -95,10 +95,10 @@ def _suitable_shares(summaries: Sequence[Summary]) -> str:
     if all(sizes):
         shares = divide_batch(sum(sizes), [summary.batch_size / summary.median_s for summary in summaries])
         if list(shares) != sizes:
-            return f"batch sizes of {list(shares)} in place of {sizes}"
+            return f"batch sizes of {list(shares)} instead of {sizes}"
     mean_speed = statistics.mean(1 / summary.median_s for summary in summaries)
     factors = [round(1 / summary.median_s / mean_speed, 2) for summary in summaries]
-    return f"{factors} times the present batch sizes"
+    return f"{factors} times the current batch sizes"
 
 
 class _Window:

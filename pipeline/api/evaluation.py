@@ -39,7 +39,7 @@ def make_evaluation(compute_metrics: Any, preprocess: Any, label_names: Any, cal
         ("preprocess_logits_for_metrics", preprocess, "(logits, labels) -> logits"),
     ):
         if value is not None and not callable(value):
-            raise UserError(f"{name} is a {type(value).__name__}; give one function {expected}")
+            raise UserError(f"{name} is a {type(value).__name__}; pass one function {expected}")
     if label_names is not None and not isinstance(label_names, list | tuple):
         raise UserError(f"label_names={label_names!r:.60}: expected a list of keys, as in ['labels']")
     return Evaluation(
@@ -64,7 +64,7 @@ def named_sets(val: Any, train: Any, options: LoaderOptions = IN_PROCESS) -> dic
     if not isinstance(val, Mapping) or not val or _are_columns(val, train, options):
         return {"": val}
     if not all(isinstance(name, str) and name for name in val):
-        raise UserError(f"the validation sets have the names {list(val)!r:.80}; give each a string that is not empty")
+        raise UserError(f"the validation sets have the names {list(val)!r:.80}; each name must be a non-empty string")
     return dict(val)
 
 
@@ -97,7 +97,7 @@ def _columns_of(data: Any, options: LoaderOptions) -> list[Any] | None:
         with closing(StartupProcess(options, [data])) as process:
             return process.call(_keys_of_first_sample, data)
     except Exception as error:  # training reports or skips a damaged sample
-        logger.debug("the training data have no first sample to tell their form by: %r", error)
+        logger.debug("the training data have no first sample to infer their format from: %r", error)
         return None
 
 
@@ -132,7 +132,9 @@ def labels_of(data: UserData, label_names: Sequence[str] | None) -> Labels:
             problem = f"has {', '.join(map(str, example))}"
         else:
             continue
-        raise UserError(f"label_names= has {name!r}, but a batch {problem}; give keys of the batch, or leave it out")
+        raise UserError(
+            f"label_names= has {name!r}, but a batch {problem}; pass keys that the batch has, or remove the argument"
+        )
     return Labels(example, label_names)
 
 

@@ -202,7 +202,9 @@ def _user_optimizer(
     if optimizer is None and scheduler is None:
         return None
     if not isinstance(model, nn.Module):
-        raise UserError("an optimiser object needs the nn.Module that it was built on; give that, not its blocks")
+        raise UserError(
+            "an optimiser object needs the nn.Module that it was built on; pass that module, not its blocks"
+        )
     check_no_optimizer_options(options.given)
     return UserOptimizer(model, optimizer, scheduler)
 
@@ -300,7 +302,7 @@ class _FitHooks(RunHooks):
     @override
     def left_out(self, worker: FitLoop) -> None:
         if not self._one_process:  # else the threads that have finished fill the model
-            text = f"the job has finished without rank {worker.world.rank}, which lacks the trained weights"
+            text = f"the job finished without rank {worker.world.rank}, which lacks the trained weights"
             get_logger(__name__).warning(f"{text}; its script ends here")
             raise SystemExit(0)
 

@@ -56,7 +56,7 @@ _WORDING = Wording(
         JobCall.BATCHES_OF_NEW_DATA: "call pipe.batches with new data",
         JobCall.EVALUATE_NEW_DATA: "call pipe.evaluate with new data",
         JobCall.PREDICT_NEW_DATA: "call pipe.predict with new data",
-        JobCall.CLOSE: "call pipe.close or have ended",
+        JobCall.CLOSE: "call pipe.close or have exited",
     },
     remedy="do not branch on is_main or on the loss of a step, and under all-reduce give every pipeline the same "
     "number of batches",
@@ -137,8 +137,8 @@ class Pipeline:
         files.note_collator(collate)
         if current_attempt(os.environ) is not None:
             raise UserError(
-                "--replan with heturun.Pipeline: a relaunch cannot resume a loop of your own; use heturun.fit or "
-                "heturun.Trainer, or leave out --replan"
+                "--replan cannot be used with heturun.Pipeline: a relaunch cannot resume a custom training loop; "
+                "use heturun.fit or heturun.Trainer, or remove --replan"
             )
 
         settings = resolved.settings
@@ -215,8 +215,8 @@ class Pipeline:
             settings = self._resolve(of_loader=loaded.options).settings
         if self._job.is_started and settings.batch_size != self._job.settings.batch_size:
             raise UserError(
-                f"the DataLoader has batch_size={settings.batch_size}, but this Pipeline has begun with "
-                f"{self._job.settings.batch_size}; give both the same batch_size="
+                f"the DataLoader has batch_size={settings.batch_size}, but this Pipeline started with "
+                f"{self._job.settings.batch_size}; use the same batch_size= for both"
             )
         if not self._job.is_started:
             self.settings = settings

@@ -134,7 +134,7 @@ def split_batch(
     else:
         samples = rows.samples() or _whole(rows.lengths, microbatches)
     if not samples.size:
-        raise UserError("a batch has no samples; leave it out")
+        raise UserError("a batch has no samples; skip such batches")
     parts = min(microbatches, samples.size // min_samples)
     if parts <= 1 or not samples.divisible:
         return [(batch, samples.size)]
@@ -147,6 +147,6 @@ def _whole(lengths: list[int], microbatches: int) -> Samples:
     if microbatches > 1 and lengths:
         raise UserError(
             f"the tensors of a batch have {' and '.join(map(str, lengths))} rows, so it cannot be split into "
-            "micro-batches; give each tensor one row per sample, or microbatches=1"
+            "micro-batches; make every tensor have one row per sample, or set microbatches=1"
         )
     return Samples(max(1, min(lengths, default=1)), divisible=False)

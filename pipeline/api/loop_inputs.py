@@ -133,7 +133,7 @@ class LoopInputs:
             data, collator, seed=self._job.settings.seed, split=TRAIN if trains else VALIDATION, options=options
         )
         if not len(source):
-            raise UserError(f"pipe.{action} was given no samples; give a data set that has some")
+            raise UserError(f"pipe.{action} was given no samples; pass a non-empty data set")
         draws = source.digest_of_draws() if trains else None
         if not self._job.is_started and action == "predict":
             self.start_for_prediction(first_batch(source))
@@ -171,7 +171,8 @@ class LoopInputs:
             self._has_warned_unsplit = True
             logger.warning(
                 "a batch runs as one micro-batch, since it is not clear which of its values belong to each sample; "
-                "give each tensor one row per sample, or use heturun.fit, which collates each micro-batch by itself"
+                "make every tensor have one row per sample, or use heturun.fit, which collates each micro-batch "
+                "separately"
             )
         return parts
 
@@ -179,8 +180,8 @@ class LoopInputs:
         """Raise `UserError` if the action needs a loss, and the model was cut without one."""
         if self.predicts_only and action != "predict":
             raise UserError(
-                f"pipe.{action} needs the loss, but the model was cut on data without labels; call pipe.batches or "
-                "pipe.evaluate first, or give Pipeline example=, a batch with labels"
+                f"pipe.{action} needs the loss, but the model was split using data without labels; "
+                "call pipe.batches or pipe.evaluate first, or pass a labelled batch to Pipeline as example="
             )
 
     # --- starting the job

@@ -167,8 +167,8 @@ class Passes:
         if is_elastic or action in ("batches", "load"):
             why = ", where pipelines may be at different steps" if is_elastic else ""
             raise UserError(
-                f"pipe.{action} was called inside a pass of pipe.batches{why}; call it after that loop, or delete its "
-                "iterator"
+                f"pipe.{action} was called while iterating over pipe.batches{why}; "
+                "call it after that loop, or delete its iterator"
             )
 
     def make_way_for(self, action: str) -> None:
@@ -183,8 +183,8 @@ class Passes:
         if self._pass is None or self._pass.is_left:
             if self._job.peers.is_elastic:
                 raise UserError(
-                    f"--sync {self._job.settings.synchroniser} hands out the batches itself; call pipe.step inside "
-                    "`for batch in pipe.batches(data)`"
+                    f"--sync {self._job.settings.synchroniser} distributes the batches itself; "
+                    "call pipe.step inside `for batch in pipe.batches(data)`"
                 )
             self.end()
         self.has_own_batches = self._pass is None
@@ -222,7 +222,7 @@ class Passes:
             steps = current.steps_before + current.done
             epoch_fraction = current.plan.fraction(current.done)
         if self.has_own_batches and max_steps is None:
-            raise UserError("pipe.progress cannot know the number of your own batches; give max_steps=")
+            raise UserError("pipe.progress cannot know how many batches your loader yields; pass max_steps=")
         fractions = []
         if max_steps:
             fractions.append(steps / max_steps)

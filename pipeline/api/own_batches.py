@@ -70,9 +70,9 @@ class OwnBatchCheck:
         self._checked.append(batches)
         if max(batches.pipelines_by_checksum.values()) > 1:
             self._job.peers.warn_once(
-                "several pipelines have got identical batches from your loader, so they repeat each other's work; "
-                "shard it by pipe.pipeline and pipe.num_pipelines, which Accelerate's prepare has not done, or "
-                "use pipe.batches"
+                "several pipelines received identical batches from your loader, so they repeat each other's work; "
+                "shard it by pipe.pipeline and pipe.num_pipelines, which Accelerate's prepare has not done, or use "
+                "pipe.batches"
             )
         if self._has_batch_size and len(self._checked) == 1:  # a later batch may be the short last batch of an epoch
             self._compare_sizes(batches.size_by_pipeline)
@@ -119,8 +119,8 @@ class OwnBatchCheck:
             expected = settings.batch_size_of(pipeline)
             if size != expected:
                 self._job.peers.warn_once(
-                    f"{settings.shares_option} gives pipeline {pipeline} batches of {expected}, but your loader has "
-                    f"brought {size} samples, and the step trains on those; give the loader that size, or use "
+                    f"{settings.shares_option} gives pipeline {pipeline} batches of {expected}, but your loader "
+                    f"yielded {size} samples, and the step trains on those; set the loader to that batch size, or use "
                     "pipe.batches"
                 )
                 return

@@ -39,7 +39,7 @@ def quantize(model: Model, config: Any = None) -> Model:
     quantizer.preprocess_model(model, device_map=None)
     for prefix, layer in quantised_layers(model):
         if not original_layers[prefix].weight.is_meta:
-            raise UserError(f"heturun.quantize: {prefix}weight has values; name it in llm_int8_skip_modules")
+            raise UserError(f"heturun.quantize: {prefix}weight already has values; list it in llm_int8_skip_modules")
         quantise_on_meta(layer, original_layers[prefix].weight.dtype)
         layer.bias = original_layers[prefix].bias
     model.hf_quantizer = quantizer
@@ -56,11 +56,11 @@ def _check_model(model: nn.Module) -> None:
             f"heturun.quantize was given a {type(model).__name__}; expected a transformers model, before get_peft_model"
         )
     if any(quantised_layers(model)):
-        raise UserError("heturun.quantize: this model is quantised already; call it once")
+        raise UserError("heturun.quantize: this model is already quantised; call it only once")
     if not any(parameter.is_meta for parameter in model.parameters()):
         raise UserError(
-            "heturun.quantize: this model has its weights; build it under torch.device('meta') and give fit init=, or "
-            "give quantization_config= to from_pretrained"
+            "heturun.quantize: this model already has its weights; "
+            "build it under torch.device('meta') and pass init= to fit, or pass quantization_config= to from_pretrained"
         )
 
 
@@ -76,5 +76,5 @@ def _checked_config(config: Any) -> Any:
             "BitsAndBytesConfig(load_in_4bit=True) or BitsAndBytesConfig(load_in_8bit=True)"
         )
     if config.load_in_8bit and config.llm_int8_has_fp16_weight:
-        raise UserError("heturun.quantize: llm_int8_has_fp16_weight=True keeps the weights unquantised; leave it out")
+        raise UserError("heturun.quantize: llm_int8_has_fp16_weight=True keeps the weights unquantised; remove it")
     return config

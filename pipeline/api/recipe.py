@@ -127,7 +127,7 @@ def _without_presets_validation(decisions: Decisions, log: Callable[[str], None]
     defaults: dict[str, Any] = {}
     for name in (*settings.validation_options, "early_stopping_threshold"):
         if name in settings.from_preset:
-            log(f"preset {settings.preset}: dropped {option(name)}: this run makes no validations")
+            log(f"preset {settings.preset}: dropped {option(name)}: this run does not validate")
             defaults[name] = FLAGS_BY_FIELD[name].default
     return decisions.add(**defaults)
 

@@ -35,7 +35,7 @@ BERT_INPUTS = ("input_ids", "token_type_ids", "attention_mask")  # transformers'
 def task_with_module(module: nn.Module, splits: Splits, criterion: Criterion, given_loss: str | None) -> Task:
     """Cut `module`. Its loss is --loss, a mean over samples, or else `criterion`, a mean over the counted labels."""
     if splits.train.places:
-        raise UserError("text streams need an LSTM as blocks, which carry its state; give --dataset wiki")
+        raise UserError("text streams need an LSTM as blocks, which carry its state; use --dataset wiki")
     loss: Loss
     if given_loss is None:
         loss = partial(_criterion_loss, criterion)
@@ -193,7 +193,7 @@ class _Computed:
         versions = [tensor._version for tensor in self._inputs if not tensor.is_inference()]
         are_same_tensors = list(map(id, inputs)) == list(map(id, self._inputs))
         if self._called or keywords or versions != self._versions or not are_same_tensors:
-            raise UserError(_only_the_outputs("calls the model twice, or on another input than the batch's"))
+            raise UserError(_only_the_outputs("calls the model twice, or on an input other than the batch's"))
         self._called = True
         return self._outputs[0] if len(self._outputs) == 1 else self._outputs
 
@@ -203,8 +203,8 @@ class _Computed:
 
 def _only_the_outputs(what: str) -> str:
     return (
-        f"--loss {what}, but a built-in model, a list or a plain nn.Sequential offers only model(input); give --model "
-        "torchvision:NAME or an nn.Module with a forward of its own, or use heturun.fit"
+        f"--loss {what}, but a built-in model, a list or a plain nn.Sequential offers only model(input); "
+        "use --model torchvision:NAME or an nn.Module with a custom forward method, or use heturun.fit"
     )
 
 

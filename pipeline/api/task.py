@@ -84,7 +84,7 @@ def make_task(
     if isinstance(model, CutModel):
         if example is not None or (loss is not None and loss is not model.recipe.loss):
             keyword = "loss=" if example is None else "example="
-            raise UserError(f"{keyword} was given with a model that is cut already; give it to heturun.cut")
+            raise UserError(f"{keyword} was given with a model that is already split; pass it to heturun.cut")
         loss = None if model.recipe.loss is default_loss else model.recipe.loss
         module = model.recipe.template
         stored = None
@@ -133,7 +133,7 @@ def _called(name: str) -> str:
 
 def _held_out(data: UserData, names: Iterable[str], given: Evaluation) -> tuple[dict[str, Split], Split | None]:
     """Return the splits of the validation sets and of the test set."""
-    split = partial(validation_split, data, given=given, remedy="give data without labels as test=")
+    split = partial(validation_split, data, given=given, remedy="pass unlabelled data as test=")
     splits = {name: split(data.held_out[_called(name)], called=_called(name)) for name in names}
     test = data.held_out.get("test")
     if test is None:
@@ -143,7 +143,7 @@ def _held_out(data: UserData, names: Iterable[str], given: Evaluation) -> tuple[
 
 def _with_evaluation(task: Task, given: Evaluation, splits: dict[str, Split], test: Split | None) -> Task:
     if not splits and test is None and given.compute_metrics is not None:
-        raise UserError("compute_metrics= was given, but no data to compute them on; give val= or test=")
+        raise UserError("compute_metrics= was given, but no data to compute them on; pass val= or test=")
     named_splits = {} if "" in splits else splits  # a single set has no name
     evaluation = replace(given, named=named_splits, test=test)
     first_split = next(iter(splits.values()), None)
@@ -162,8 +162,8 @@ def _task_of_blocks(
 ) -> Task:
     if loss is not None and not hasattr(loss, "count"):
         raise UserError(
-            "loss= of hand-written blocks must be a Criterion, since no stage has the whole model; for a function "
-            "(model, batch) -> loss, give an nn.Module"
+            "loss= of hand-written blocks must be a Criterion, since no stage has the whole model; "
+            "for a function (model, batch) -> loss, pass an nn.Module"
         )
     train = open_pairs(data, seed=seed, split=TRAIN, options=options)
     task = Task(model=model, criterion=loss or Classification(ignore_index=IGNORE_INDEX), train=train, val=None)

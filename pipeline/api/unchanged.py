@@ -30,8 +30,8 @@ from pipeline.unchanged.script_barriers import name_barriers
 from pipeline.unchanged.trainer_program import divided_by_rank, mark_trainer_program
 
 _REMEDY = (
-    "it adapts transformers' Trainer and its subclasses; for a loop of your own, use --split or heturun.Pipeline, or "
-    "--ddp if it runs under torchrun"
+    "it adapts transformers' Trainer and its subclasses; "
+    "for a custom training loop, use --split or heturun.Pipeline, or --ddp if it runs under torchrun"
 )
 _DIVIDERS = {  # these functions reject a RANK beyond WORLD_SIZE, which counts the pipelines
     ("torch.utils.data.distributed", "__init__"): "DistributedSampler",
@@ -69,7 +69,9 @@ def adapting_trainers(name: str, arguments: Sequence[str], follower: Follower) -
         was_to_train = follower.has_children and not follower.has_trained and not follower.is_child
         if isinstance(error, RuntimeError) or not was_to_train:
             raise
-        raise UserError(f"--trainer: {name} has built no Trainer, and a process of it has failed: {error}") from error
+        raise UserError(
+            f"--trainer: {name} has not built a Trainer, and one of its processes failed: {error}"
+        ) from error
     except ValueError as error:
         frame, _ = list(traceback.walk_tb(error.__traceback__))[-1]
         divider = _DIVIDERS.get((frame.f_globals.get("__name__", ""), frame.f_code.co_name))
@@ -77,7 +79,7 @@ def adapting_trainers(name: str, arguments: Sequence[str], follower: Follower) -
             raise
         raise UserError(divided_by_rank(divider)) from error
     if not follower.has_trained and not follower.is_child:
-        raise UserError(f"--trainer: {name} has ended without building a Trainer; {_REMEDY}")
+        raise UserError(f"--trainer: {name} exited without building a Trainer; {_REMEDY}")
 
 
 def _adapt_every_trainer(follower: Follower, module: Any) -> None:
@@ -96,8 +98,8 @@ def _adapt_every_trainer(follower: Follower, module: Any) -> None:
             return object.__new__(stock)
         if stock.training_step is not stock_step:
             raise UserError(
-                "--trainer: the program has replaced Trainer.training_step, which the pipeline would bypass; put the "
-                "change into compute_loss, or give --split in place of --trainer"
+                "--trainer: the program has replaced Trainer.training_step, which the pipeline would bypass; "
+                "put the change into compute_loss, or use --split instead of --trainer"
             )
         follower.begin_training()
         return object.__new__(adapt_trainer(kind))
@@ -131,7 +133,7 @@ def _refuse_other_training(name: str, follower: Follower) -> None:
     if not follower.is_child:  # a child may prepare data in processes of its own
         spawning = own_launcher("torch.multiprocessing.spawn")
         when_imported("torch.multiprocessing.spawn", partial(refuse, "start_processes", spawning))
-    own_loop = UserError(f"--trainer: {name} trains with Accelerate and has built no Trainer; {_REMEDY}")
+    own_loop = UserError(f"--trainer: {name} trains with Accelerate and has not built a Trainer; {_REMEDY}")
     when_imported("accelerate.accelerator", lambda module: refuse("backward", own_loop, module.Accelerator))
     stock_ddp = UserError(f"--trainer: {name} builds DistributedDataParallel and no Trainer; use --ddp instead")
     when_imported(

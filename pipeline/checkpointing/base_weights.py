@@ -52,8 +52,8 @@ class BaseReader:
         source = self._opened[self._init or origin.source]
         if isinstance(source, UserError):
             raise UserError(
-                f"the frozen weights are not stored, but read from {origin.source}, and that fails ({source}); put "
-                "them back, or name a copy of them with init="
+                f"the frozen weights are not stored, but read from {origin.source}, which failed ({source}); "
+                "restore them, or set init= to a copy"
             )
         if origin.converted_for:
             key = source.where, origin.converted_for
@@ -65,8 +65,9 @@ class BaseReader:
             if read_origin.checksum == origin.checksum:
                 return entries, replace(read_origin, source=source.address)
         raise UserError(
-            f"{source.where} has other weights than the run was trained on: the frozen {name} differs from what was "
-            f"read from {origin.source} then; give init= those weights, or start a new run"
+            f"{source.where} has different weights from those that the run was trained on: the frozen {name} differs "
+            f"from what was read from {origin.source} at the time; set init= to the original weights, or start a new "
+            "run"
         )
 
 
@@ -114,8 +115,8 @@ def restore(stage: Stage, origins: Mapping[str, Origin]) -> None:
         present = {VALUE: value} | scales_of(layer)
         if present.keys() != origin.shapes.keys() or list(value.shape) != origin.shapes[VALUE]:
             raise UserError(
-                f"the frozen {name} was trained with another shape or quantisation than it has now; build the same "
-                "model, with the same BitsAndBytesConfig"
+                f"the frozen {name} was trained with a different shape or quantisation than it has now; "
+                "build the same model, with the same BitsAndBytesConfig"
             )
         if in_memory is not None and in_memory.origin.is_same_value(origin):
             if in_memory.bits == checksum(present):

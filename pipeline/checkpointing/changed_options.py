@@ -62,7 +62,7 @@ def _as_given(values: Mapping[str, Any]) -> dict[str, Any]:
 
 def _describe(name: str, before: object, now: object) -> str:
     if isinstance(before, bool) and isinstance(now, bool):
-        return f"{option(name)} (was off)" if now else f"no {option(name)} (was given)"
+        return f"{option(name)} (was off)" if now else f"no {option(name)} (was set)"
     was = "not given" if before is None else _text(name, before)
     if now is None:
         return f"no {option(name)} (was {was})"

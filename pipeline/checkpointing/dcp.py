@@ -194,10 +194,10 @@ def commit(
 def latest(directory: str | Path) -> Path:
     """Return the newest complete checkpoint in a directory; raises `UserError` if there is none."""
     if not Path(directory).is_dir():
-        raise UserError(f"--resume {directory}: there is no such folder")
+        raise UserError(f"--resume {directory}: there is no such directory")
     checkpoint = find_latest(directory)
     if checkpoint is None:
-        raise UserError(f"--resume {directory}: there is no complete checkpoint in it (a folder step-N)")
+        raise UserError(f"--resume {directory}: contains no complete checkpoint (a step-N directory)")
     return checkpoint
 
 
@@ -415,7 +415,7 @@ class WriterGroup:
         except RuntimeError as error:
             if self.group is None:
                 raise
-            raise PeerLost(f"{what}: another stage went away ({first_line(error)})") from error
+            raise PeerLost(f"{what}: another stage disconnected ({first_line(error)})") from error
 
     def each(self, act: Callable[[], Any]) -> list[Any]:
         """Call `act` on every rank, and return all results, passed through JSON, in rank order."""
@@ -455,7 +455,7 @@ def check_finite(tensors: Mapping[str, Tensor], names: Collection[str]) -> None:
     for name in names:
         tensor = tensors.get(name)
         if tensor is not None and not bool(torch.isfinite(tensor.detach()).all()):
-            raise UserError(f"{name} has values that are not finite; the last good weights are kept")
+            raise UserError(f"{name} has non-finite values; the last good weights are kept")
 
 
 def _make_room(
@@ -527,7 +527,7 @@ def _begin_together(
 def _check_shared(directory: Path, ranks: WriterGroup) -> None:
     if not directory.is_dir():
         raise UserError(
-            f"host {socket.gethostname()} (stage {ranks.rank}) does not see the folder that stage 0 made; "
+            f"host {socket.gethostname()} (stage {ranks.rank}) does not see the directory that stage 0 created; "
             "put --checkpoint on a file system that all hosts share"
         )
 
@@ -572,7 +572,10 @@ def _write_manifest(
     for name, file_sum in files.items():
         path = folder / name
         if not path.is_file() or path.stat().st_size != file_sum.size:
-            raise UserError(f"{name} of another host is not here; put --checkpoint on a file system all hosts share")
+            raise UserError(
+                f"{name} was written by another host and is not visible here; "
+                "put --checkpoint on a file system that all hosts share"
+            )
     stage_metadata = {
         stage: dcp_metadata.read_metadata_file(folder / f"stage-{stage}" / METADATA_FILE) for stage in range(len(sums))
     }
@@ -641,7 +644,7 @@ def _read_metadata(checkpoint: Path) -> Metadata:
     except OSError as error:
         raise UserError(f"checkpoint {checkpoint}: {what} cannot be read ({error.strerror})") from None
     except ValueError as error:
-        raise UserError(f"checkpoint {checkpoint}: {what} is refused: {error}") from None
+        raise UserError(f"checkpoint {checkpoint}: {what} was rejected: {error}") from None
 
 
 def _check_wanted(checkpoint: Path, tensors: Metadata, wanted: Mapping[str, Tensor]) -> None:
@@ -649,12 +652,12 @@ def _check_wanted(checkpoint: Path, tensors: Metadata, wanted: Mapping[str, Tens
         stored = tensors.state_dict_metadata.get(name)
         if not isinstance(stored, TensorStorageMetadata):
             raise UserError(
-                f"checkpoint {checkpoint}: {name} is not in it; was it written by another model or optimizer?"
+                f"checkpoint {checkpoint}: {name} is missing; was it written by a different model or optimizer?"
             )
         if stored.size != tensor.shape:
             raise UserError(
-                f"checkpoint {checkpoint}: {name} has shape {tuple(stored.size)}, this run needs "
-                f"{tuple(tensor.shape)}; was it written with another model, data set or option?"
+                f"checkpoint {checkpoint}: {name} has shape {tuple(stored.size)}, but this run needs "
+                f"{tuple(tensor.shape)}; was it written with a different model, data set or option?"
             )
 
 

@@ -44,7 +44,7 @@ def _no_path(*parts: str) -> None:
 def _enum_member(kind: object, name: str) -> object:
     """Stand in for `getattr`, by which early releases of Python 3.11, such as Debian 12's, pickle an enum's member."""
     if kind is not metadata._MEM_FORMAT_ENCODING:
-        raise pickle.UnpicklingError(f"it reads the attribute {name!r:.60}, which no list of tensors needs")
+        raise pickle.UnpicklingError(f"it reads the attribute {name!r:.60}, which tensor metadata never needs")
     return metadata._MEM_FORMAT_ENCODING[name]
 
 
@@ -80,7 +80,7 @@ class _Unpickler(pickle.Unpickler):
         try:
             return _KNOWN[module, name]
         except KeyError:
-            raise pickle.UnpicklingError(f"it names {module}.{name}, which no list of tensors needs") from None
+            raise pickle.UnpicklingError(f"it names {module}.{name}, which tensor metadata never needs") from None
 
 
 class _Pickler(pickle.Pickler):
@@ -118,10 +118,10 @@ def read_metadata_file(path: Path) -> Metadata:
             raise
         except Exception as error:  # a damaged pickle can raise anything
             reason = one_line(error)[:200]
-            raise ValueError(f"it is no list of tensors: {reason}") from None
+            raise ValueError(f"it is not valid tensor metadata: {reason}") from None
     problem = _find_problem(unpickled)
     if problem is not None:
-        raise ValueError(f"it is no list of tensors: {problem}")
+        raise ValueError(f"it is not valid tensor metadata: {problem}")
     unpickled.storage_meta = StorageMeta()
     tensors: Metadata = unpickled
     return tensors
@@ -201,15 +201,15 @@ def _find_problem(found: Any) -> str | None:
     stored = getattr(found, "state_dict_metadata", None)
     locations = getattr(found, "storage_data", None)
     if not isinstance(stored, dict) or not isinstance(locations, dict):
-        return "it does not say which tensors there are, and where"
+        return "it does not list the tensors and their locations"
     if not isinstance(getattr(found, "planner_data", None), dict | None):
-        return "the names of its tensors make no sense"
+        return "the names of its tensors are invalid"
     for name, item in stored.items():
         if not isinstance(name, str) or not _is_item(item):
-            return f"{name!r:.60} is not described as a tensor is"
+            return f"{name!r:.60} is not a valid tensor entry"
     for index, info in locations.items():
         if not _is_place(index, info):
-            return f"a tensor lies at {info!r:.100}, which is no place in a file beside it"
+            return f"a tensor is stored at {info!r:.100}, which is not a location in a file of this checkpoint"
     return None
 
 

@@ -165,7 +165,7 @@ def check_can_publish(directory: Path, option: str) -> None:
         if operation and error.errno not in (errno.ENOSPC, errno.EDQUOT):
             raise UserError(
                 f"{option} {directory}: no checkpoint could be saved there, since its file system cannot {operation} "
-                f"({error.strerror}); give a directory on a local disk or a network file system, and copy the "
+                f"({error.strerror}); use a directory on a local disk or a network file system, and copy the "
                 "checkpoints from there"
             ) from None
     finally:

@@ -141,14 +141,16 @@ class SpaceForSave:
         if not self.is_short():
             return
         if self._writer.is_recovery:
-            raise UserError("the disk is nearly full, and what is left is for the next ordinary checkpoint")
+            raise UserError(
+                "the disk is nearly full, and the remaining space is reserved for the next ordinary checkpoint"
+            )
 
         expendable = [_with_replicas(path) for path in self._expendable()]
         sizes = [size_on_disk(folders) for folders in expendable]
         missing_bytes = self._missing_bytes()
         if self._is_per_replica:
             if missing_bytes > sum(sizes):
-                raise UserError("the disk is full, and what is left is for the shared checkpoint")
+                raise UserError("the disk is full, and the remaining space is reserved for the shared checkpoint")
             self._remove_oldest_own(expendable)
             return
 

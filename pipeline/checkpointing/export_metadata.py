@@ -60,7 +60,9 @@ def write_config_and_tokenizer(config: Mapping[str, Any], files: Mapping[str, by
     paths = {weights.with_name(name): data for name, data in files.items()}
     for path, data in paths.items():
         if not replaces_export and _has_other_content(path, data):
-            return f", without a tokenizer, since {path} belongs to another; export into another directory"
+            return (
+                f", without a tokenizer, since {path} belongs to a different tokenizer; export into another directory"
+            )
     for path, data in paths.items():
         with atomic_replace(f"export to {path}", path) as unfinished:
             unfinished.write_bytes(data)
@@ -100,7 +102,9 @@ def write_config(config: Mapping[str, Any], weights: Path) -> None:
     if existing == config:
         return
     if path.exists() and not _is_described(weights, existing):
-        logger.warning(f"warning: {path} belongs to something else and was kept; export into another directory")
+        logger.warning(
+            f"warning: {path} belongs to a different model and was not overwritten; export into another directory"
+        )
         return
     with atomic_replace(f"export to {path}", path) as unfinished:
         unfinished.write_text(json.dumps(dict(config), indent=2) + "\n")

@@ -138,7 +138,7 @@ def restore_frozen(
     if differing:
         logger.warning(
             f"this host differs from the job in {plural(len(differing), 'frozen weight')}, such as {differing[0]}; "
-            "it takes the job's"
+            "it uses the job's values"
         )
 
 
@@ -156,7 +156,7 @@ def _read(snapshot: Path, name: str, stored: FrozenTensor) -> Tensor:
     except NotHeld:
         raise UserError(
             f"the frozen {name.removeprefix('model.')} of this host differs from the job's, and no host has an intact "
-            "copy of that; give the script the weights that the job began with, or let a host join that has trained "
+            "copy; run the script with the weights that the job started with, or add a host that has trained with "
             "them; the snapshots are kept"
         ) from None
     except ConnectionError as error:

@@ -39,7 +39,10 @@ def advise_going_back(problem: str, directory: str | None, world: World) -> None
     try:
         kept = Disk(DISK_S).call(lambda: _keep_newest(directory, world))
     except (OSError, UserError) as error:
-        logger.warning(f"{warning}, and resume an earlier checkpoint, of which none can be kept: {first_line(error)}")
+        logger.warning(
+            f"{warning}, and resume an earlier checkpoint, although heturun cannot protect one from deletion: "
+            f"{first_line(error)}"
+        )
         return
     if kept is None:
         logger.warning(f"{warning}; there is no earlier checkpoint")

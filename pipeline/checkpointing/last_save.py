@@ -92,8 +92,8 @@ def check_visible(save: Save | None, host: str) -> None:
     """Raise `UserError` unless this host sees the checkpoint `save`, damaged or not, or a later one of its run."""
     if save is not None and not _is_visible(save):
         raise UserError(
-            f"{host} cannot see {save.path}, the job's last checkpoint, and does not train without it; mount its disk, "
-            "or stop the job and resume another checkpoint with --resume"
+            f"{host} cannot see {save.path}, the job's last checkpoint, and cannot train without it; "
+            "mount its disk, or stop the job and resume another checkpoint with --resume"
         )
 
 

@@ -60,7 +60,7 @@ class Owner(NamedTuple):
     @property
     def description(self) -> str:
         hostname = self.host.partition(" ")[0]
-        return f"process {self.pid} on {hostname}, since {self.since}"
+        return f"process {self.pid} on {hostname}, running since {self.since}"
 
 
 class _LockFile(NamedTuple):
@@ -253,15 +253,18 @@ class DirectoryLock:
             if verdict == "held" or has_changed or self._clock() > deadline:
                 holder = "its lock is new" if owner is None else owner.description
                 raise UserError(
-                    f"--checkpoint {self._directory}: another job writes there ({holder}); "
-                    "give another directory, or end that job first"
+                    f"--checkpoint {self._directory}: another job is writing to it ({holder}); "
+                    "use another directory, or stop that job first"
                 )
             if verdict == "free":
                 self._remove(lock)
                 break
             if not announced:
                 announced = True
-                logger.info(f"{self.path}: waiting to see whether the job that wrote there still lives", extra=STDERR)
+                logger.info(
+                    f"{self.path}: checking whether the job that last wrote to this directory is still running",
+                    extra=STDERR,
+                )
             self._sleep(POLL_S)
         return None
 

@@ -46,7 +46,7 @@ UNUSED_ALIAS = "cls.predictions.bias"  # takes no part in BERT's forward; in an 
 UNLIKE_MXNET = ("mxnet-inception-v3", "mxnet-mobilenetv2")  # built from torchvision's layers, which are not MXNet's
 SHOWN = 4  # most names that a message lists per group
 SOME_CLASSES = (
-    "to evaluate on images of only some classes, give --data a folder with just the validation images, such as "
+    "to evaluate on images of only some classes, set --data to a directory with just the validation images, such as "
     "DIR/val, and list all the weights' classes in DIR/LOC_synset_mapping.txt"
 )
 
@@ -94,7 +94,7 @@ def check_initial_weights(
     if source.format == "mxnet" and model.name in UNLIKE_MXNET and not matched.found:
         raise UserError(
             f"--init {source.where}: weights trained by MXNet cannot be loaded into {model.name}, which has "
-            "torchvision's layers; give weights that torchvision or heturun wrote, or train from scratch"
+            "torchvision's layers; pass weights that torchvision or heturun wrote, or train from scratch"
         )
     blocks = {name: block for name, block in state.blocks.items() if name in state.tensors or name in matched.found}
     first_of_head = _first_block_of_head(matched, model, blocks) if matched.found else len(model.blocks)
@@ -106,7 +106,7 @@ def check_initial_weights(
         may_skip |= any(map(is_diffusers_model, state.module.modules()))
     problems = {
         "missing": [name for name in matched.missing if not partial or name in body],
-        "of another size": [name for name in matched.other_size if not partial or name in body],
+        "of a different size": [name for name in matched.other_size if not partial or name in body],
         "superfluous": [] if may_skip and matched.found else matched.superfluous,
     }
     phrases = _listed(problems)
@@ -117,14 +117,14 @@ def check_initial_weights(
         elif evaluates and matched.other_size:  # a fresh head would be of no use
             phrases += [*first_shapes, SOME_CLASSES]
         elif len(model.blocks) == 1:  # the model's head cannot be told from its body
-            phrases += [*first_shapes, "if that is only a head, --init-partial leaves heads out"]
+            phrases += [*first_shapes, "if that is only a head, --init-partial skips heads"]
         else:
-            phrases.append("--init-partial leaves heads out")
+            phrases.append("--init-partial skips heads")
         raise UserError(f"--init {source.where} does not fit {model.name}: {'; '.join(phrases)}")
     for copies in _stored_ties(state, matched).values():
         difference = _tie_difference(copies, model.name)
         if difference:
-            raise UserError(f"--init {source.where}: {difference}; give --untied, or untie them in a model of your own")
+            raise UserError(f"--init {source.where}: {difference}; pass --untied, or untie them in a custom model")
     return _without_wrappers(state, matched.found), _describe(matched, source, left_out="of a fresh head")
 
 
@@ -141,13 +141,14 @@ def find_initial_weights(model: nn.Module, source: Source, *, partial: bool) -> 
     for name, shapes in matched.other_size.items():
         if not partial or state.tensors[name].is_meta:
             raise UserError(
-                f"init={source.where!r}: {shapes}; build the model with the config of those weights, or give a new "
-                "head its values and add init_partial=True"
+                f"init={source.where!r}: {shapes}; build the model with the config of those weights, or initialise a "
+                "new head and add init_partial=True"
             )
     if not matched.found:
         raise UserError(
             f"init={source.where!r} has none of the model's tensors: it has names like {next(iter(source.shapes))}, "
-            f"the model like {next(iter(state.tensors), 'none')}; name the weights that were saved from such a model"
+            f"but the model has names like {next(iter(state.tensors), 'none')}; use weights that were saved from such "
+            "a model"
         )
     stored = _without_wrappers(state, matched.found)
     for name, copies in _stored_ties(state, matched).items():
@@ -201,7 +202,7 @@ def _tie_difference(copies: list[StoredTensor], model_name: str) -> str:
     first, *others = copies
     for other in others:
         if not torch.equal(first.value(), other.value()):
-            return f"{first.name} and {other.name} differ, but {model_name} uses one for both"
+            return f"{first.name} and {other.name} differ, but {model_name} ties them"
     return ""
 
 
@@ -211,7 +212,7 @@ def _compared_when_read(copies: list[StoredTensor], model_name: str) -> StoredTe
     def read(name: str) -> Tensor:
         difference = _tie_difference(copies, model_name)
         if difference:
-            logger.warning(f"warning: in init=, {difference}, and takes the first; untie them to keep both")
+            logger.warning(f"warning: in init=, {difference}, and uses the first; untie them to keep both")
         return copies[0].read(name)
 
     return StoredTensor(copies[0].origin, read)

@@ -51,21 +51,29 @@ MAY_CHANGE: Mapping[tuple[str, ...], str] = MappingProxyType(  # fields -> the e
             "placement",
             "partition",
         ): "stages find their weights by name; the rest of the current epoch is divided among the new pipelines",
-        ("batch_size", "accumulate"): "another [global batch](../guides/checkpoints.md#the-global-batch) gives a "
-        "warning; if each pipeline has its own data, `--batch-size` must match within an epoch",
+        (
+            "batch_size",
+            "accumulate",
+        ): "a different [global batch](../guides/checkpoints.md#the-global-batch) gives a warning; "
+        "if each pipeline has its own data, `--batch-size` must match within an epoch",
         ("epochs", "max_steps"): "the learning rate follows the new schedule, from the epoch that was reached",
-        ("pipeline", "microbatches"): "they apply from the next batch; `fit` and `Pipeline` keep the "
-        "checkpoint's micro-batches unless a number is given",
+        (
+            "pipeline",
+            "microbatches",
+        ): "they apply from the next batch; `fit` and `Pipeline` keep the checkpoint's micro-batches unless you set "
+        "a number",
         (
             "learning_rate",
             "lr_schedule",
             "momentum",
             "weight_decay",
         ): "these and the other optimiser options apply from then on; without momentum, the stored one is dropped. "
-        "`--learning-rate`, `--momentum` and `--momentum-order` keep the checkpoint's value unless given",
-        ("norm_rule",): "unless it is given, a run that was started with the exact rule keeps it",
-        ("predict_weights",): "it applies from the next batch; HetPipe keeps the checkpoint's choice unless the flag "
-        "or its negation is typed",
+        "`--learning-rate`, `--momentum` and `--momentum-order` keep the checkpoint's value unless you set them",
+        ("norm_rule",): "unless you set it, a run that was started with the exact rule keeps it",
+        (
+            "predict_weights",
+        ): "it applies from the next batch; HetPipe keeps the checkpoint's choice unless you pass the flag or its "
+        "negation",
         ("amp",): "only fp16 has a loss scale: it is dropped otherwise, and reinitialised if none is stored",
         (
             "sync",
@@ -79,7 +87,7 @@ MAY_CHANGE: Mapping[tuple[str, ...], str] = MappingProxyType(  # fields -> the e
         ("data",): "the number of training samples must stay the same; "
         "[other samples](../guides/checkpoints.md#other-data) give a warning",
         ("image_size", "fast_decode", "vocab"): "the samples are then compared only by their number",
-        ("shuffle",): "unless it is given, the checkpoint's order is kept; another within an epoch gives a warning",
+        ("shuffle",): "unless you set it, the checkpoint's order is kept; changing it within an epoch gives a warning",
     }
 )
 
@@ -202,8 +210,8 @@ def check_same(
         if matters and name in was and was[name] != now[name]:
             only_weights = "" if meaning == WEIGHTS else ", or --init to load the weights only"
             raise UserError(
-                f"{folder} was written with {option(name)} {_shown(was[name])}, this run has {_shown(now[name])}, "
-                f"which does not fit {meaning}; give the same value{only_weights}"
+                f"{folder} was written with {option(name)} {_shown(was[name])}, but this run has {_shown(now[name])}, "
+                f"which would invalidate {meaning}; use the same value{only_weights}"
             )
     if samples is None:
         return
@@ -218,8 +226,8 @@ def check_same(
     scales_from_one_batch = settings.scale_lr != "none" and settings.rate_batch is None
     if scales_from_one_batch and stored_size != settings.nominal_batch_size:
         logger.warning(
-            f"warning: --scale-lr takes --learning-rate for that of one batch, which had {stored_size} samples in "
-            f"{folder} and has {settings.nominal_batch_size} now; give the rate for that size"
+            f"warning: --scale-lr treats --learning-rate as the rate for one batch, which had {stored_size} samples in "
+            f"{folder} and has {settings.nominal_batch_size} now; set the rate for the new size"
         )
 
 
@@ -228,8 +236,8 @@ def _check_same_samples(
 ) -> None:
     if values["samples"] is None:
         raise UserError(
-            f"{folder} was written by heturun.Pipeline or a Trainer; continue it there, or give --init to load the "
-            "weights only"
+            f"{folder} was written by heturun.Pipeline or a Trainer; "
+            "continue it there, or pass --init to load the weights only"
         )
     is_same_size = values["samples"] == samples
     if batching.drops_last and "global_batch" not in values:  # up to 0.2.0, the size was stored after truncation
@@ -238,14 +246,14 @@ def _check_same_samples(
         stored_size = values["settings"]["batch_size"]
         if stored_size != settings.batch_size:
             raise UserError(
-                f"{folder} was written with --batch-size {stored_size}, this run has {settings.batch_size}, which "
-                "changes the part of the data that each pipeline reads; give the same value, or --init to load the "
+                f"{folder} was written with --batch-size {stored_size}, but this run has {settings.batch_size}, which "
+                "changes the part of the data that each pipeline reads; use the same value, or --init to load the "
                 "weights only"
             )
     if not is_same_size:
         raise UserError(
-            f"{folder} was written over {values['samples']} training samples, this run has {samples}; "
-            "give the same data, or --init to load the weights only"
+            f"{folder} was written with {values['samples']} training samples, but this run has {samples}; "
+            "use the same data, or --init to load the weights only"
         )
 
 
@@ -270,7 +278,7 @@ def global_batch_warning(stored: int, global_batch: int, *, folder: str) -> str:
         return ""
     return (
         f"warning: the global batch changes from {stored} in {folder} to {global_batch}, and with it the updates and "
-        f"their number; to continue the same training, make batch size x pipelines x accumulation {stored}"
+        f"their number; to continue the same training, make batch size x pipelines x accumulation equal {stored}"
     )
 
 
@@ -281,8 +289,8 @@ def synchroniser_warning(stored: Mapping[str, Any], settings: Settings, *, origi
     if before == now:
         return ""
     return (
-        f"warning: the synchroniser changes from {before} in {origin} to {now}, and continues from those weights; to "
-        "compare the two, give each a --checkpoint of its own, or use heturun compare"
+        f"warning: the synchroniser changes from {before} in {origin} to {now}, and continues from those weights; "
+        "to compare the two, use a separate --checkpoint for each, or use heturun compare"
     )
 
 

@@ -63,8 +63,8 @@ def select_checkpoint(settings: Settings) -> Selection:
         return Selection(resume_dir)
     selection = _newest_intact(Path(checkpoint_dir))
     warning = (
-        f"--checkpoint {checkpoint_dir} already continues --resume {resume_dir}, so this run goes on from "
-        f"{selection.path}; to go back, give another --checkpoint directory"
+        f"--checkpoint {checkpoint_dir} already continues --resume {resume_dir}, so this run resumes from "
+        f"{selection.path}; to go back, use another --checkpoint directory"
     )
     return selection._replace(warnings=(*selection.warnings, warning))
 
@@ -133,8 +133,8 @@ def _newest_intact(directory: Path) -> Selection:
     else:
         newest, damage = next(iter(damaged.items()))
         raise UserError(
-            f"checkpoint {newest}: {damage}, and there is no other checkpoint in that directory that is intact; "
-            "restore one from a copy, or give another --checkpoint directory"
+            f"checkpoint {newest}: {damage}, and that directory has no other intact checkpoint; "
+            "restore one from a backup, or use another --checkpoint directory"
         )
     warnings = [f"checkpoint {path}: {reason}; falling back to {checkpoint.name}" for path, reason in damaged.items()]
     for replica in find_replica_checkpoints(checkpoint):

@@ -80,9 +80,9 @@ def report_sharing(directory: str, hosts: Sequence[str], world: World, *, option
         return
     if hosts:
         logger.warning(
-            f"WARNING: {option} {directory} is not shared: what {world.host} writes there is not seen on "
-            f"{', '.join(hosts)}, so the job cannot resume its checkpoints; give a directory on a file system that "
-            "all hosts mount, or use heturun --replan, whose hosts copy their snapshots to each other"
+            f"WARNING: {option} {directory} is not shared: what {world.host} writes there is not visible on "
+            f"{', '.join(hosts)}, so the job cannot resume its checkpoints; use a directory on a file system that all "
+            "hosts mount, or use heturun --replan, whose hosts copy their snapshots to each other"
         )
     elif world.control is not None:
         world.control.publish(SHARED_DIRECTORY, directory)

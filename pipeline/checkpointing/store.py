@@ -197,9 +197,11 @@ class CheckpointStore:
         for damaged in damaged_checkpoints:
             try:
                 new_path = set_aside(Path(damaged))
-                logger.warning(f"warning: {damaged} is set aside as {new_path}")
+                logger.warning(f"warning: {damaged} was renamed to {new_path}")
             except OSError as error:
-                raise UserError(f"{damaged} is damaged, and cannot be renamed ({error.strerror}); move it") from None
+                raise UserError(
+                    f"{damaged} is damaged, and cannot be renamed ({error.strerror}); move it elsewhere"
+                ) from None
         control = self._collectives.world.control
         if control is not None:
             control.publish(CHECKPOINT_DIRECTORY, str(self._settings.checkpoint))
@@ -383,8 +385,8 @@ class CheckpointStore:
         if age_s > self._patience_s(write, is_optional=True):
             self._has_warned_of_delay = True
             logger.warning(
-                f"WARNING: checkpoint {self._directory}, step {write.step}, is still being written after "
-                f"{age_s:.0f} s; does the disk hang? No other checkpoint begins before it ends"
+                f"WARNING: checkpoint {self._directory}, step {write.step}, is still being written after {age_s:.0f} "
+                "s; is the disk hanging? No other checkpoint can start until it finishes"
             )
 
     def collect(self) -> Path | None:
@@ -424,7 +426,7 @@ class CheckpointStore:
             return
         if step == self._saved_step:  # the disk may have room for only one checkpoint
             if is_first_stage:
-                logger.warning("warning: the checkpoint of step %d stays without its validation: %s", step, reason)
+                logger.warning("warning: the checkpoint of step %d lacks its validation results: %s", step, reason)
             return
         self.failure = reason
         if self._settings.checkpoint_errors == "stop":
@@ -505,8 +507,8 @@ def directory_conflict(directory: Path, resumed: str | None, *, run: str) -> str
         return None
     if resumed is None:
         return (
-            f"--checkpoint {directory}: there are checkpoints of an earlier run in it (the last: {existing[-1].name}); "
-            "give --resume to continue that run, or another directory"
+            f"--checkpoint {directory}: contains checkpoints of an earlier run (the last: {existing[-1].name}); "
+            "pass --resume to continue that run, or use another directory"
         )
     resumed_path = Path(resumed).resolve()
     paths_here = [path.resolve() for path in (directory, *existing)]
@@ -516,6 +518,6 @@ def directory_conflict(directory: Path, resumed: str | None, *, run: str) -> str
     if is_same_run and run != "":  # checkpoints of format 1 have no run id
         return None
     return (
-        f"--checkpoint {directory}: there are checkpoints in it of another run than that of --resume {resumed} "
-        f"(the last one: {existing[-1].name}); give another directory"
+        f"--checkpoint {directory}: contains checkpoints of a different run from --resume {resumed} (the last one: "
+        f"{existing[-1].name}); use another directory"
     )

@@ -70,7 +70,7 @@ def read(folder: Path, index: Mapping[str, StoredTensor]) -> Iterator[tuple[str,
                         raise ValueError(f"{file} does not hold the {stored.nbytes} bytes of {name}")
                     yield name, data.clone().view(stored.dtype).view(stored.shape)  # the clone is aligned
         except SafetensorError as error:
-            raise ValueError(f"{file} is refused: {error}") from None
+            raise ValueError(f"{file} was rejected: {error}") from None
 
 
 def by_file(index: Mapping[str, StoredTensor]) -> dict[str, dict[str, StoredTensor]]:
@@ -104,5 +104,5 @@ def read_index(*paths: Path) -> dict[str, StoredTensor]:
                     raise ValueError
                 index.setdefault(name, stored)
         except (AttributeError, KeyError, TypeError, ValueError):
-            raise ValueError(f"{path.name} is no list of tensors") from None
+            raise ValueError(f"{path.name} is not valid tensor metadata") from None
     return index

@@ -78,7 +78,7 @@ def _load_zip(file: Any) -> Any:
 
 def _load_pickles(file: IO[bytes]) -> Any:
     if _unpickle(file) != _MAGIC_NUMBER:
-        raise ValueError("torch.save has not written it")
+        raise ValueError("it was not written by torch.save")
     _unpickle(file)  # the version of the format
     _unpickle(file)  # the writer's byte order; the storages are always little-endian
     storages: dict[str, Tensor] = {}
@@ -120,7 +120,7 @@ def _load_tar(file: IO[bytes]) -> Any:
 def _member(archive: tarfile.TarFile, name: str) -> IO[bytes]:
     member = archive.extractfile(name)
     if member is None:
-        raise ValueError(f"its member {name} is no file")
+        raise ValueError(f"its member {name} is not a file")
     return member
 
 
@@ -156,7 +156,7 @@ def _read_integers(file: IO[bytes], count: int) -> tuple[int, ...]:
 
 def _fill(storage: Tensor, file: Any) -> None:
     if len(storage) and file.readinto(storage.detach().view(torch.uint8).numpy()) != storage.nbytes:
-        raise ValueError("it is cut short")
+        raise ValueError("it is truncated")
 
 
 def _rebuild_tensor(storage: Tensor, offset: int, size: Sequence[int], stride: Sequence[int], *_: Any) -> Tensor:

@@ -59,7 +59,7 @@ class _Conversion:
         for name, pattern in self.inputs.items():
             converter.add_tensor(self.first_target, name, pattern, partial(read, name))
         what = f"the initial weights for {self.first_target} cannot be converted"
-        with explained(what, "name weights that from_pretrained loads into this model"):
+        with explained(what, "use weights that from_pretrained loads into this model"):
             results = converter.convert(self.first_target, **self.context)
         return {name: value[0] if isinstance(value, list) else value for name, value in results.items()}
 
@@ -165,7 +165,7 @@ def converted_for(source: Source, class_name: str) -> Source:
         UserError: there is no such class or config.
     """
     what = f"{source.where} cannot be converted for {class_name}"
-    remedy = "give the whole save_pretrained directory, and use the version of transformers that the run had"
+    remedy = "pass the whole save_pretrained directory, and use the version of transformers that the run used"
     with explained(what, remedy):
         import transformers
 

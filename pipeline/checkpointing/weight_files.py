@@ -86,7 +86,7 @@ def open_files(path: str | Path, config: Mapping[str, Any] | None = None, *, may
             f"--init {path}: cannot be read ({error.strerror or error}){missing_owner_hint(path)}"
         ) from None
     if not source.shapes:
-        raise UserError(f"--init {path}: there are no tensors in it; give a state dict or safetensors")
+        raise UserError(f"--init {path}: contains no tensors; pass a state dict or safetensors")
     return source
 
 
@@ -103,7 +103,7 @@ def model_folder(path: Path) -> Path:
     components = [name for name, entry in entries.items() if isinstance(entry, list) and all(entry)]
     denoisers = [name for name in components if name.startswith(_DENOISERS)]
     if len(denoisers) != 1:
-        raise UserError(f"--init {path}: is a pipeline of {', '.join(components)}; give the folder of one of them")
+        raise UserError(f"--init {path}: is a pipeline of {', '.join(components)}; pass the directory of one of them")
     return path / denoisers[0]
 
 
@@ -128,7 +128,7 @@ def _download(name: str) -> Path:
             return directory
     if first_error is not None:
         raise first_error
-    raise UserError(f"--init {name}: it has none of {', '.join(_MAIN_FILES)}; download its weights and give the file")
+    raise UserError(f"--init {name}: it has none of {', '.join(_MAIN_FILES)}; download its weights and pass the file")
 
 
 def _open_folder(path: Path, config: Mapping[str, Any], may_unpickle: bool) -> Source:
@@ -148,8 +148,8 @@ def _open_folder(path: Path, config: Mapping[str, Any], may_unpickle: bool) -> S
             return replace(_open_parts(path, variant, may_unpickle), config=stored_config)
         return replace(_open_file(variant, may_unpickle), config=stored_config)
     raise UserError(
-        f"--init {path}: no model.safetensors in it, nor diffusion_pytorch_model.safetensors, nor an index of several; "
-        "give a folder that a job or save_pretrained wrote, or the file of the weights"
+        f"--init {path}: contains no model.safetensors, diffusion_pytorch_model.safetensors or shard index; "
+        "pass a directory that a job or save_pretrained wrote, or the weights file"
     )
 
 
@@ -168,8 +168,8 @@ def _checked_config(path: Path, config: Mapping[str, Any]) -> dict[str, Any] | N
     for name, value in config.items():
         if name in stored_config and stored_config[name] != value:
             raise UserError(
-                f"--init {path}: its config.json has {name} {stored_config[name]}, this model {value}; "
-                "choose the --model, or give the --bert-config, that it was made with"
+                f"--init {path}: its config.json has {name} {stored_config[name]}, but this model has {value}; "
+                "use the --model or --bert-config that it was created with"
             )
     return stored_config
 
@@ -180,7 +180,7 @@ def _json(path: Path) -> dict[str, Any]:
     except ValueError as error:
         raise UserError(f"--init {path}: is {error}") from None
     if not isinstance(values, dict):
-        raise UserError(f"--init {path}: holds no JSON object")
+        raise UserError(f"--init {path}: is not a JSON object")
     return values
 
 
@@ -230,7 +230,7 @@ def _open_safetensors(path: Path) -> Source:
             file = safe_open(path, framework="pt")
             is_mapped = True
     except SafetensorError as error:
-        raise UserError(f"--init {path}: is no safetensors file, or damaged ({error})") from None
+        raise UserError(f"--init {path}: is not a safetensors file, or is damaged ({error})") from None
     shapes = {name: torch.Size(file.get_slice(name).get_shape()) for name in file.keys()}  # noqa: SIM118
 
     def read(name: str) -> Tensor:
@@ -245,9 +245,9 @@ def _open_safetensors(path: Path) -> Source:
 
 def _open_state_dict(path: Path, may_unpickle: bool) -> Source:
     if not may_unpickle:
-        raise UserError(f"{path} is a pickle, which can run code before torch 2.10")
+        raise UserError(f"{path} is a pickle, which can execute arbitrary code in torch versions before 2.10")
     if may_be_fetched(path):  # a snapshot names its frozen weights' files, and could name a file that it brought
-        raise UserError(f"{path} may have come from another host, so it is not unpickled; give a safetensors file")
+        raise UserError(f"{path} may have come from another host, so it is not unpickled; pass a safetensors file")
     try:
         with path.open("rb") as file:
             loaded = load_torch_file(file)
@@ -259,12 +259,12 @@ def _open_state_dict(path: Path, may_unpickle: bool) -> Source:
         if isinstance(loaded, Mapping) and isinstance(loaded.get(wrapper), Mapping):
             loaded = loaded[wrapper]
     if isinstance(loaded, Foreign):
-        raise _no_state_dict(path, "it holds an object of another class, such as a whole model")
+        raise _no_state_dict(path, "it holds an object of an unsupported class, such as a whole model")
     items = loaded.items() if isinstance(loaded, Mapping) else ()
     tensors = {}
     for name, value in items:
         if isinstance(value, Foreign):
-            raise _no_state_dict(path, f"{name!r:.60} is an object of another class")
+            raise _no_state_dict(path, f"{name!r:.60} is an object of an unsupported class")
         if isinstance(value, Tensor) or str(name).endswith(EXTRA_STATE):
             with suppress(TypeError):  # the module then keeps its own extra state
                 tensors[str(name)] = packed(value)
@@ -273,8 +273,8 @@ def _open_state_dict(path: Path, may_unpickle: bool) -> Source:
 
 def _no_state_dict(path: Path, reason: str) -> UserError:
     return UserError(
-        f"--init {path}: is no state dict that can be read without running code ({reason}); save "
-        "model.state_dict(), or safetensors"
+        f"--init {path}: is not a state dict that can be read without running code ({reason}); "
+        "save model.state_dict(), or safetensors"
     )
 
 

@@ -237,8 +237,8 @@ def _origin(state: ModelState, name: str, source: Source, stored: str, class_nam
     scales = scale_names(stored, source.shapes)
     if scales and name not in state.quantised:
         raise UserError(
-            f"init={source.where!r}: {stored} is quantised there, but not in the model; call heturun.quantize on the "
-            "model, with the config of those weights"
+            f"init={source.where!r}: {stored} is quantised in the file, but not in the model; "
+            "call heturun.quantize on the model, with the config of those weights"
         )
     quantisation = None
     shape = source.shapes[stored] if name in state.flexible else state.tensors[name].shape

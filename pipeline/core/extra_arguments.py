@@ -49,4 +49,4 @@ def arguments_in(environment: Mapping[str, str | None], name: str) -> list[str]:
     try:
         return shlex.split(environment.get(name) or "")
     except ValueError as error:
-        raise UserError(f"{name}={environment[name]}: {str(error).lower()}; quote it as for a shell") from None
+        raise UserError(f"{name}={environment[name]}: {str(error).lower()}; quote it as you would in a shell") from None

@@ -130,7 +130,9 @@ def check_may_run_again(settings: Settings, world: World) -> None:
     is_elastic = settings.is_elastic_on(world.num_pipelines)
     if is_second and world.launcher == "heturun" and (is_elastic or world.identity.threads):
         cause = "--launcher threads" if world.identity.threads else f"--sync {settings.synchroniser}"
-        raise UserError(f"a job with {cause} trains once; start another job for the next run, with init= or resume=")
+        raise UserError(
+            f"a job with {cause} can train only once; start another job for the next run, with init= or resume="
+        )
 
 
 def chief_host(world: World) -> str:
@@ -156,18 +158,18 @@ def _check_placement(options: Options, me: RankInfo, directory: Path) -> None:
     if wanted is None or wanted == started_for(os.environ).get("placement"):
         return
     if wanted == "auto":
-        raise UserError(f"placement auto is chosen by the launcher; give --placement auto {_WHERE}")
+        raise UserError(f"placement auto is chosen by the launcher; pass --placement auto {_WHERE}")
     layout = load_placement(wanted, directory=directory)
     if me.launcher == "nobody" and layout.size > 1:
         raise UserError(
-            f"--placement {wanted} needs {layout.size} processes, and this is the only one; start the script with "
-            f"heturun -w {layout.size} python3 SCRIPT --placement {wanted}"
+            f"--placement {wanted} needs {layout.size} processes, but only one is running; "
+            f"start the script with heturun -w {layout.size} python3 SCRIPT --placement {wanted}"
         )
     started = f"1x{me.size}" if me.placement is None else me.placement.name
     if me.launcher == "heturun" and layout.name != started:
         raise UserError(
             f"placement={wanted!r}, but heturun, which cannot see keyword arguments, has started layout {started}; "
-            f"give --placement {wanted} {_WHERE}, or leave the keyword out"
+            f"pass --placement {wanted} {_WHERE}, or remove the keyword"
         )
 
 
@@ -192,11 +194,11 @@ def _check_started_for(options: Options, started: Mapping[str, Any]) -> None:
                 switch = f"{option(value)}, or "
             raise UserError(
                 f"a keyword argument asks for {option(name)} {value}, but heturun, which cannot see keyword arguments, "
-                f"has started the job for {option(name)} {started[name]}; give {switch}{option(name)} {value} "
-                f"{_WHERE}, or leave the keyword out"
+                f"has started the job for {option(name)} {started[name]}; pass {switch}{option(name)} {value} "
+                f"{_WHERE}, or remove the keyword"
             )
         if actual != started[name]:
             raise UserError(
-                f"heturun has started the job for {option(name)} {started[name]}, but argv= results in "
-                f"{option(name)} {actual}; pass the script's arguments on as argv=, or give the flag in {USER_ARGS}"
+                f"heturun has started the job for {option(name)} {started[name]}, but argv= results in {option(name)} "
+                f"{actual}; pass the script's arguments on as argv=, or set the flag in {USER_ARGS}"
             )

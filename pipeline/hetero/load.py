@@ -29,4 +29,4 @@ def _read_file(name: str) -> str:
     try:
         return read_text(path, option="--hetero", limit=MAX_YAML_BYTES if is_yaml(name) else MAX_CONFIG_BYTES)
     except UnreadableFile as error:
-        raise UserError(f"--hetero {name}: {error.reason}; give a file that every host can read") from None
+        raise UserError(f"--hetero {name}: {error.reason}; use a file that every host can read") from None

@@ -113,7 +113,7 @@ def _scale(part: str, rest: str) -> float:
     key, _, value = (rest or "scale=1").partition("=")
     if key.strip() == "scale" and _is_number(value) and 0 < float(value) < math.inf:
         return float(value)
-    raise UserError(f"--hetero {part}: expected NAME, or NAME:scale=60 to see an hour of it in a minute")
+    raise UserError(f"--hetero {part}: expected NAME, or NAME:scale=60 to compress an hour into a minute")
 
 
 def _rules_in(file: str, read: Read) -> tuple[Rule, ...]:
@@ -147,8 +147,8 @@ def _parse_text_entry(text: str, shown: str) -> _Entry:
     if not colon and name not in _KINDS:
         if not _is_number(name):
             raise UserError(
-                f"--hetero {shown}: neither seconds, as 0.1, nor slow:pipeline=3,factor=5, nor a FILE.yml, nor one of "
-                f"{', '.join(PROFILES)}{_suggestion(name)}"
+                f"--hetero {shown}: expected seconds (such as 0.1), a profile (such as slow:pipeline=3,factor=5), a "
+                f"FILE.yml, or one of {', '.join(PROFILES)}{_suggestion(name)}"
             )
         return _Entry(shown, "random", {"probability": "0.1", "seconds": name})
     words = [word.strip() for word in rest.split(",") if word.strip()]
@@ -160,7 +160,7 @@ def _parse_text_entry(text: str, shown: str) -> _Entry:
     arguments: dict[str, str] = {}
     for key, _, value in (word.partition("=") for word in words):
         if key.strip() in arguments:
-            raise UserError(f"--hetero {shown}: {quoted(key.strip())} is given twice; join two profiles with +")
+            raise UserError(f"--hetero {shown}: {quoted(key.strip())} appears twice; join two profiles with +")
         arguments[key.strip()] = value.strip()
     return _Entry(shown, name.strip(), arguments)
 
@@ -207,8 +207,8 @@ def _rules_of_entry(entry: _Entry, read: Read | None, *, directory: PurePath) ->
     if kind is None:
         raise UserError(
             f"--hetero {entry.text}: no profile is called {quoted(entry.name)}; choose from "
-            f"{', '.join(sorted(_KINDS))}, or from {', '.join(PROFILES)}, or give seconds or a FILE.yml"
-            f"{_suggestion(entry.name)}"
+            f"{', '.join(sorted(_KINDS))}, or from {', '.join(PROFILES)}, or use seconds or a "
+            f"FILE.yml{_suggestion(entry.name)}"
         )
     arguments = _Arguments(entry, kind)
     if entry.name != "trace":
@@ -245,7 +245,7 @@ class _Arguments:
         if self.given[key] == "last":
             return LAST
         if not _is_index(self.given[key]):
-            raise self.error(f"{key} is {quoted(self.given[key])}, not a whole number from 0")
+            raise self.error(f"{key} is {quoted(self.given[key])}, not a whole number of at least 0")
         return int(self.given[key])
 
     def number(self, key: str, *, least: float = 0.0, most: float = math.inf) -> float:
@@ -262,10 +262,10 @@ class _Arguments:
         """Parse a range such as 3-5, or a single number."""
         words = _DASH.split(self.given[key])
         if len(words) > 2 or not all(map(_is_number, words)):
-            raise self.error(f"{key} is {quoted(self.given[key])}, not a number, or two as in 3-5")
+            raise self.error(f"{key} is {quoted(self.given[key])}, not a number or a range such as 3-5")
         interval = Interval(float(words[0]), float(words[-1]))
         if not (least <= interval.least <= interval.most < math.inf):
-            raise self.error(f"{key} is {_shown(self.given[key])}, not {least:g} or more, the smaller number first")
+            raise self.error(f"{key} is {_shown(self.given[key])}, not {least:g} or more with the smaller number first")
         return interval
 
     def rate(self) -> float:
@@ -336,7 +336,7 @@ def _away(a: _Arguments) -> Preemption:
 
 
 def _no_rule(a: _Arguments) -> Rule:
-    raise AssertionError("a trace makes rules of its own, one per column")
+    raise AssertionError("a trace defines its own rules, one per column")
 
 
 class _RuleKind(NamedTuple):
@@ -393,7 +393,10 @@ def parse_trace(text: str, *, file: str, selector: Selector) -> tuple[Trace, ...
     except ValueError as error:
         raise UserError(f"--hetero {file}, {error}") from None
     if table is None or not table.rows or len(table.header) < 2:
-        raise UserError(f"--hetero {file}: expected a line time_s,speed or time_s,pipeline=0,host=w1, then numbers")
+        raise UserError(
+            f"--hetero {file}: expected a header line such as time_s,speed or time_s,pipeline=0,host=w1, followed by "
+            "rows of numbers"
+        )
     columns: dict[str, tuple[float, ...]] = {}
     for name, values in zip(table.header, zip(*table.rows.values(), strict=True), strict=True):
         key, equals, value = name.partition("=")
@@ -404,11 +407,13 @@ def parse_trace(text: str, *, file: str, selector: Selector) -> tuple[Trace, ...
     times = columns.pop(_TIME)
     for number, speeds in zip(table.rows, zip(*columns.values(), strict=True), strict=True):
         if not all(0 < speed <= 1 for speed in speeds):
-            remedy = "divide them all by that of the fastest"
-            raise UserError(f"--hetero {file}, line {number}: speeds are above 0, up to 1; {remedy}")
+            remedy = "divide them all by the highest speed"
+            raise UserError(f"--hetero {file}, line {number}: speeds must be above 0 and at most 1; {remedy}")
     for (_, before), (number, after) in pairwise(zip(table.rows, times, strict=True)):
         if after <= before:
-            raise UserError(f"--hetero {file}, line {number}: time {after:g} after {before:g}; sort the lines by time")
+            raise UserError(
+                f"--hetero {file}, line {number}: time {after:g} comes after {before:g}; sort the lines by time"
+            )
     return tuple(Trace(_column(name, selector, file), times, column) for name, column in columns.items())
 
 
@@ -424,4 +429,6 @@ def _column(name: str, selector: Selector, file: str) -> Selector:
         return Selector(text=text, pipeline=int(value), stage=selector.stage, host=selector.host)
     if key == "stage" and _is_index(value):
         return Selector(text=text, pipeline=selector.pipeline, stage=int(value), host=selector.host)
-    raise UserError(f"--hetero {file}: column {quoted(name)}; call it speed, pipeline=0, stage=0 or host=w1")
+    raise UserError(
+        f"--hetero {file}: column {quoted(name)} is not recognised; name it speed, pipeline=0, stage=0 or host=w1"
+    )

@@ -52,8 +52,8 @@ class PreemptibleMachine:
         self._trained = trained if profile.leaving else lambda: None
         if threads and profile.leaving:
             raise UserError(
-                f"--hetero {profile.leaving[0].selector.text}: ends processes, and --launcher threads has one for all "
-                "pipelines; take another launcher"
+                f"--hetero {profile.leaving[0].selector.text}: "
+                "kills processes, but --launcher threads runs all pipelines in one process; use another launcher"
             )
 
     def come_back(self) -> None:

@@ -422,8 +422,8 @@ def check_places(profile: Slowdowns, places: Sequence[Place], *, has_servers: bo
     profile = profile.on(places, seed=0)
     if profile.replica_links and len(rows) == 1 and not has_servers:
         raise UserError(
-            f"--hetero {profile.replica_links[0].selector.text}: one pipeline has no replicas to send to; "
-            "choose a layout with more pipelines, or leave out between=replicas"
+            f"--hetero {profile.replica_links[0].selector.text}: a single pipeline has no replicas to send to; "
+            "choose a layout with more pipelines, or remove between=replicas"
         )
     if profile.links and not pairs:
         raise UserError(

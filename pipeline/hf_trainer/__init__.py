@@ -7,4 +7,6 @@ from pipeline.frontend.job import report_uncaught_errors
 
 if find_spec("accelerate") is None:
     report_uncaught_errors()
-    raise UserError("heturun.Trainer needs accelerate, as transformers' own does; pip install accelerate on every host")
+    raise UserError(
+        "heturun.Trainer needs accelerate, as transformers' Trainer does; pip install accelerate on every host"
+    )

@@ -84,7 +84,7 @@ class KeepingCollator(StandIn):
                 raise
             raise UserError(
                 f"the collator fails on {plural(len(samples), 'sample')} of a pipeline, all of which are None "
-                f"({type_and_message(error)}); let the data set return another sample in place of a damaged one"
+                f"({type_and_message(error)}); make the data set return another sample instead of a damaged one"
             ) from error
         if not isinstance(batch, Mapping):
             return batch
@@ -124,8 +124,8 @@ class Batch:
     ) -> None:
         if not hasattr(inputs, "items"):
             raise UserError(
-                f"the loader yields a {type(inputs).__name__}, but heturun can only divide a dict of tensors; let the "
-                f"collator return one. For a trainer that generates its batches, such as GRPO, {SPLIT_REMEDY}"
+                f"the loader yields a {type(inputs).__name__}, but heturun can only divide a dict of tensors; "
+                f"make the collator return one. For a trainer that generates its batches, such as GRPO, {SPLIT_REMEDY}"
             )
         self._kept = inputs.get(SAMPLES)
         self._collate = collate
@@ -159,9 +159,9 @@ class Batch:
             collated = self._collate(samples)
         except (IndexError, RuntimeError) as error:  # what collators and `torch.stack` raise for an empty list
             raise UserError(
-                f"a batch has no row per sample, so heturun collates its parts anew, but the collator fails on "
-                f"{len(indices)} of its {self.size} samples ({type_and_message(error)}); if it drops damaged samples, "
-                "let the data set return None for them"
+                "a batch does not have one row per sample, so heturun collates its parts separately, but the collator "
+                f"fails on {len(indices)} of its {self.size} samples ({type_and_message(error)}); if it drops damaged "
+                "samples, make the data set return None for them"
             ) from error
         return dict(self._prepare(collated))
 

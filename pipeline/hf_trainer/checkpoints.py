@@ -239,15 +239,18 @@ class Checkpoints:
                 edits = restore_scheduler(trainer.lr_scheduler, stored)
                 if edits:
                     rank_zero_logger.warning(
-                        f"warning: the script builds its scheduler with {edits}, but the stored values win, as in "
-                        "torch; to apply the new ones, set the scheduler's attributes in a callback's on_train_begin"
+                        f"warning: the script builds its scheduler with {edits}, but the stored values take "
+                        "precedence, as in torch; to apply the new ones, set the scheduler's attributes in a "
+                        "callback's on_train_begin"
                     )
             if self._attempt is not None:
                 self._relocate_best_checkpoint()
             if self.has_ended:  # no step will start the job, but the script still uses its stages
                 self._jobs.ensure_started()
         elif self._jobs.running.is_split and checkpoint is not None and Path(checkpoint, OPTIMIZER_NAME).exists():
-            raise UserError(f"{checkpoint} is of transformers' own Trainer; resume from it before any evaluation")
+            raise UserError(
+                f"{checkpoint} was written by transformers' stock Trainer; resume from it before any evaluation"
+            )
         else:
             # The stock class's file has the state of all stages, of which each rank then reads only its own.
             with serialization_config.patch("load.mmap", self._jobs.world.num_stages > 1):  # type: ignore[attr-defined]

@@ -88,7 +88,7 @@ _NEEDS_OFF = {  # argument -> why it must not be set
     "save_on_each_node": "the stages write one checkpoint together, to a shared file system",
     "torch_compile_mode": "stages are compiled with the defaults of torch.compile",
     "debug": "its hooks read the weights of all layers",
-    "activation_offloading": "it expects each backward right after its forward",
+    "activation_offloading": "it expects each backward pass right after its forward pass",
 }
 _NEEDS_ON = {
     "average_tokens_across_devices": "the loss is always a mean over the global batch",
@@ -96,7 +96,7 @@ _NEEDS_ON = {
 }
 _NOT_WITH_REPLAN = {
     "save_only_model": "a relaunch needs the optimiser's state",
-    "ignore_data_skip": "a relaunch would begin the epoch again",
+    "ignore_data_skip": "a relaunch would restart the epoch",
 }
 _FROM_ARGUMENTS = {  # option of heturun -> the argument that takes its place
     "epochs": "num_train_epochs",
@@ -129,7 +129,7 @@ def _change_of(name: str, expected: str) -> str | None:
         return None
     method = getattr(transformers.Trainer, name, None)
     if method is None:
-        return "it is no method"
+        return "it is not a method"
     leading_names, passes_on, further_names = expected.partition(ANY_PARAMETERS)
     leading = leading_names.split()
     parameters = list(inspect.signature(method).parameters.values())[1:]
@@ -144,7 +144,7 @@ def _change_of(name: str, expected: str) -> str | None:
     for parameter in parameters[len(leading) :]:
         is_variadic = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
         if parameter.default is parameter.empty and not is_variadic:
-            return f"it needs the further argument {parameter.name}"
+            return f"it requires the additional argument {parameter.name}"
     return None
 
 
@@ -214,7 +214,7 @@ def check_overrides(kind: type, names: Iterable[str]) -> None:
             how = "uses the gradients"
         else:
             continue
-        raise UserError(f"{base.__name__}.{name} {how}, and the pipeline makes the whole step at once; {remedy}")
+        raise UserError(f"{base.__name__}.{name} {how}, and the pipeline runs the whole step at once; {remedy}")
 
 
 def is_overridden(trainer: Any, name: str) -> bool:
@@ -247,7 +247,7 @@ def check_arguments(args: Any) -> None:
             problems.append((f"{name}=True with --replan", why))
     if problems:
         what, why = problems[0]
-        raise UserError(f"{what:.80} does not work with heturun.Trainer: {why}; leave it out")
+        raise UserError(f"{what:.80} does not work with heturun.Trainer: {why}; remove it")
 
 
 def check_options(options: Options) -> None:
@@ -256,8 +256,8 @@ def check_options(options: Options) -> None:
     if synchroniser not in FOR_TRAINER:
         what = "partial reduce" if synchroniser == "preduce" else synchroniser
         raise UserError(
-            f"{selecting_option(synchroniser)}: {what} does not work with heturun.Trainer, whose loop has all "
-            "pipelines make the same steps; choose all-reduce or --local-sgd, or use heturun.fit"
+            f"{selecting_option(synchroniser)}: {what} does not work with heturun.Trainer, whose loop requires all "
+            "pipelines to run the same steps; choose all-reduce or --local-sgd, or use heturun.fit"
         )
     without_effect = _FROM_ARGUMENTS.keys() & options.flags.keys()
     if without_effect:
@@ -270,9 +270,9 @@ def check_callbacks(callbacks: Iterable[Any]) -> None:
     for callback in callbacks:
         if type(callback).on_pre_optimizer_step is not transformers.TrainerCallback.on_pre_optimizer_step:
             raise UserError(
-                f"{type(callback).__name__}.on_pre_optimizer_step would run after the update, since the pipeline makes "
-                "the whole step at once; use on_step_begin, on_optimizer_step or optimizer.register_step_pre_hook, "
-                f"or {SPLIT_REMEDY}"
+                f"{type(callback).__name__}.on_pre_optimizer_step would run after the update, since the pipeline runs "
+                "the whole step at once; use on_step_begin, on_optimizer_step or optimizer.register_step_pre_hook, or "
+                f"{SPLIT_REMEDY}"
             )
 
 
@@ -282,8 +282,8 @@ def _pipeline_batch_sizes(args: Any, pipelines: int) -> int | tuple[int, ...]:
         return size
     if size < pipelines:
         raise UserError(
-            f"split_batches divides per_device_train_batch_size={size} among {pipelines} pipelines; give at least "
-            f"{pipelines}, or use fewer pipelines"
+            f"split_batches divides per_device_train_batch_size={size} among {pipelines} pipelines; "
+            f"use at least {pipelines}, or use fewer pipelines"
         )
     if size % pipelines:
         return proportional_shares(size, (1,) * pipelines)

@@ -42,14 +42,16 @@ logger = get_logger(__name__)
 READ_SAMPLES = 10_000
 READ_S = 10.0
 STRIDED_INDICES = 16  # number of indices that are inspected to recognise a shard of every n-th row
-SEED_REMEDY = "call transformers.set_seed before the data are made, split or shuffled, and do not divide them by RANK"
+SEED_REMEDY = (
+    "call transformers.set_seed before the data are created, split or shuffled, and do not divide them by RANK"
+)
 STREAM_REMEDY = (
-    "seed what shuffles the stream, with its own seed= or WebDataset's detshuffle, or else with transformers.set_seed, "
-    "and do not divide it by RANK"
+    "seed whatever shuffles the stream, with its own seed= or WebDataset's detshuffle, or else with "
+    "transformers.set_seed, and do not divide it by RANK"
 )
 # Reasons that follow the word "since" in a message.
 DATA_DIFFER = "the ranks' batches differ"
-COPIES = "different indices have given them the same sample, as when the data set draws from a generator of its own"
+COPIES = "different indices have given them the same sample, as when the data set draws from its own generator"
 
 
 class FirstSamples(NamedTuple):
@@ -169,7 +171,7 @@ def judge(
     if have_same_samples and read_all and (is_shared or pipelines == 1):
         return Verdict(is_shared)
     if have_same_samples:
-        finding = "make different batches of their training samples"
+        finding = "form different batches from their training samples"
     elif are_complete and not have_common_samples:
         finding = "have no identical training sample, because their data differ or a transform is random"
     elif are_complete:
@@ -179,7 +181,7 @@ def judge(
     if is_shared:
         effect = f"only those of rank {source} are trained on"
     else:
-        effect = "each pipeline takes its rows of its first stage's batches, and an epoch may miss or repeat samples"
+        effect = "each pipeline takes its rows from its first stage's batches, and an epoch may miss or repeat samples"
     remedy = STREAM_REMEDY if ranks[0]["is_stream"] else SEED_REMEDY
     return Verdict(is_shared, warning=f"the ranks {finding}, so {effect}; {remedy}")
 
@@ -199,7 +201,7 @@ def _unequal_steps(ranks: Sequence[Mapping[str, Any]]) -> str | None:
         return None
     return (
         f"the ranks have different training data: an epoch ends with step {min(first_epochs)} on one and with step "
-        f"{max(first_epochs)} on another, but all must make the same steps; {SEED_REMEDY}"
+        f"{max(first_epochs)} on another, but all must run the same steps; {SEED_REMEDY}"
     )
 
 

@@ -71,8 +71,8 @@ class Reference:
                 part["inputs"] = {**part["inputs"], **columns}
         elif any(COLUMNS[0] not in part["inputs"] for part in microbatches):
             raise UserError(
-                f"precompute_ref_log_probs=True, but a batch has no {COLUMNS[0]}; let the collator keep that column, "
-                "and give the training data to the trainer's constructor"
+                f"precompute_ref_log_probs=True, but a batch has no {COLUMNS[0]}; "
+                "make the collator keep that column, and pass the training data to the trainer's constructor"
             )
 
     def in_stages(self, passes: ForwardPasses, microbatches: Sequence[Mapping[str, Any]]) -> list[dict[str, Tensor]]:

@@ -76,8 +76,8 @@ class Precomputing:
         """Return the data set with the columns, or unchanged during the constructor. `batch_size` is ignored."""
         if not hasattr(dataset, "__len__"):
             raise UserError(
-                f"precompute_ref_log_probs=True cannot add columns to the {name} data, which are a stream; give a "
-                "Dataset, or leave it out"
+                f"precompute_ref_log_probs=True cannot add columns to the {name} data, which are a stream; "
+                "pass a Dataset, or remove the option"
             )
         if self._must_precompute:
             return dataset

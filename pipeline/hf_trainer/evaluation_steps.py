@@ -313,7 +313,7 @@ class EvaluationSteps:
             return None
         if microbatched.differs_in_parts:
             job.peers.inform_once(
-                "an evaluation runs each batch as one micro-batch, since its parts give another result"
+                "an evaluation runs each batch as one micro-batch, since its parts give a different result"
             )
         return output
 
@@ -335,7 +335,7 @@ class EvaluationSteps:
         if is_training:
             raise NotInStages("the model is in training mode")
         if any(plan.attributes.values()) or plan.carried:
-            raise NotInStages("the forward leaves values in the model's attributes")
+            raise NotInStages("the forward pass leaves values in the model's attributes")
 
 
 def owners_of_attributes(trainer: Any, job: TrainerJob) -> dict[str, object]:

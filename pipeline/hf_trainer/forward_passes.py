@@ -98,7 +98,7 @@ class ForwardPasses:
         if isinstance(error, UserError):  # omit the error's remedy, which is meant for training
             return error.problem
         reason = one_line(error)
-        return f"stage {self._world.stage} has failed with {type(error).__name__}: {reason:.300}"
+        return f"stage {self._world.stage} failed with {type(error).__name__}: {reason:.300}"
 
     def _gather(self, value: Any) -> list[Any]:
         world = self._world

@@ -24,7 +24,7 @@ from pipeline.unchanged.trainer_program import SPLIT_REMEDY
 
 Gradients = Sequence[tuple[nn.Parameter, Tensor | None]]
 
-WITHIN_UPDATE = "but the pipeline makes the whole update at once; with one stage, on_optimizer_step can read them"
+WITHIN_UPDATE = "but the pipeline runs the whole update at once; with one stage, on_optimizer_step can read them"
 IN_STAGES = (
     "but each rank has only those of its stage; use one stage, the logged grad_norm, or "
     "optimizer.register_step_pre_hook for a stage's own"

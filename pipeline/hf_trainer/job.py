@@ -66,11 +66,11 @@ _WORDING = Wording(
         JobCall.LOAD_WEIGHTS: "load weights",
         JobCall.EXPORT: "save the model to",
         JobCall.GENERATE: "generate",
-        JobCall.SYNCHRONISE: "evaluate, save a checkpoint or end the training",
+        JobCall.SYNCHRONISE: "evaluate, save a checkpoint or end training",
         JobCall.COMPARE_MODELS: "call evaluate, predict or train",
-        JobCall.BEGIN_SNAPSHOTS: "begin to train",
+        JobCall.BEGIN_SNAPSHOTS: "start training",
         JobCall.BARRIER: "wait at a barrier",
-        JobCall.CLOSE: "call end or have ended",
+        JobCall.CLOSE: "call end or have exited",
     },
     remedy="call train, evaluate and predict on every rank, and branch on the rank only to print or write",
 )
@@ -183,7 +183,10 @@ class TrainerJob:
     def call(self, *, runs_model: bool = True) -> Iterator[None]:
         """Run the body as `SteppedJob.call` does, with the model's original methods restored."""
         if self.is_closed:
-            raise UserError("this Trainer's job has ended, by end() or because another has begun; use it before that")
+            raise UserError(
+                "this Trainer's job has ended, because end() was called or another job started; "
+                "use the Trainer before that"
+            )
         self.state.stop_being_awaited()
         with self.methods.originals(), self._loop.call(runs_model=runs_model):
             yield
@@ -221,8 +224,8 @@ class TrainerJob:
             has_other_rows = not batch.is_divisible or batch.size > self.settings.global_batch_size(world.num_pipelines)
             if mean is Mean.NONE and has_other_rows and world.num_pipelines > 1:
                 raise UserError(
-                    "the batches have no row per sample, so they cannot be divided among the pipelines; let the loader "
-                    f"use the trainer's data_collator, or {ROWS_REMEDY}, or use one pipeline"
+                    "the batches do not have one row per sample, so they cannot be divided among the pipelines; "
+                    f"make the loader use the trainer's data_collator, or {ROWS_REMEDY}, or use one pipeline"
                 )
             may_keep_records = self._may_keep_records(test, batch)
             data = self._data_of(batch, test.labels, count_items)
@@ -258,8 +261,8 @@ class TrainerJob:
             self._until_closed.enter_context(self.methods.serving_at_barriers())
         if self.optimizer in self._trained_in_stages and self.optimizer.state:
             self.peers.warn_once(
-                "the model was cut anew, so the optimiser's state starts again for any layer that has moved to another "
-                "stage; to keep it, resume from a checkpoint or give --partition"
+                "the model was split again, so the optimiser's state is reset for any layer that has moved to another "
+                "stage; to keep it, resume from a checkpoint or set --partition"
             )
 
     def _may_keep_records(self, test: MeanTest, batch: Batch) -> bool:
@@ -274,8 +277,8 @@ class TrainerJob:
         if self.peers.on_any_rank(self.world.is_last_stage and shares_layers and local >= WHOLE_MODEL_SHARE * total):
             self.peers.warn_once(
                 "the last stage holds the whole model, since the loss calls the model more than once or reads its "
-                "weights; the result is right, but the stages save no memory unless you join the inputs into one call; "
-                "for several calls, heturun --split in place of --trainer leaves each stage only its share"
+                "weights; the result is correct, but the stages save no memory unless you join the inputs into one "
+                "call; for several calls, heturun --split instead of --trainer leaves each stage only its share"
             )
 
     def _data_of(self, batch: Batch, count: Count | None, count_items: Callable[[Any], Any]) -> UserData:
@@ -406,12 +409,13 @@ class TrainerJob:
             changes = self.state.compare_changes()
         if changes.is_as_cut is None or None in changes.parameters.values():
             raise UserError(
-                "the model's weights or adapters were changed on some ranks only, so the stages would run a mixture; "
-                "change or merge them on all ranks, or do that on a copy"
+                "the model's weights or adapters were changed on some ranks only, so the stages would run a mix of old "
+                "and new weights; change or merge them on all ranks, or do that on a copy"
             )
         if None in changes.values.values():  # a GPU and a CPU may only have rounded differently
             self.peers.warn_once(
-                "the ranks have changed the model to different values; each stage keeps those of its own layers"
+                "the ranks changed the model's weights in different ways; "
+                "each stage keeps its values for its own layers"
             )
         return changes.is_as_cut
 
@@ -446,7 +450,7 @@ class TrainerJob:
             if self.peers.are_alike(own_checksum):
                 return
         source = self.peers.batch_group.source
-        effect = f"all get the metrics of rank {source}'s samples alone, and the predictions in its order"
+        effect = f"all ranks get the metrics of rank {source}'s samples alone, and the predictions in its order"
         if self.peers.is_elastic:
             effect += " or in that of their own pipeline's first stage"
         self.peers.warn_once(

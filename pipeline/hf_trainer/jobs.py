@@ -104,7 +104,7 @@ class Jobs:
             self._model_size = None
             self.follow_main()
         elif _unwrapped(trainer.optimizer) is not self.running.optimizer:
-            raise UserError("the trainer's optimiser was replaced after its first step or evaluation; set it before")
+            raise UserError("the trainer's optimiser was replaced after its first step or evaluation; set it earlier")
         return self.running
 
     def follow_main(self) -> None:

@@ -72,10 +72,10 @@ class Mean(Enum):
     SAMPLES = "a mean over the samples"
     CLASS_WEIGHTS = "a mean over the labels' class weights"
     COUNTED = "a mean over what loss_is_mean_over counts"
-    UNTESTED = "taken for a mean over the labels, which could not be tested"
-    EVEN_BATCHES = "a mean only while all samples have equally many labels"
+    UNTESTED = "assumed to be a mean over the labels, which could not be tested"
+    EVEN_BATCHES = "a mean only if all samples have the same number of labels"
     ROUTER = "not a mean over its labels or samples, since it has a router's auxiliary loss"
-    CHOSEN = "chosen by a name in it, and may be no mean for other names"
+    CHOSEN = "chosen by a name in it, and may not be a mean for other names"
     NONE = "not a mean over its labels or samples"
 
     @property
@@ -190,7 +190,9 @@ class MeanTest:
         once = _Setting(perturbation=0.0, is_late=True)
         first = self._whole_loss(example, once)
         if not math.isfinite(first):
-            logger.info("could not check whether compute_loss depends on what it stores in the trainer: a trial fails")
+            logger.info(
+                "could not check whether compute_loss depends on what it stores in the trainer: a trial run failed"
+            )
             return False
         if not self._loss.recorded_in:
             return False
@@ -200,7 +202,7 @@ class MeanTest:
         if mean is Mean.UNTESTED and samples > 1:
             raise ValueError("another batch may allow the test")
         if self._watch.class_weights is not None:
-            raise ValueError("the weights of the classes are read during the test")
+            raise ValueError("the class weights are read during the test")
         labels = asdict(self.labels) if isinstance(self.labels, LabelCount) else None
         return {"mean": mean.name, "labels": labels, "couples_samples": self.couples_samples}
 
@@ -214,7 +216,8 @@ class MeanTest:
         if stated is Mean.LABELS and self.labels is None:
             raise UserError(
                 f"loss_is_mean_over is 'labels', but a batch of {', '.join(example)} has no class numbers to count; "
-                "give 'samples', or a function from a batch to what its loss is a mean of"
+                "set it to 'samples', or to a function that returns the number of items that a batch's loss is "
+                "averaged over"
             )
         if stated is not None and not _has_batch_norm(self._model):
             return stated
@@ -251,8 +254,8 @@ class MeanTest:
             return Mean.COUNTED
         if not isinstance(stated, str) or stated not in _STATED:
             raise UserError(
-                f"loss_is_mean_over is {stated!r:.60}; give 'labels', 'samples', 'none', or a function from a batch "
-                "to what its loss is a mean of"
+                f"loss_is_mean_over is {stated!r:.60}; set it to 'labels', 'samples', 'none', or a function that "
+                "returns the number of items that a batch's loss is averaged over"
             )
         return _STATED[stated]
 
@@ -494,7 +497,7 @@ class _Watch(TorchFunctionMode):
     def _check_indices(self, arguments: Any) -> None:
         for tensor in tensors_in(arguments):
             if tensor.dtype is torch.int64 and self.padding in tensor:
-                raise IndexError(f"the loss takes the label {self.padding} for an index")
+                raise IndexError(f"the loss treats the label {self.padding} as an index")
 
 
 def _without_dropout(function: str, kwargs: dict[str, Any]) -> dict[str, Any]:

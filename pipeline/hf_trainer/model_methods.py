@@ -147,7 +147,7 @@ class ModelMethods:
             self.notify(f"rank {self._world.rank} runs the whole model, since the stages run it only for inference")
             return self._alone(method, args, kwargs)
         if not state.is_as_cut:
-            self.notify(f"rank {self._world.rank} runs the whole model, which has other parameters than the stages")
+            self.notify(f"rank {self._world.rank} runs the whole model, which has different parameters from the stages")
             return self._alone(method, args, kwargs)
         if not state.all_stages_call(f"{name} {fingerprint(model, args, kwargs)}"):
             self.notify(
@@ -208,7 +208,10 @@ class ModelMethods:
         if not self._state.is_whole:
             refused = [name for name in given if not self._export_honours(name, options[name])]
             if refused:
-                raise UserError(f"save_pretrained({refused[0]}=) of a model that is split into stages; leave it out")
+                raise UserError(
+                    f"save_pretrained does not support {refused[0]}= for a model that is split into stages; "
+                    "remove that argument"
+                )
             with self._call():
                 self._loop.export(directory, processing_class=False)
             self._saving.has_saved = True

@@ -32,8 +32,8 @@ def explaining_lack_of_memory(trainer: Any, jobs: Jobs, *, is_evaluation: bool) 
             remedy = _remedy_for_a_step(jobs)
         detail = shorten(str(cause), 160, placeholder=" ...")
         raise UserError(
-            f"{work} needs more memory than {jobs.world.device} of {jobs.world.host} has free ({detail}), and "
-            f"under heturun auto_find_batch_size does not try again; {remedy}"
+            f"{work} needs more memory than {jobs.world.device} of {jobs.world.host} has free ({detail}), and under "
+            f"heturun auto_find_batch_size does not retry; {remedy}"
         ) from error
 
 
@@ -44,6 +44,6 @@ def _remedy_for_a_step(jobs: Jobs) -> str:
         batch = jobs.running.batch
         count = batch.microbatches[jobs.world.pipeline]
         if count >= batch.sizes[jobs.world.pipeline]:
-            return f"a micro-batch has one sample already, so {other_ways}"
+            return f"a micro-batch already has only one sample, so {other_ways}"
         present = f" than {count}"
-    return f"give more --microbatches{present}, which keeps the batch size, or {other_ways}"
+    return f"use more --microbatches{present}, which keeps the batch size, or {other_ways}"

@@ -310,8 +310,8 @@ class StreamRows(OwnRows):
             self._skip_to(first)
         if self._checksum != expected:
             logger.warning(
-                "warning: the stream was started again to divide its batches anew, and has yielded other samples than "
-                "before, so this epoch may miss or repeat some; seed what shuffles the stream"
+                "warning: the stream was restarted to redivide its batches, and yielded different samples than before, "
+                "so this epoch may miss or repeat some; seed whatever shuffles the stream"
             )
 
     def _skip_to(self, first: _Place) -> None:

@@ -48,7 +48,7 @@ def why_whole(loader: Any, *, is_elastic: bool) -> str | None:
         return "under --local-sgd any pipeline may be lost"
     is_plain = type(loader) is DataLoader or is_prepared(loader)
     if not is_plain or loader.batch_sampler is None or isinstance(loader.sampler, BatchSampler):
-        return "the loader is no plain DataLoader with a batch_size or a batch_sampler"
+        return "the loader is not a plain DataLoader with a batch_size or a batch_sampler"
     if not all(is_code_of("torch", each) for each in loader_fetch_functions(is_stream=has_stream(loader))):
         return "the program has replaced torch's fetcher of batches"  # which would get or return a `Request`
     return None

@@ -54,8 +54,8 @@ class TrainerSnapshots:
             job.use_snapshots(self.snapshots, output_dir)
             if loads_best and not self.snapshots.is_shared:
                 raise UserError(
-                    f"load_best_model_at_end=True needs an output_dir that all hosts share, and {output_dir} is none; "
-                    "give one, or leave it out"
+                    f"load_best_model_at_end=True needs an output_dir that all hosts share, and {output_dir} is not "
+                    "shared; use a shared directory, or remove the option"
                 )
             self._has_begun = True
 
@@ -99,7 +99,9 @@ def _read_values(snapshot: Path) -> dict[str, Any]:
 
     values: dict[str, Any] = dcp.read_values(snapshot)["states"].get(LOOP_STATE, {})
     if not values.keys() >= _VALUES:
-        raise UserError(f"the snapshot {snapshot} was not taken by a Trainer; start the job again with its own script")
+        raise UserError(
+            f"the snapshot {snapshot} was not taken by a Trainer; restart the job with the script that started it"
+        )
     return values
 
 

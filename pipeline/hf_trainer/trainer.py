@@ -256,7 +256,7 @@ def adapt_trainer(kind: T) -> T:
     """
     report_uncaught_errors()
     if not (isinstance(kind, type) and issubclass(kind, transformers.Trainer)):
-        raise UserError(f"adapt_trainer was given {kind!r:.60}; give a subclass of transformers.Trainer itself")
+        raise UserError(f"adapt_trainer was given {kind!r:.60}; pass a subclass of transformers.Trainer itself")
     return _adapted(kind)  # type: ignore[arg-type, return-value]
 
 
@@ -278,8 +278,8 @@ def _adapted(kind: type) -> type:
             super(adapted, self).__init__(*more, **named)  # heturun's constructor, if `kind` has none of its own
         if not has_joined(self):
             raise UserError(
-                f"{kind.__name__}.__init__ calls Trainer.__init__ by name or not at all, which skips heturun's; call "
-                "super().__init__"
+                f"{kind.__name__}.__init__ calls Trainer.__init__ by name or not at all, which skips heturun's "
+                "__init__; call super().__init__"
             )
 
     members = {"__module__": __name__, "__doc__": kind.__doc__, "__init__": build_on_host}

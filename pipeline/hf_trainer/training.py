@@ -129,8 +129,8 @@ class Training:
 
     def _refuse_own_step(self, *_: Any, **__: Any) -> NoReturn:
         raise UserError(
-            f"{type(self._trainer).__name__} makes a training step of its own, which would bypass the pipeline; call "
-            f"super().training_step once for each batch and put the change into compute_loss, or {SPLIT_REMEDY}"
+            f"{type(self._trainer).__name__} runs its own training step, which would bypass the pipeline; "
+            f"call super().training_step once for each batch and put the change into compute_loss, or {SPLIT_REMEDY}"
         )
 
     def train(self, resume_from_checkpoint: Any, *more: Any, **named: Any) -> Any:
@@ -340,7 +340,7 @@ class Training:
             )
         if not job.loss.has_labels:
             raise UserError(
-                "the model was cut for predictions without labels; give the Trainer its train_dataset at once"
+                "the model was split for predictions without labels; pass train_dataset when you create the Trainer"
             )
         self._checkpoints.before_step()
         if not current_watch().is_training:

@@ -99,7 +99,7 @@ class Updates:
         self._has_one_order = False  # whether the ranks' samplers are known to have agreed so far
         loop.allow_accumulation(accumulate)
         if self._divides_batches and loss.has_labels and not kind.mean.needs_whole_batches:
-            logger.info(f"the loss of a batch is {kind.mean.value}; if not, set trainer.loss_is_mean_over")
+            logger.info(f"the loss of a batch is {kind.mean.value}; if that is wrong, set trainer.loss_is_mean_over")
 
     @property
     def _divides_batches(self) -> bool:
@@ -185,7 +185,7 @@ class Updates:
             samples = max(min(parts), self._loop.least_samples)
             self._peers.warn_once(
                 f"training couples the samples of a batch, as BatchNorm does, but a micro-batch has only {samples} of "
-                f"{whole}, so the result differs from the stock class's; give --microbatches 1 if memory allows"
+                f"{whole}, so the result differs from the stock class's; use --microbatches 1 if memory allows"
             )
 
     def _parts_of(self, step: Step, totals: Sequence[Total], pipeline: int, *, splits: bool) -> list[Part]:
@@ -291,15 +291,15 @@ class Updates:
             )
         if undone and self._loss.has_own_log:
             self._peers.warn_once(
-                f"the loss depends on what compute_loss records in training ({_listed(undone)}), which is undone, and "
-                "left out of the log, since it runs on parts of a batch and ends on the last stage only; use "
+                f"the loss depends on what compute_loss records during training ({_listed(undone)}), which is "
+                "discarded and not logged, since it runs per micro-batch and finishes only on the last stage; use "
                 "self.state.global_step for a schedule"
             )
         elif undone:
             self._peers.warn_once(
-                f"what compute_loss records in training ({_listed(undone)}) is undone, since it runs on parts of a "
-                "batch and ends on the last stage only; to log it, pass it to self.log, or add it in an override of "
-                "log()"
+                f"the values that compute_loss records during training ({_listed(undone)}) are discarded, since it "
+                "runs per micro-batch and finishes only on the last stage; to log them, pass them to self.log, or add "
+                "them in an override of log()"
             )
 
     # --- data that differ between the ranks
@@ -367,7 +367,7 @@ def _not_a_mean(mean: Mean, world: World, *, is_split: bool) -> str:
         clauses.append("it is averaged over --microbatches nevertheless")
     else:
         batch = "any other batch" if mean is Mean.EVEN_BATCHES else "a batch"
-        clauses.append(f"so each pipeline runs its share of {batch} as one micro-batch, unless you give --microbatches")
+        clauses.append(f"so each pipeline runs its share of {batch} as one micro-batch, unless you set --microbatches")
     if world.num_pipelines > 1:
         clauses.append("the losses of the pipelines' rows are averaged, which is not the loss of the global batch")
     if world.num_pipelines > 1 and mean in (Mean.NONE, Mean.CHOSEN):

@@ -233,7 +233,7 @@ def describe_computation(forward_of: Callable[[], Forward], conditions: Conditio
         conditions: the conditions under which training runs.
     """
     try:
-        with explained("a trial forward with made-up weights fails", "check the script"):
+        with explained("a trial forward pass with dummy weights fails", "check the script"):
             forward = forward_of()
             batch = _describe_batch(forward)
             is_repeatable = batch == _describe_batch(forward_of())
@@ -304,7 +304,7 @@ def computation_difference(job: Computation | None, own: Computation | None) -> 
     if job is None or own is None or job["format"] != own["format"] or "failure" in job:
         return None
     if "failure" in own:
-        return f"the model differs: {own['failure']}, and in the job it does not; give the same script and arguments"
+        return f"the model differs: {own['failure']}, but it succeeds in the job; use the same script and arguments"
     has_same_batch = is_same_batch(job, own)
     if not has_same_batch and not (job["is_repeatable"] and own["is_repeatable"]):
         return None
@@ -316,10 +316,13 @@ def computation_difference(job: Computation | None, own: Computation | None) -> 
         if distance <= max(job_tolerance, own_tolerance):
             continue
         if not has_same_batch:
-            return "the data differ: it makes another batch of the same samples; give the same collator and tokenizer"
+            return (
+                "the data differ: it builds a different batch from the same samples; "
+                "use the same collator and tokenizer"
+            )
         return (
-            f"what the model computes differs: with the same batch and weights, {name} is {distance:.1%} off the "
-            "job's; give the same script and arguments, such as lora_alpha, the model's config and the loss, and seed "
-            "random tensors that are not in the state dict"
+            f"what the model computes differs: with the same batch and weights, {name} differs from the job's by "
+            f"{distance:.1%}; use the same script and arguments, such as lora_alpha, the model's config and the loss, "
+            "and seed random tensors that are not in the state dict"
         )
     return None

@@ -94,7 +94,7 @@ def reuse(
     result = find()
     try:
         if users_sources() != sources:
-            raise NoDigest("the forward imports a module")
+            raise NoDigest("the forward pass imports a module")
         learned = loss.learned() if isinstance(loss, StatefulLoss) else None
         launcher.publish(FINDING + key, json.dumps([to_values(result), learned], separators=(",", ":")))
     except (NoDigest, ValueError) as reason:

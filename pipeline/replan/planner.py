@@ -131,7 +131,7 @@ def predict(workload: Workload, offers: Sequence[Offer], layout: Layout) -> Fore
     """
     running = _on_offers(offers, layout)
     if not running:
-        raise ValueError(f"the layout has {sum(layout.depths)} ranks, and not all of them are offered")
+        raise ValueError(f"the layout has {sum(layout.depths)} ranks, and not all of them are available")
     forecast = _CostModel(workload, offers, layout).forecast(running)
     return _with_loading(forecast, offers, shares_batch=workload.strategy.shared)
 

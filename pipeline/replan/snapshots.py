@@ -93,7 +93,10 @@ def snapshots_for(settings: Settings) -> Snapshots | None:
     store = local_store(os.environ)
     if store is None:
         if settings.snapshot_every is not None:
-            raise UserError(f"--snapshot-every {settings.snapshot_every} needs heturun --replan; or leave it out")
+            raise UserError(
+                f"--snapshot-every {settings.snapshot_every} needs heturun --replan; "
+                "add that option, or remove this one"
+            )
         return None
     begun = store.attempt()
     if begun is None:
@@ -195,9 +198,9 @@ class Snapshots:
         if not self.is_shared:
             if settings.checkpoint is not None:
                 rank_zero_logger.warning(
-                    f"warning: the hosts do not share --checkpoint {settings.checkpoint}, so it gets only the final "
-                    "checkpoint; until then the hosts keep snapshots, from which the same command with --resume "
-                    "continues"
+                    f"warning: the hosts do not share --checkpoint {settings.checkpoint}, so it receives only the "
+                    "final checkpoint; until then the hosts keep snapshots, and the same command with --resume "
+                    "continues from those"
                 )
             decided = StorageOptions(checkpoint=None, checkpoint_every=0, resume=None)
         if snapshot is not None:
@@ -396,7 +399,7 @@ class Snapshots:
             return saved if isinstance(saved, Path) else None
         if outcome.failure is not None:
             raise UserError(outcome.failure)
-        raise PeerLost("a pipeline was lost while a checkpoint was collected from the hosts")
+        raise PeerLost("a pipeline was lost while a checkpoint was being collected from the hosts")
 
     def _is_main_rank(self, *, is_candidate: bool = True) -> bool:
         chief = started_for(os.environ).get("chief")

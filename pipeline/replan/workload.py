@@ -163,7 +163,7 @@ class Workload:
         if len(workload.memory_bytes) != sum(workload.layout.depths) or not all(workload.memory_bytes):
             raise stored.error("expected the memory of every worker")
         if not profile.conditions.batch:
-            raise stored.error("the costs are those of no samples")
+            raise stored.error("the costs were measured on zero samples")
         return workload
 
 
@@ -177,7 +177,7 @@ def _as_value_error(given: JsonFields) -> Iterator[None]:
 
 def _positive(given: JsonFields, key: str) -> float:
     if not (value := given.number(key, most=LARGEST_COUNT)):
-        raise given.error(f"{key} is 0, expected more")
+        raise given.error(f"{key} is 0, expected a positive number")
     return value
 
 

@@ -41,7 +41,7 @@ class Timeout(NamedTuple):
         return PeerOverdue(f"waited {self.timeout_s:g} s for the gradients of {self.description}: {detail}")
 
     def lost(self, detail: object) -> PeerLost:
-        return PeerLost(f"the gradients of {self.description} will not come: {detail}")
+        return PeerLost(f"the gradients of {self.description} will not arrive: {detail}")
 
     @contextmanager
     def naming_failures(self) -> Iterator[None]:

@@ -274,7 +274,7 @@ def _fold_or_refuse(messages: Sequence[Any]) -> list[Any]:
     try:
         return fold_records(messages)
     except ValueError as error:
-        raise UserError(f"the ranks cannot agree: {error}; all must make the same calls, in one order") from None
+        raise UserError(f"the ranks cannot agree: {error}; all must make the same calls, in the same order") from None
 
 
 def main_rank(collectives: Collectives, chief: str | None, *, is_candidate: bool = True) -> int | None:

@@ -98,7 +98,7 @@ class BatchGate:
             try:
                 yield
             except RuntimeError as error:  # other ranks may know the end, so this rank must stop training
-                self._broken = f"agreeing on a checkpoint: another rank went away ({one_line(error)})"
+                self._broken = f"agreeing on a checkpoint: another rank disconnected ({one_line(error)})"
                 raise
 
 

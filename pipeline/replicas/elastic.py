@@ -264,7 +264,9 @@ class ElasticReplicas:
             if not keys.isdisjoint(state):
                 section.sync.load_state({key: tensor for key, tensor in state.items() if key not in keys})
         if self._log is not None and self._segments.updates_before(0):
-            self._log.info("all residuals start at zero: the checkpoint does not have those of exactly these replicas")
+            self._log.info(
+                "all residuals start at zero: the checkpoint has no residuals for exactly this set of replicas"
+            )
 
     def _reset_sync(self) -> None:
         for section in self._sections:
@@ -307,7 +309,7 @@ class ElasticReplicas:
         if first == self._group.pipeline:
             return None
         if address is None:
-            return f"pipeline {first} has been lost since"
+            return f"pipeline {first} has since been lost"
         adopted = self._pull_state(first, address)
         return adopted if isinstance(adopted, str) else None
 
@@ -390,7 +392,7 @@ class ElasticReplicas:
             copied = self._pull_state(source, address)
             if isinstance(copied, int) and copied >= of_segment:
                 return copied
-            failure = f"pipeline {source} is in segment {copied} still" if isinstance(copied, int) else copied
+            failure = f"pipeline {source} is still in segment {copied}" if isinstance(copied, int) else copied
             self._pause(backoff.pause_s(failure, self._now()))
 
     def _serve_state(self, position: int) -> tuple[dict[str, Tensor], dict[str, Any]]:
@@ -541,7 +543,7 @@ class ElasticReplicas:
         if self._handed_back:
             return Untrained(self._planned.end(self.segment), gaps=self._handed_back)
         has_skipped = self._hand_back is not None and self._hand_back.has_skipped
-        assert not has_skipped, "a stage has received no tensors, although nothing was handed back"
+        assert not has_skipped, "a stage has received no tensors, although nothing was requeued"
         return None
 
     def _stop_taking_batches(self) -> None:

@@ -140,7 +140,7 @@ def _why_no_nccl(world: World) -> str:
     if world.mixes_vendors:
         return f"pipeline {world.pipeline} has both NVIDIA and AMD GPUs"
     if world.shares_gpu:
-        return f"not every worker of pipeline {world.pipeline} has a GPU of its own"
+        return f"not every worker of pipeline {world.pipeline} has its own GPU"
     return f"the PyTorch of pipeline {world.pipeline} was built without NCCL"
 
 
@@ -290,7 +290,8 @@ class ElasticCollectives:
             if shares is None and world.pipeline == 0 and (kind == "local" or number == 0):
                 what = f"{name} {number}" if kind == "local" else f"every {name}"
                 logger.warning(
-                    f"--server-balance {kind} needs {sharding.REQUIREMENTS[kind]}: all servers keep as much of {what}",
+                    f"--server-balance {kind} needs {sharding.REQUIREMENTS[kind]}: "
+                    f"all servers hold equal shares of {what}",
                     extra=STDOUT,
                 )
             endpoint.shares = shares or sharding.even(len(servers))
@@ -346,7 +347,7 @@ class ElasticCollectives:
             return str(address), world.job_key or bytes.fromhex(text)
         except (TypeError, ValueError):
             raise UntrustedMessage(
-                f"the store names {stored!r:.60} as the coordinator, which no rank 0 would"
+                f"the store names {stored!r:.60} as the coordinator, which rank 0 cannot have written"
             ) from None
 
     def nccl_carrier(self, endpoint: Endpoint) -> NcclCarrier:
@@ -578,7 +579,7 @@ def fit(values: Any, limit_bytes: int, *, newest: Collection[str] = ()) -> Any:
     length = min(_longest(values), limit_bytes)
     while (size := len(_encode(values))) > limit_bytes:
         if length <= SHORT:
-            raise ValueError(f"{size} bytes without a list of more than {SHORT} entries; {limit_bytes} are taken")
+            raise ValueError(f"{size} bytes without a list of more than {SHORT} entries; {limit_bytes} are allowed")
         length = max(SHORT, length // 2)
         values = thinned(values, length, newest)
     return values

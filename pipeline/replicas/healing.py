@@ -179,7 +179,7 @@ class Healer:
         group = self._group
         pulled = pull_state(group, source, group.client.peers.get(source, ""), self._now)
         if isinstance(pulled, PulledState) and not all(section.get("heals") for section in pulled.descriptions):
-            pulled = f"pipeline {source} has been lost since"
+            pulled = f"pipeline {source} has since been lost"
         common = group.agree(_Pulled(isinstance(pulled, PulledState)), scope="pipeline", key=f"pulled/{key}")
         if isinstance(pulled, PulledState) and not common.on_all_stages:
             return f"another stage has not reached pipeline {source}"

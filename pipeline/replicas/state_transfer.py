@@ -43,7 +43,7 @@ def pull_state(group: ElasticGroup, source: int, address: str, now: Callable[[],
         try:
             section_tensors, description = endpoint.p2p.pull_state(source, address_of_section)
         except GroupBroken:
-            return f"pipeline {source} went away"
+            return f"pipeline {source} disconnected"
         except PeerLost as error:
             return str(error)
         # An entry that several sections have, such as a tied weight, is taken from the first section.

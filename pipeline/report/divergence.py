@@ -49,7 +49,7 @@ class DivergenceCheck:
                 self.reset()
                 return None
             raise TrainingDiverged(
-                f"{text}: the training has diverged; give a lower --learning-rate, a longer warm-up or "
+                f"{text}: the training has diverged; use a lower --learning-rate, a longer warm-up or "
                 "--clip-grad-norm, or continue with --nan warn"
             )
         return f"warning: {text}; the run continues (--nan warn)"

@@ -16,7 +16,7 @@ LONG_S = 3600.0  # seconds of unsaved work that merit a warning
 def steps_line(schedule: StepSchedule) -> str:
     """Return the line that states the length of a run."""
     total = schedule.total_updates
-    line = f"the run has {total:,} step{'s' * (total != 1)}, {schedule.updates_per_epoch:,} to an epoch"
+    line = f"the run has {total:,} step{'s' * (total != 1)}, {schedule.updates_per_epoch:,} per epoch"
     if schedule.made:
         line += f"; {total - schedule.made:,} are left"
     return line
@@ -73,7 +73,7 @@ class DurationForecast:
     def _report(self, batch_s: float, batches_left: int) -> None:
         left_s = batch_s * batches_left
         if left_s >= WORTH_TELLING_S:
-            self._info(f"at this speed, training takes another {human_duration(left_s)}")
+            self._info(f"at this speed, training will take another {human_duration(left_s)}")
         schedule = self._schedule
         is_saved_by_time = self._saving.snapshot_every is not None or self._saving.checkpoint_interval_s is not None
         if is_saved_by_time or left_s < LONG_S:
@@ -81,7 +81,7 @@ class DurationForecast:
         if schedule.checkpoint_every is None:
             self._warning(
                 f"warning: this run writes no checkpoint, so a failure loses up to {human_duration(left_s)} of "
-                "training; give --checkpoint DIR --checkpoint-every 30m --resume"
+                "training; pass --checkpoint DIR --checkpoint-every 30m --resume"
             )
             return
         interval = min(batches_left, schedule.batches_per_epoch)
@@ -89,6 +89,6 @@ class DurationForecast:
             interval = min(interval, schedule.checkpoint_every * schedule.accumulate)
         if batch_s * interval >= 2 * LONG_S:
             self._warning(
-                f"warning: this run writes a checkpoint only every {human_duration(batch_s * interval)}; give "
-                "--checkpoint-every 30m"
+                f"warning: this run writes a checkpoint only every {human_duration(batch_s * interval)}; "
+                "pass --checkpoint-every 30m"
             )

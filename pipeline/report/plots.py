@@ -94,7 +94,7 @@ def draw_accuracy_over_bytes(path: str | Path, reached: Curve) -> None:
     axes.plot([sent / 1e6 for sent, _ in reached], [accuracy for _, accuracy in reached], "o-", color="#f58518")
     axes.set_xlabel("MB sent between replicas, all workers")
     axes.set_ylabel("accuracy")
-    axes.set_title("Accuracy against bytes", loc="left")
+    axes.set_title("Accuracy against bytes sent", loc="left")
     axes.grid(alpha=0.25)
     figure.savefig(path)
 

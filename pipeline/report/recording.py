@@ -65,7 +65,7 @@ def read_recordings(folder: str | Path) -> list[Recording]:
     """
     paths = sorted(Path(folder).glob(NAMES))
     if not paths:
-        raise UserError(f"{folder}: no trace found; give a directory that a run with --trace has written")
+        raise UserError(f"{folder}: no trace found; pass a directory that a run with --trace has written")
     recordings = [recording for path in paths if (recording := _read(path)).report.spans]
     if not recordings:
         raise UserError(f"{folder}: the traced run did not complete a training step")

@@ -181,9 +181,9 @@ def mixing_text(reports: Sequence[RankReport]) -> str:
     sent = sum(mixing.get("mixed_bytes", 0) for mixing in mixed)
     all_sent = sum(report.bytes_sent for report in reports)
     if 0 < sent < all_sent:  # the rest went between stages
-        parts.append(f"synchronising took {human_bytes(sent)} of the {human_bytes(all_sent)} sent")
+        parts.append(f"synchronisation accounted for {human_bytes(sent)} of the {human_bytes(all_sent)} sent")
     if lost:
-        parts.append(f"lost meanwhile: {numbered('pipeline', lost)}")
+        parts.append(f"lost during the run: {numbered('pipeline', lost)}")
     return "; ".join(parts)
 
 

@@ -679,7 +679,7 @@ class LoggingRankWriter:
             act()
         except OSError as error:
             if not self._has_warned:
-                logger.warning(f"warning: {type(writer).__name__} has failed to write: {error.strerror or error}")
+                logger.warning(f"warning: {type(writer).__name__} failed to write: {error.strerror or error}")
             self._has_warned = True
 
     def close(self) -> None:

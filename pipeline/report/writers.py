@@ -70,7 +70,9 @@ class RetryingWriter:
         except (OSError, UserError) as error:
             if not self._pause_s:
                 reason = _reason(error)
-                logger.warning(f"warning: {self._name} cannot be written for now ({reason}); its records are kept")
+                logger.warning(
+                    f"warning: {self._name} cannot be written at the moment ({reason}); its records are kept"
+                )
             self._retry_at = self._clock() + self._pause_s
             self._pause_s = min(MAX_RETRY_S, max(1.0, 2 * self._pause_s))
         else:

@@ -133,7 +133,9 @@ def whole_model(worker: int, spec: PipelineSpec, feed: Iterable[int]) -> Program
 SCHEDULES: dict[str, Schedule] = {
     schedule.name: schedule
     for schedule in (
-        Schedule("gpipe", gpipe, True, "GPipe (Huang et al., 2019): all forwards of a batch, then all backwards"),
+        Schedule(
+            "gpipe", gpipe, True, "GPipe (Huang et al., 2019): all forward passes of a batch, then all backward passes"
+        ),
         Schedule(
             "1f1b",
             one_forward_one_backward,

@@ -90,8 +90,8 @@ def _defer(norm: NormBase) -> None:
     kind: Any = type(norm)
     if kind.forward is not BatchNormBase.forward or isinstance(norm, LazyNormBase):
         raise UserError(
-            f"--batchnorm deferred cannot keep the running statistics of a {kind.__name__}; give the model "
-            "BatchNorm1d, BatchNorm2d or BatchNorm3d, or choose --batchnorm microbatch"
+            f"--batchnorm deferred cannot keep the running statistics of a {kind.__name__}; "
+            "use BatchNorm1d, BatchNorm2d or BatchNorm3d, or choose --batchnorm microbatch"
         )
     wide = _wide(norm.running_mean)
     for name, size in zip(_ACCUMULATORS, (norm.num_features, norm.num_features, 1), strict=True):

@@ -151,8 +151,8 @@ def _unshared(model: LayeredModel, built: dict[int, nn.Module]) -> dict[int, nn.
         copies = private_copy(nn.ModuleList(built.values()))
         if copies is None:
             raise UserError(
-                f"{model.name} gives the same modules to two workers of one process, and they cannot be copied; "
-                "build them inside the function, or leave out --launcher threads"
+                f"{model.name} returns the same modules to two workers of one process, and they cannot be copied; "
+                "build them inside the function, or remove --launcher threads"
             )
         built = dict(zip(built, copies._modules.values(), strict=True))  # type: ignore[arg-type]
     _IN_A_STAGE.update(part for module in built.values() for part in module.modules() if _has_state(part))

@@ -259,7 +259,7 @@ class CudaTimer:
             account()
 
     def _advance_to(self, event: StreamEvent) -> None:
-        assert self._last is not None, "begin() comes before the first action"
+        assert self._last is not None, "begin() must be called before the first action"
         self._time_s += self._last.elapsed_time(event) / 1e3
         self._last = event
 

@@ -128,7 +128,9 @@ def can_split() -> bool:
     """
     if saved_tensors_show_hooks():
         return True
-    logger.warning(f"warning: torch {torch.__version__} cannot split a backward, so the bubble remains; upgrade torch")
+    logger.warning(
+        f"warning: torch {torch.__version__} cannot split a backward pass, so the bubble remains; upgrade torch"
+    )
     return False
 
 

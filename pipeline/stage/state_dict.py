@@ -125,7 +125,8 @@ def read_homes(homes: Mapping[str, Home], *, strict: bool = False) -> dict[str, 
         except TypeError as error:
             problem = (
                 f"the extra state of {name.removeprefix('model.').rpartition('.')[0] or 'the model'} cannot be saved "
-                f"or sent ({error}); let get_extra_state return tensors, numbers, strings, bytes or containers of these"
+                f"or sent ({error}); make get_extra_state return tensors, numbers, strings, bytes or containers of "
+                "these"
             )
             if strict:
                 raise UserError(problem) from None
@@ -149,7 +150,7 @@ def unpacked(value: Any, *, like: Any = None, device: torch.device | None = None
     try:
         return decode(parse_json(value.cpu().numpy().tobytes())[1], like=like, device=device)
     except (ValueError, TypeError, LookupError, RuntimeError, AttributeError) as error:
-        raise UserError(f"a module's stored extra state is damaged ({error}); give an intact file") from None
+        raise UserError(f"a module's stored extra state is damaged ({error}); use an intact file") from None
 
 
 def model_state(modules: Modules, aliases: frozenset[str], *, strict: bool = False) -> dict[str, Tensor]:

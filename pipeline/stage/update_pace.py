@@ -118,7 +118,7 @@ class UpdatePace:
         """Occasionally watch the GPU reach the newest mark, which it might otherwise always do during a launch."""
         if self._queued and now - self._observed_at > OBSERVE_EVERY_S:
             self._observed_at = now
-            self._waiter.wait_event(self._queued[-1], "an earlier backward")
+            self._waiter.wait_event(self._queued[-1], "an earlier backward pass")
 
     def _lead_s(self) -> float:
         # Only the shortest gap counts. A progress line waits for the GPU, so its gap is longer than any lead.
@@ -134,7 +134,7 @@ class UpdatePace:
             due_in_s = self._reached_at + len(queued) * interval_s - lead_s - self._now()
             if later_marks and later_marks * interval_s > lead_s:  # too much is queued, whatever the prediction says
                 due_in_s = inf
-            if not self._waiter.wait_event(queued[0], "an earlier backward", at_most_s=due_in_s):
+            if not self._waiter.wait_event(queued[0], "an earlier backward pass", at_most_s=due_in_s):
                 return
             self._note_reached(queued.popleft())
 

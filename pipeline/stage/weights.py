@@ -312,7 +312,7 @@ class Weights:
                 if (parameter.shape, parameter.dtype) != (slot.shape, slot.dtype):
                     raise UserError(
                         f"{slot.name} was changed from {slot.dtype} {tuple(slot.shape)} to {parameter.dtype} "
-                        f"{tuple(parameter.shape)}; give it its final shape and dtype when the model is built"
+                        f"{tuple(parameter.shape)}; set its final shape and dtype when the model is built"
                     )
                 parameter.data = self._installed.leaves[index].data.copy_(parameter.data)
 

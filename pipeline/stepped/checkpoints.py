@@ -88,8 +88,8 @@ class LoopCheckpoints:
             logger.warning(warning)
             if loaded.has_schedule:
                 logger.warning(
-                    "warning: pipe.load: the scheduler keeps its stored size and step count, although an epoch has "
-                    "another number of steps now; to size it anew, load without scheduler= and step it to the position"
+                    "warning: pipe.load: the scheduler keeps its stored size and step count, although an epoch now has "
+                    "a different number of steps; to resize it, load without scheduler= and step it to the position"
                 )
 
     def note_data(self, worker: SteppedWorker, train: Split) -> None:
@@ -121,14 +121,14 @@ class LoopCheckpoints:
 
     def _check_writable(self, directory: Path) -> None:
         if directory.exists() and not directory.is_dir():
-            raise UserError(f"pipe.save: {directory} is a file; give a directory")
+            raise UserError(f"pipe.save: {directory} is a file; use a directory")
         if directory.resolve() in self._own:
             return
         existing = checkpoints(directory)
         if existing:
             raise UserError(
-                f"pipe.save: {directory} has checkpoints of an earlier run (the last: {existing[-1].name}); continue "
-                "that run with pipe.load, or give another directory"
+                f"pipe.save: {directory} has checkpoints of an earlier run (the last: {existing[-1].name}); "
+                "continue that run with pipe.load, or use another directory"
             )
 
     def read(self, directory: Path, scheduler: LRScheduler | None) -> ResumeState:
@@ -140,7 +140,7 @@ class LoopCheckpoints:
         from pipeline.checkpointing import dcp  # slow to import
 
         if find_latest(directory) is None:
-            raise UserError(f"pipe.load: there is no checkpoint in {directory}; give a directory of pipe.save")
+            raise UserError(f"pipe.load: there is no checkpoint in {directory}; pass a directory written by pipe.save")
         resume = find_resume_state(str(directory), self._settings, samples=None)
         values = migrate_checkpoint_values(dcp.read_values(resume.folder))
         states = values["states"]
@@ -148,20 +148,21 @@ class LoopCheckpoints:
         if resume.position.samples and resume.settings["seed"] != self._settings.seed:
             seed = resume.settings["seed"]
             logger.warning(
-                f"warning: pipe.load: {resume.folder} was saved inside an epoch with seed={seed}, this run has "
-                f"{self._settings.seed}, so the rest of that epoch may repeat samples and miss others; give seed={seed}"
+                f"warning: pipe.load: {resume.folder} was saved inside an epoch with seed={seed}, but this run has "
+                f"{self._settings.seed}, so the rest of that epoch may repeat samples and miss others; use seed={seed}"
             )
         if scheduler is not None:
             stored = states.get(LOOP_STATE, {})
             if stored.get("class") != type(scheduler).__name__:
                 raise UserError(
                     f"pipe.load: {resume.folder} was saved with {stored.get('class', 'no scheduler')}, not with "
-                    f"{type(scheduler).__name__}; give pipe.save and pipe.load the same scheduler="
+                    f"{type(scheduler).__name__}; pass the same scheduler= to pipe.save and pipe.load"
                 )
             if restore_scheduler(scheduler, decode(stored["state"], like=scheduler.state_dict())):
                 logger.warning(
-                    f"warning: pipe.load: the script's {stored['class']} has other arguments than that of "
-                    f"{resume.folder}, which replace them; to keep the script's, load without scheduler="
+                    f"warning: pipe.load: the script's {stored['class']} has different arguments from the one in "
+                    f"{resume.folder}, and the stored ones override them; to keep the script's arguments, load without "
+                    "scheduler="
                 )
         optimizer = self._optimizer.optimizer
         group_options = decode(states[UserOptimizerState.name]["groups"], like=_options_of(optimizer))

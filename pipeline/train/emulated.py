@@ -126,13 +126,17 @@ def emulated_profile(settings: Settings, *, parts: int | None = None) -> Profile
     if settings.emulate_blocks not in (None, len(profile.costs)):
         raise UserError(
             f"--emulate-blocks {settings.emulate_blocks}, but --emulate {settings.emulate} has {len(profile.costs)} "
-            "blocks; leave out --emulate-blocks"
+            "blocks; remove --emulate-blocks"
         )
     if not profile.conditions.batch:
-        raise UserError(f"--emulate {settings.emulate}: its batch is 0; give the samples that it was measured with")
+        raise UserError(
+            f"--emulate {settings.emulate}: its batch size is 0; set it to the batch size that was profiled"
+        )
     names = {cost.name for cost in profile.costs}
     if any(tie.owner not in names or tie.borrower not in names for tie in _trained_ties(profile)):
-        raise UserError(f"--emulate {settings.emulate} ties a parameter to a block that it lacks; measure again")
+        raise UserError(
+            f"--emulate {settings.emulate} ties a parameter to a block that it lacks; run heturun profile again"
+        )
     samples = max(1, settings.batch_size // (parts or settings.num_microbatches))
     costs = resized(profile.costs, samples / profile.conditions.batch)
     return Profile(replace(profile.conditions, batch=samples), costs, links=profile.links, data=profile.data)
@@ -180,7 +184,7 @@ def emulated_replica_link(settings: Settings, world: World) -> ReplicaLink | Non
     if not slowdowns.replica_links:
         return None
     if settings.replica_transport == "nccl":
-        raise UserError("--hetero with between=replicas cannot slow NCCL; leave out --replica-transport nccl")
+        raise UserError("--hetero with between=replicas cannot slow NCCL; remove --replica-transport nccl")
     return ReplicaLink(partial(slowdowns.replica_bandwidth, world.places[world.rank]))
 
 

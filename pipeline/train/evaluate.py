@@ -25,7 +25,7 @@ def evaluate(settings: Settings | Decisions, task: Task, world: World, *, hooks:
         UserError: the weights cannot be read or are another model's, or there is nothing to validate on.
     """
     if task.val is None and task.evaluation.test is None:
-        raise UserError("evaluation needs validation samples: give a data set that has a validation split")
+        raise UserError("evaluation needs validation samples: use a data set that has a validation split")
     decisions = Decisions.of(settings)
     settings = decisions.settings
     decisions = decisions.add(resume=settings.resume_directory, checkpoint=None)  # evaluation writes no checkpoint
@@ -36,7 +36,9 @@ def evaluate(settings: Settings | Decisions, task: Task, world: World, *, hooks:
     collectives.barrier()
     has_loaded = worker.plan.resume is not None or settings.init is not None
     if not has_loaded and settings.evaluate:  # else the caller has loaded the model
-        logger.info("evaluating the weights that the model is built with; --init FILE or --resume DIR evaluates others")
+        logger.info(
+            "evaluating the model's initial weights; pass --init FILE or --resume DIR to evaluate other weights"
+        )
     worker.evaluate()
     worker.checkpoints.export(worker.batches)
     worker.transport.close()

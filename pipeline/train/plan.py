@@ -467,11 +467,13 @@ def _chosen_shuffle(asked: str | None, resume: ResumeState | None) -> str:
         return asked or "shards"
     stored: str = resume.settings.get("shuffle") or "rows"
     if asked is None and stored == "rows":
-        logger.info("keeping --shuffle rows from the checkpoint; --shuffle shards reads far faster, in another order")
+        logger.info(
+            "keeping --shuffle rows from the checkpoint; --shuffle shards reads far faster, in a different order"
+        )
     if asked not in (None, stored) and resume.position.samples:
         logger.warning(
             f"warning: --shuffle changes from {stored} to {asked} within an epoch, so the rest of it repeats some "
-            "samples and leaves out others"
+            "samples and skips others"
         )
     return asked or stored
 
@@ -526,7 +528,7 @@ def _epochs_for_steps(settings: Settings, schedule: StepSchedule, *, endless: bo
     if warmup > settings.max_steps and not settings.warmup_ratio:
         logger.warning(
             f"the run ends after {settings.max_steps} of the warm-up's {warmup} steps, so it never reaches its "
-            "learning rate; give a smaller --warmup-steps",
+            "learning rate; use a smaller --warmup-steps",
             extra=STDOUT,
         )
     updates = settings.max_steps - schedule.shift
@@ -545,8 +547,8 @@ def _warn_of_barrier(schedule: Schedule, spec: PipelineSpec) -> None:
 def _warn_of_unread_samples(settings: Settings, size: int, total: int) -> None:
     if size < total:
         logger.warning(
-            f"--partition-data {settings.partition_data}: {total - size} of {total} samples are left out of an epoch, "
-            "since all pipelines have whole batches of their own; smaller batches leave out fewer",
+            f"--partition-data {settings.partition_data}: {total - size} of {total} samples are dropped from each "
+            "epoch, since every pipeline needs whole batches of its own data; smaller batches drop fewer",
             extra=STDOUT,
         )
 
@@ -569,26 +571,26 @@ def _check_batch_sizes(settings: Settings, task: Task, *, pipelines: int) -> Non
         raise _no_whole_batch(task.training_data.size, global_batch)
     if settings.unequal_batches:
         raise UserError(
-            f"{settings.shares_option}: every pipeline has an equal part of the data to itself here "
-            "(--partition-data, or a text read in order); give one number for all"
+            f"{settings.shares_option}: every pipeline has an equal part of the data to itself here (--partition-data, "
+            "or a text read in order); use a single value for all pipelines"
         )
 
 
 def _no_whole_batch(size: int, global_batch: int) -> UserError:
     return UserError(
         f"{size} training samples are fewer than one batch of {global_batch} for all pipelines, and each needs whole "
-        "batches of its own data here; give more data, or a smaller --batch-size"
+        "batches of its own data here; use more data, or a smaller --batch-size"
     )
 
 
 def check_stream(settings: Settings, train: Split) -> None:
     """Raise `UserError` if the training data are a stream that these settings cannot read."""
     if train.size == ENDLESS and settings.max_steps is None:
-        raise UserError("the training data are a stream without a length; give --max-steps (max_steps= in Python)")
+        raise UserError("the training data are a stream without a length; pass --max-steps (max_steps= in Python)")
     if is_stream(train) and settings.partition_data != "random":
         raise UserError(
             f"--partition-data {settings.partition_data} picks samples by index, but the training data are a stream; "
-            "give a map-style data set"
+            "use a map-style data set"
         )
 
 
@@ -622,8 +624,9 @@ def check_data_partition(settings: Settings, task: Task, *, elastic: bool) -> No
         return
     if elastic and not make_synchroniser(settings).equal_batches:
         raise UserError(
-            f"{partitioned} with --sync {settings.synchroniser}: fast pipelines would train on the data of others; "
-            "choose a synchroniser in which all train equally many batches, such as d_psgd"
+            f"{partitioned} cannot be used with --sync {settings.synchroniser}: fast pipelines would train on the data "
+            "of others; choose a synchroniser in which all pipelines train on the same number of batches, such as "
+            "d_psgd"
         )
 
 
@@ -647,11 +650,13 @@ def _step_schedule(
 ) -> StepSchedule:
     """Return the schedule of the run's validations and checkpoints."""
     if settings.lr_schedule == "plateau" and task.val is None:
-        raise UserError("--lr-schedule plateau follows the validation loss, and these data have none; choose step")
+        raise UserError(
+            "--lr-schedule plateau follows the validation loss, and these data have none; use --lr-schedule step"
+        )
     validates = task.val is not None and settings.validate_every
     if not validates and settings.validation_options:
         name = settings.validation_options[0]
-        raise UserError(f"{option(name)} needs validations, and this run makes none; give validation data (val=)")
+        raise UserError(f"{option(name)} needs validations, and this run has none; pass validation data (val=)")
     may_pause = schedule_of(settings.pipeline).flushes and not syncs_at_epoch_end  # a pause then changes no result
     return StepSchedule(
         batches_per_epoch=data.batches_per_epoch,
@@ -750,7 +755,7 @@ def partitioned_order(
         if first_label.numel() != 1:
             raise UserError(
                 f"--partition-data {settings.partition_data} needs one class number per sample, but a label has the "
-                f"shape {tuple(first_label.shape)}; give --partition-data fixed or random"
+                f"shape {tuple(first_label.shape)}; use --partition-data fixed or random"
             )
         labels = torch.tensor([int(train.targets[index][0]) for index in range(train.size)])
     partitions = shares(labels, pipelines // team, how=settings.partition_data, seed=settings.seed)

@@ -102,7 +102,9 @@ def train(settings: Settings | Decisions, task: Task, world: World, *, hooks: Ru
         task = with_seeded_samples(task, settings.seed)
         if world.identity.threads and (settings.evaluate or settings.measure):
             mode = "--evaluate" if settings.evaluate else "heturun profile"
-            raise UserError(f"{mode} with --launcher threads: workers there only train; give --launcher local")
+            raise UserError(
+                f"{mode} cannot be used with --launcher threads, whose workers can only train; use --launcher local"
+            )
         if settings.evaluate:
             evaluate(decisions, task, world, hooks=hooks)
             return
@@ -234,8 +236,8 @@ def warn_if_slowdown_unused(slowdowns: Slowdowns, places: Sequence[Place], laste
     first_s = slowdowns.first_s(places)
     if lasted_s < first_s < math.inf:
         rank_zero_logger.warning(
-            f"{name} has done nothing: it begins after {first_s:.3g} s, and training took {lasted_s:.3g} s; train "
-            "longer, or have a profile with a name do it sooner, as in bad_worker:scale=600",
+            f"{name} has done nothing: it begins after {first_s:.3g} s, and training took {lasted_s:.3g} s; "
+            "train longer, or speed up a named profile, as in bad_worker:scale=600",
             extra=STDOUT,
         )
 

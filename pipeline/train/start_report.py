@@ -113,7 +113,7 @@ def prediction_line(reasons: Mapping[tuple[int, int], str | None]) -> str:
         if reason is not None and name not in names_by_reason[reason]:
             names_by_reason[reason].append(name)
     if not names_by_reason:
-        return "--predict-weights: every stage makes a trial step, except the last, which needs no prediction"
+        return "--predict-weights: every stage takes a trial step, except the last, which needs no prediction"
     clauses = [f"on {numbered('stage', names)}, since {reason}" for reason, names in names_by_reason.items()]
     return f"--predict-weights: the optimiser's last step replaces the trial step {'; '.join(clauses)}"
 

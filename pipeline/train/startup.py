@@ -430,7 +430,7 @@ def describe_run(plan: RunPlan, world: World) -> str:
         parts.append(f"up to {plural(most, 'batch')} in flight")
     if spec.norm:
         depth = max(world.placement.depths)
-        lagged = f"gradient norm with the other stages' parts up to {depth} updates old"
+        lagged = f"gradient norm with the other stages' parts up to {depth} updates stale"
         parts.append(lagged if plan.settings.lags_norm(depth) else "exact gradient norm")
     unit = "stage" if per_worker == 1 else "worker"
     if not plan.unequal:
@@ -463,7 +463,7 @@ def set_up_device(settings: Settings, world: World) -> None:
     if world.device.type != "cuda" and os.environ.get("HETURUN_REQUIRE_GPU"):
         raise UserError(
             f"a GPU is reserved for rank {world.rank}, but it would train on a CPU of {world.host}; check that "
-            "nvidia-smi works there (GKE needs LD_LIBRARY_PATH=/usr/local/nvidia/lib64) and give --device cuda, or "
+            "nvidia-smi works there (GKE needs LD_LIBRARY_PATH=/usr/local/nvidia/lib64) and pass --device cuda, or "
             "print the manifest with --device cpu"
         )
     if world.device.type == "cuda":

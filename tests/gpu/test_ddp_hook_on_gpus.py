@@ -192,7 +192,7 @@ def test_the_first_bucket_warms_nccl_up_and_a_slow_gpu_is_named_without_a_wait_o
     assert launches == (4 + 3, 4 + 3)
     assert waits == (0, 0)
     (warning,) = [line for line in lines[0] + lines[1] if "computes" in line]
-    assert re.match(r"warning: rank 1 \(host .+, GPU 1, .+\) computes .* in place of \[32, 32\]", warning)
+    assert re.match(r"warning: rank 1 \(host .+, GPU 1, .+\) takes .* instead of \[32, 32\]", warning)
 
 
 def groups_on_other_gpus(is_bound):

@@ -65,7 +65,7 @@ def test_bf16_before_ampere_gets_one_warning_for_the_job(tmp_path, capabilities,
     assert all(outcome.ok for outcome in outcomes), output
     warnings = [line for line in output.splitlines() if "only emulates bfloat16" in line]
     assert [line.split()[1] for line in warnings] == named
-    assert all(line.endswith('leave out amp="bf16" and give amp="fp16"') for line in warnings)
+    assert all(line.endswith('remove amp="bf16" and use amp="fp16"') for line in warnings)
 
 
 def train_preset(arguments, capabilities):

@@ -163,8 +163,8 @@ def test_the_model_stays_split_on_all_ranks_if_one_cannot_or_should_not_have_it(
     else:
         reason = {
             "no_disk": "cannot write",
-            "no_memory": "too little memory",
-            "failed_transfer": "gone away",
+            "no_memory": "does not have enough memory",
+            "failed_transfer": "disconnected",
             "unexpected_error": "KeyError",
         }[scenario]
         _, done = finished(job)

@@ -190,9 +190,9 @@ def test_the_ranks_connect_at_the_first_bucket_and_a_sub_group_is_refused(given)
         assert not patching.called
 
         half, _ = dist.new_subgroups(2)
-        with pytest.raises(UserError, match="give DDP no process_group of only some"):
+        with pytest.raises(UserError, match="do not pass DDP a process_group that covers only some"):
             wrap(process_group=half)(*batch)
-        with pytest.raises(UserError, match="give DDP no process_group of only some"):
+        with pytest.raises(UserError, match="do not pass DDP a process_group that covers only some"):
             wrapped = wrap(process_group=half)
             wrapped.forward(*batch).backward()
 
@@ -264,7 +264,7 @@ def test_shares_that_no_hook_weights_or_that_differ_between_ranks_are_refused():
         sgd(model).step()
 
         wrapped = hooked(Model(), sampler=ShareSampler(data, [6, 2, 2, 2], seed=rank // 3))
-        with pytest.raises(UserError, match=r"with seed 0, but rank 3's .* with seed 1"):
+        with pytest.raises(UserError, match=r"with seed 0 on rank 0 but .* with seed 1 on rank 3"):
             wrapped(*data[:2]).backward()
 
 

@@ -253,7 +253,7 @@ def test_the_job_says_once_what_int8_has_sent_and_whether_the_weights_are_equal(
     said = [line for line in lines if line.startswith("int8 has sent")]
     assert len(said) == (rank == 0), lines
     for line in said:
-        found = re.fullmatch(r".* ([\d.]+) MB between hosts in place of ([\d.]+) MB, in (\d+) .* weights (.*)", line)
+        found = re.fullmatch(r".* ([\d.]+) MB between hosts instead of ([\d.]+) MB, in (\d+) .* weights (.*)", line)
         stock_mb = int(found[3]) * 2 * (RANKS - 1) * sum(each.nbytes for each in Model().parameters()) / 1e6
         assert [float(found[1]), float(found[2])] == pytest.approx([0.26 * stock_mb, stock_mb], rel=0.06)
         assert found[4].partition(", in a sample of those that DDP averages in Model")[0] == VERDICTS[habit]
@@ -280,7 +280,9 @@ def test_a_model_with_its_own_exchange_is_left_alone_with_a_warning(own):
             assert error_of_the_mean(model, rank, dist.get_process_group_ranks(group)) < 1e-5
         is_first = group.rank() == 0
     reason = {"group": "has a process group", "reducer": "uses DDP's Python reducer"}.get(own, "has the hook")
-    assert [f"leaves the DDP model Model as it is, since it {reason}" in line for line in warnings] == [True] * is_first
+    assert [f"leaves the DDP model Model unchanged, since it {reason}" in line for line in warnings] == [
+        True
+    ] * is_first
 
 
 class SleepingModel(nn.Module):
@@ -314,7 +316,7 @@ def test_a_slow_device_is_named_once_and_no_rank_that_waits_for_a_slow_loader(sl
     assert len(warnings) == (slow == "device" and rank == 0), warnings
     for line in warnings:
         found = re.search(
-            r"rank 2 \(host .+, CPU\) computes (.+) times .* of \[(.*)\] in place of \[30, 30, 30, 30\]", line
+            r"rank 2 \(host .+, CPU\) takes (.+) times .* of \[(.*)\] instead of \[30, 30, 30, 30\]", line
         )
         shares = list(map(int, found[2].split(",")))
         assert 1.5 < float(found[1]) < 4 and sum(shares) == 120 and shares[2] == min(shares) < 22, line
@@ -371,7 +373,7 @@ def test_a_command_that_is_not_python_with_heturun_is_refused_and_a_job_without_
         (["sh", "train.sh"], 2, "--compressor: sh is not a Python program"),
         ([str(bare), "train.py"], 2, f"{bare} cannot import heturun.ddp_int8; install"),
         (["./tool"], 2, f"{bare} cannot import heturun.ddp_int8; install"),
-        ([sys.executable, "train.py"], 0, "train.py has trained no DistributedDataParallel model"),
+        ([sys.executable, "train.py"], 0, "train.py has not trained a DistributedDataParallel model"),
     ]:
         done = heturun("-w", "1", "--env", "PYTHONPATH=", *OPTION, *command, cwd=tmp_path)
         assert done.returncode == status and message in done.stderr and "Traceback" not in done.stderr, done.stderr

@@ -147,7 +147,7 @@ def test_a_failed_rank_ends_the_job_with_its_status():
 
 
 @thorough
-@pytest.mark.parametrize(("seconds", "grace", "ending"), [(6, "60", "saved"), (600, "1", "grace period has ended")])
+@pytest.mark.parametrize(("seconds", "grace", "ending"), [(6, "60", "saved"), (600, "1", "grace period expired")])
 def test_a_rank_has_the_grace_period_to_save_although_the_signal_ends_another(seconds, grace, ending):
     with job("-w", "2", "--ddp", "--grace", grace, code=SLOW_SAVE.replace("SECONDS", str(seconds))) as running:
         running.wait_for_lines("ready", 2)

@@ -37,7 +37,7 @@ def default_ctrl_c():
 @thorough
 @pytest.mark.parametrize(
     ("seconds", "grace", "presses", "ending"),
-    [(4, "60", 1, "saved"), (600, "2", 1, "grace period has ended"), (600, "600", 2, "ended by SIGINT")],
+    [(4, "60", 1, "saved"), (600, "2", 1, "grace period expired"), (600, "600", 2, "ended by SIGINT")],
 )
 def test_the_first_ctrl_c_reaches_a_program_whose_bar_is_seen(seconds, grace, presses, ending):
     code = SAVES_ON_CTRL_C.replace("SECONDS", str(seconds))

@@ -102,7 +102,7 @@ def test_pipeline_killed_during_startup_is_dropped() -> None:
     told = Harness(elastic=None, default_min_replicas=1)
     verdict = RootCause(2, 137, None)
     assert told.at(1.0, *exit_events(2, 137)) == [
-        NotifyHelpers(1, 0, "a process ended"),
+        NotifyHelpers(1, 0, "a process exited"),
         AbandonPipeline(1, 0, verdict, 1),
     ]
     assert told.at(1.1, Failed(3, "rank 2 went away", secondary=True), *exit_events(3, 1)) == [CleanUpPipeline(1, 0)]
@@ -148,7 +148,7 @@ def test_killed_rank_drops_its_pipeline_and_the_others_finish() -> None:
     told = Harness()
     verdict = RootCause(2, 137, None)
     assert told.at(1.0, *exit_events(2, 137)) == [
-        NotifyHelpers(1, 0, "a process ended"),
+        NotifyHelpers(1, 0, "a process exited"),
         AbandonPipeline(1, 0, verdict, 1),
     ]
     assert told.at(1.1, *exit_events(3, 143, killed=True)) == [CleanUpPipeline(1, 0)]
@@ -432,7 +432,7 @@ def test_recovered_host_gets_the_normal_exit_deadline() -> None:
         == []
     )
     assert told.job_state.next_deadline(1.0) == 1.0 + END_S
-    assert told.at(1.0 + END_S)[0] == NotifyHelpers(1, 0, "it had not ended 20 s after the others")
+    assert told.at(1.0 + END_S)[0] == NotifyHelpers(1, 0, "it had not exited 20 s after the others")
 
 
 # --- plans and commands
@@ -682,7 +682,7 @@ def test_launcher_exits_with_1_below_min_replicas(folder: Path) -> None:
     with job(*options, code=code, coordinator=COORDINATOR_CODE, more=LAYOUT, cwd=folder) as running:
         assert running.finish(within_s=20) == 1, running.lines
         assert running.left() == []
-    last = "heturun: 1 pipeline is left, --min-replicas asks for 2; last checkpoint: none was written"
+    last = "heturun: 1 pipeline is left, but --min-replicas requires 2; last checkpoint: none was written"
     assert running.lines[-1] == last
 
 

@@ -149,4 +149,4 @@ def test_outputs_of_early_stages_are_predicted_too(tmp_path):
     for rank in results(tmp_path, "early_outputs", layout="3x1"):
         assert_close(tree_map(torch.tensor, rank["found"][0]), tuple(expected.values()))
         assert_close({name: rank["chosen"][name] for name in expected}, expected)
-        assert "cut on data without labels" in rank["step"]
+        assert "split using data without labels" in rank["step"]

@@ -344,7 +344,7 @@ class Unseeded(NotedStream):
 @scenario("2x1")
 def test_a_single_pipeline_trains_its_first_stages_stream_although_it_is_unseeded():
     rows = Noted("train", 40)
-    with warnings_about_data("other samples on rank 1, .* detshuffle") as lines:
+    with warnings_about_data("different samples on rank 1, .* detshuffle") as lines:
         fit_noted(classifier(), Unseeded(rows), accumulate=10)  # an update is an epoch, whatever its order
     if not is_first_rank():
         return

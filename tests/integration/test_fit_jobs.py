@@ -109,7 +109,7 @@ def test_the_export_survives_the_loss_of_pipeline_zero():
 @thorough
 @pytest.mark.parametrize(
     ("variables", "expected"),
-    [({"FIT_KEYWORDS": '{"preduce": true}'}, "give --preduce"), ({"FIT_CASE": "other data"}, "the data differ")],
+    [({"FIT_KEYWORDS": '{"preduce": true}'}, "pass --preduce"), ({"FIT_CASE": "other data"}, "the data differ")],
 )
 def test_a_usage_error_is_one_line_for_the_job(variables, expected):
     printed = heturun("-w", "2", *SCRIPT, "--placement", "1x2", status=2, **variables)

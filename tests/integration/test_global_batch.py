@@ -80,7 +80,7 @@ def test_another_global_batch_continues_at_the_same_sample_and_says_so(
 
 def test_fit_keeps_the_size_of_the_micro_batches(two_pipelines, capsys):
     train("fit", 8, resume=two_pipelines / "fit-False")
-    assert "2 micro-batches a batch, as large as in the checkpoint" in capsys.readouterr().out
+    assert "2 micro-batches per batch, as large as in the checkpoint" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(("size", "warnings"), [(8, 0), (4, 2)])
@@ -121,7 +121,7 @@ def test_a_trainer_counts_its_accumulation_in_the_global_batch(capsys):
 
 
 def test_other_data_are_refused_although_drop_last_cuts_them_to_the_same_size(two_pipelines):
-    with pytest.raises(UserError, match="over 44 training samples, this run has 45"):
+    with pytest.raises(UserError, match="with 44 training samples, but this run has 45"):
         train("fit", 8, rows=45, drop_last=True, resume=two_pipelines / "fit-True")
 
 
@@ -137,13 +137,13 @@ def test_a_checkpoint_that_has_only_the_trimmed_size_resumes(size, capsys):
     assert_close(train("fit", size, drop_last=True, resume="run"), expected)
     assert len(printed_warnings(capsys)) == (size != 8)
     for other_data in ({"rows": 48, "drop_last": True}, {"rows": 44}):
-        with pytest.raises(UserError, match="over 40 training samples"):
+        with pytest.raises(UserError, match="with 40 training samples"):
             train("fit", size, resume="run", **other_data)
 
 
 def test_pipelines_with_their_own_data_keep_their_batch_size_within_an_epoch(tmp_path):
     run_here(tmp_path, checkpoint="run", max_steps=2, partition_data="fixed")
-    with pytest.raises(UserError, match="written with --batch-size 8, this run has 4"):
+    with pytest.raises(UserError, match="written with --batch-size 8, but this run has 4"):
         run_here(tmp_path, resume="run", batch_size=4, partition_data="fixed")
 
 

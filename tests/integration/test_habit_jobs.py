@@ -72,7 +72,7 @@ def test_recomputed_forwards_see_the_state_that_the_forward_saw(tmp_path):
 @pytest.mark.parametrize("schedule", ["interleaved", "zb-h1"])
 def test_hooks_under_other_schedules(tmp_path, schedule):
     names = [*STATELESS, "moving_state_in_layers", "weights_between_steps", "counter_before_the_layers"]
-    refused = {"counter_before_the_layers": "keeps calls for the next forward"} if schedule == "interleaved" else {}
+    refused = {"counter_before_the_layers": "keeps calls for the next one"} if schedule == "interleaved" else {}
     assert_as_in_a_plain_loop(run(tmp_path, "loop", names, "2x1", "--pipeline", schedule), 2, refused)
 
 

@@ -50,6 +50,6 @@ def test_a_standstill_is_reported_long_before_the_timeout_and_ends_nothing(tmp_p
     set_deadlines(monkeypatch, still_s=2.0)
     with local_hosts(tmp_path, SCRIPT, HANGS_IN="callback") as hosts:
         launcher = hosts.start("home", "-w", "2", *hosts.script)
-        launcher.wait_for(r"(?s)has stood still for.*warning: rank 0 [^\n]* is stuck while it runs a callback")
+        launcher.wait_for(r"(?s)has been stalled for.*warning: rank 0 [^\n]* is stuck while it runs a callback")
         assert not launcher.shows("timeout on rank", within_s=2.0)
         assert launcher.process.poll() is None

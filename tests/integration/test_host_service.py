@@ -325,4 +325,4 @@ def test_a_relayed_host_waits_for_a_new_launcher_but_opens_no_port_for_one(site:
     with site.members():
         status, line = ending(guest)
         assert status == 2
-        assert "give the launcher --relay" in line
+        assert "start the launcher with --relay" in line

@@ -71,7 +71,7 @@ def test_elastic_pipelines_share_each_pass_and_agree_between_passes(tmp_path, fl
     positions = [index // 2 * 2 if "--local-sgd" in flags else index for index in range(40)]  # in the first of 4 epochs
     assert sorted(fast["progress"] + slow["progress"]) == pytest.approx([each / 40 / 4 for each in positions])
     for rank in ranks:
-        assert all("inside a pass" in message for message in rank["inside"])
+        assert all("while iterating over" in message for message in rank["inside"])
         assert (rank["steps"], rank["epoch"]) == (20, 1)
         assert rank["before"] > rank["after"] == fast["after"] == rank["loaded"]
         assert rank["val_loss"] == pytest.approx(loss_of_export(tmp_path), abs=1e-5)

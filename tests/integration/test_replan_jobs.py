@@ -260,7 +260,7 @@ def test_an_elastic_job_waits_for_hosts_after_losing_its_coordinator_and_gives_u
     assert len(job.relaunches()) == 1 and job.numbers(BATCH, 1)[0] > 10 and job.numbers(SPEED, 1)
     assert (
         "host w2 leaves" in job.text()
-        and f"no more came within --wait-for-hosts {WAIT_S}; last snapshot" in job.tail(3)
+        and f"no more hosts joined within --wait-for-hosts {WAIT_S}; last snapshot" in job.tail(3)
     )
 
 

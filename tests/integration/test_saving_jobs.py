@@ -30,7 +30,7 @@ def test_pipeline_frozen_while_saving_publishes_nothing_and_rejoins(tmp_path: Pa
         job.wait_for("fenced", 2, pipeline=0, after=thawed, within_s=TIMEOUT_S)
         job.wait_for("joined", 2, pipeline=0, after=thawed, within_s=TIMEOUT_S)
         job.wait_for_updates(5, after=thawed, within_s=TIMEOUT_S)
-        assert "another job writes there" not in job.text() and "NO CHECKPOINT" not in job.text()
+        assert "another job is writing to it" not in job.text() and "NO CHECKPOINT" not in job.text()
         assert not list(folder.glob(".step-*.p0.g0.*")), "what it had half written is gone"
 
 

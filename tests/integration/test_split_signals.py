@@ -73,5 +73,5 @@ def test_the_grace_period_or_a_second_ctrl_c_ends_a_program_that_saves_for_too_l
         assert job.finish(within_s=LIMIT_S) == 128 + signal.SIGINT
         assert job.left() == []
     output = "\n".join(job.lines)
-    assert ("--grace S gives more time" in output) == (grace_s == 1)
+    assert ("raise --grace to allow more time" in output) == (grace_s == 1)
     assert "saving on SIGTERM" not in output

@@ -279,7 +279,7 @@ def test_a_job_with_a_key_file_resumes_with_other_options_and_refuses_a_host_wit
 
     hosts.script += ["--recompute"]
     hosts.script[hosts.script.index("saved")] = "another"
-    hosts.launcher("home").ends_with(2, "is that of an unfinished job")
+    hosts.launcher("home").ends_with(2, "belongs to an unfinished job")
     hosts.script[hosts.script.index("another")] = "saved"
     second = hosts.launcher("home")
     assert int(second.wait_for(r"Batch \[(\d+)\]")[1]) == step + 1
@@ -450,7 +450,7 @@ def test_a_host_whose_disk_fills_up_stays_in_the_job(small_disk: Path, hosts: Lo
 
     # A new attempt changes the job's record, which the guest cannot write.
     launcher = hosts.launcher("first")
-    launcher.wait_for("gets no worker until it can write again: the disk is full")
+    launcher.wait_for("gets no work until it can write again: the disk is full")
     guest.wait_for("job.json: cannot be written: the disk is full")
     finish_like_a_plain_loop(hosts, launcher)
     guest.ends_with(0, "the job has finished")

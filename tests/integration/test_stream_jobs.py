@@ -163,7 +163,7 @@ def test_shares_with_the_same_labels_get_a_warning():
     with Path(f"log-{os.environ['RANK']}").open("w") as log, contextlib.redirect_stderr(log):
         heturun.fit(model, Images(), batch_size=BATCH, max_steps=1, **SGD)
     if is_first_rank():
-        assert "the training stream begins with other inputs on rank 1" in Path("log-0").read_text()
+        assert "the training stream begins with different inputs on rank 1" in Path("log-0").read_text()
 
 
 @scenario("2x2")

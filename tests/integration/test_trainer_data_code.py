@@ -211,7 +211,7 @@ def test_a_data_set_with_a_generator_of_its_own_trains_the_samples_of_one_proces
     weights, losses, _ = plain_loop(Windows(), epochs=2, workers=workers)
     assert logged(trainer, "loss") == pytest.approx(losses, abs=1e-5)
     assert_close(trainer.model.state_dict(), weights)
-    assert count_on_main_rank("draws from a generator of its own", lines) == (rank() == 0)
+    assert count_on_main_rank("draws from its own generator", lines) == (rank() == 0)
     assert not [line for line in lines if "warning" in line]
 
 
@@ -219,7 +219,7 @@ def test_a_data_set_with_a_generator_of_its_own_trains_the_samples_of_one_proces
 @thorough
 def test_masks_do_not_hide_such_copies():
     _, lines = trained("2x2", Windows(), collator=collate_with_noise, gradient_accumulation_steps=2)
-    assert count_on_main_rank("draws from a generator of its own", lines) == (rank() == 0)
+    assert count_on_main_rank("draws from its own generator", lines) == (rank() == 0)
 
 
 @scenario("2x2")

@@ -98,7 +98,7 @@ def outcome(finished, job, scenario):
     depths = layout_of(JOBS[job][0]).depths
     assert len(list((out / scenario).glob("rank-*.pt"))) == sum(depths), done.stderr[-5000:]
     printed = done.stderr.partition(f"scenario {scenario}\n")[2].partition("scenario ")[0]
-    return Outcome(out / scenario, depths, re.findall("warning: (?!the forward changes config)(.*)", printed))
+    return Outcome(out / scenario, depths, re.findall("warning: (?!the forward pass changes config)(.*)", printed))
 
 
 def in_jobs(*scenarios):

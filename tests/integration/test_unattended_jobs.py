@@ -44,7 +44,7 @@ def test_job_in_which_all_hang_ends_and_shows_where(tmp_path: Path) -> None:
 @thorough
 def test_fit_does_not_return_on_a_pipeline_that_restarts_after_the_end(tmp_path: Path) -> None:
     output = run(tmp_path, "late", "--local-sgd", restarts=1)
-    assert "the job has finished without rank 0" in output and trained(output) == [1]
+    assert "the job finished without rank 0" in output and trained(output) == [1]
 
 
 @thorough

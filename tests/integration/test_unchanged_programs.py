@@ -134,7 +134,7 @@ def test_a_script_may_import_heturun_after_its_arguments(output_of, tmp_path):
 @pytest.mark.parametrize(
     ("code", "message"),
     [
-        ("raise SystemExit(0)", "has ended without building a Trainer"),
+        ("raise SystemExit(0)", "exited without building a Trainer"),
         ("import subprocess; subprocess.run(['deepspeed', 'absent.py'])", "its own launcher (deepspeed)"),
         ("import os; os.system('A=1 accelerate launch $SCRIPT')", "its own launcher (accelerate launch)"),
         ("import os; os.execvp('torchrun', ['torchrun', '--no-python', 'tune'])", "its own launcher (torchrun)"),

@@ -60,7 +60,7 @@ def test_a_layout_file_lists_pipelines_whose_cuts_all_differ():
 def test_checkpoints_load_between_unequal_pipelines_and_a_rectangle():
     kept = {"name": "resumed", "checkpoint": "kept"}
     printed = launch(4, "--placement 1+3", {**kept, "epochs": 1}, {**kept, "epochs": 2, "resume": True})
-    assert "the partition of pipeline 1 is the checkpoint's" in printed
+    assert "the partition of pipeline 1 comes from the checkpoint" in printed
     resumed = {**kept, "resume": True}
     launch(4, "--placement 2x2", {**resumed, "epochs": 3}, {**resumed, "epochs": 4, "partition": "2,5/4,3"})
     assert "after 4 updates" in launch(4, "--placement 3+1", {**resumed, "epochs": 5})

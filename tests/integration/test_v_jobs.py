@@ -26,7 +26,7 @@ def test_fit_chooses_the_v_and_resumes_across_placements_and_a_loop_trains_in_it
     runs = re.findall(r"schedule (\S+); blocks per stage(.*)", printed)
     assert [name for name, _ in runs] == ["1f1b-v", "1f1b-v", "1f1b", "zb-v", "1f1b", "zb-v"]
     assert all(("shared with" in rest) == (name == "1f1b") for name, rest in runs)
-    assert printed.count("the partition is the checkpoint's") == 1
+    assert printed.count("the partition comes from the checkpoint") == 1
     weights, losses = plain_training()
     for name in ("fit", "loop"):
         torch.testing.assert_close(load_file(f"{name}.safetensors"), weights, atol=1e-5, rtol=0)

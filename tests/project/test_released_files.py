@@ -124,7 +124,7 @@ def test_a_checkpoint_of_a_user_s_script_resumes_on_one_stage_to_the_result_of_i
 
 
 def test_a_checkpoint_of_the_first_release_refuses_another_model(tmp_path, monkeypatch):
-    with pytest.raises(UserError, match="was written with --untied False, this run has True"):
+    with pytest.raises(UserError, match="was written with --untied False, but this run has True"):
         run_again("caf1492/sgd", tmp_path, monkeypatch, "--untied")
 
 

@@ -177,6 +177,6 @@ def test_the_same_command_continues_the_job_as_its_release_did(tmp_path):
 @pytest.mark.forkable
 def test_a_new_run_of_the_zb_h1_job_no_longer_cuts_its_batch_and_so_reaches_other_weights(tmp_path):
     job = FIXTURES / "b7731d82/stopped_zb_h1"
-    assert "1 micro-batch a batch" in run(job, tmp_path)
+    assert "1 micro-batch per batch" in run(job, tmp_path)
     difference = exported(tmp_path)["1.2.weight"] - load_file(job / "finished.safetensors")["1.2.weight"]
     assert difference.abs().max() > 1e-3

@@ -35,7 +35,7 @@ def why_no_nccl(devices: Sequence[Device], inventories: Mapping[str, Inventory])
     if len(devices) < 2 or any(device.kind == "cpu" for device in devices):
         return "needs two GPUs, and one on every host"
     if len({inventory.vendor for inventory in inventories.values()}) > 1:
-        return "it cannot join NVIDIA and AMD GPUs"
+        return "it cannot connect NVIDIA and AMD GPUs"
     if not all("NCCL" in inventory.versions for inventory in inventories.values()):
         return "torch was built without it"
     return ""

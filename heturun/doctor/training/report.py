@@ -133,5 +133,8 @@ class Report:
         lines += self._excerpts
         total = ", ".join(f"{self._counts[verdict]} {verdict.lower()}" for verdict in (PASSED, FAILED, NOT_TRIED))
         gpus = plural(len(self._peak_bytes), "GPU") if self._peak_bytes else "no GPU"
-        lines += ["", f"{total}, in {seconds:.0f} s; {gpus} trained. To report this, attach all of it to an issue."]
+        lines += [
+            "",
+            f"{total}, in {seconds:.0f} s; {gpus} trained. To report this, attach the full output to an issue.",
+        ]
         print(*lines, sep="\n", flush=True)

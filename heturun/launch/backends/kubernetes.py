@@ -46,8 +46,8 @@ CPU_WORKER = (1, 2)
 GPU_WORKER = (4, 8)
 USAGE_ERROR = 2
 UNSUPPORTED_OPTIONS = {  # heturun options that pods cannot honour, and the alternative
-    "min_replicas": "a lost pod restarts the whole job; leave it out",
-    "log_dir": "kubectl logs shows what each pod has printed; leave it out",
+    "min_replicas": "a lost pod restarts the whole job; remove the option",
+    "log_dir": "kubectl logs shows what each pod has printed; remove the option",
 }
 
 
@@ -94,7 +94,7 @@ class PodOptions:
         if self.image is not None and not re.fullmatch(r"\S+", self.image):
             raise UserError(f"--image {self.image!r}: expected a name such as registry.example.org/heturun:1")
         if self.cpus is not None and not re.fullmatch(r"(?=.*[1-9])([0-9]+m|[0-9]+(\.[0-9]+)?)", self.cpus):
-            raise UserError(f"--pod-cpus {self.cpus}: expected cores above 0, such as 8 or 500m")
+            raise UserError(f"--pod-cpus {self.cpus}: expected a positive number of cores, such as 8 or 500m")
         if self.memory is not None and not re.fullmatch(r"(?=.*[1-9])[0-9]+(\.[0-9]+)?[MGT]i?", self.memory):
             raise UserError(f"--pod-memory {self.memory}: expected a size above 0 with a unit, such as 64Gi or 512Mi")
 
@@ -162,7 +162,7 @@ def manifest(plan: ProcessPlan, *, env: Mapping[str, str], key: str, options: Po
     delete = f"to delete the job: kubectl delete {','.join(kinds)} -l {LABEL}={name}"
     hints = [delete]
     if "persistentvolumeclaim" in kinds:
-        hints.append("that deletes the checkpoints too; to keep them, leave out persistentvolumeclaim")
+        hints.append("that deletes the checkpoints too; to keep them, omit persistentvolumeclaim")
     documents = (yaml.dump(resource, Dumper=_ManifestDumper, sort_keys=False, width=math.inf) for resource in objects)
     text = "".join(f"# {line}\n" for line in hints) + "---\n".join(documents)
     return Manifest(text, (*_notes(plan, pods, mounts), *hints))
@@ -196,7 +196,7 @@ def _pods(plan: ProcessPlan) -> list[tuple[Process, ...]]:
     if plan.server_copies > 1:
         raise UserError(
             f"--print k8s: --server-replicas {plan.server_copies} needs several parameter servers, but pod 0 runs the "
-            "only one; leave it out"
+            "only one; remove it"
         )
     return [plan.on(host) for host in on_host]
 
@@ -320,14 +320,14 @@ def _restartable_command(plan: ProcessPlan, options: ScriptOptions) -> tuple[tup
     if checkpoint and named and _in_pod(named) != _in_pod(checkpoint):
         raise UserError(
             f"--print k8s: with --resume {named}, a restarted job would not continue from --checkpoint {checkpoint}; "
-            f"give --checkpoint {named}, or --init {named} to take only the weights"
+            f"pass --checkpoint {named}, or --init {named} to load only the weights"
         )
     resume = ["--resume"] if checkpoint and not options.resumes else []
     if FIT not in script.tasks:
         return (*plan.complete_command, *resume), {}
     layout = options.placement
     if layout != plan.options.placement and layout is not None:
-        raise UserError(f"--print k8s: placement={layout!r} decides the pods; give --placement {layout} as a flag too")
+        raise UserError(f"--print k8s: placement={layout!r} decides the pods; pass --placement {layout} as a flag too")
     # The flags go in a variable, since the script may parse argv itself.
     return plan.command, {ADDED_ARGS: shlex.join([*arguments_in(plan.env, ADDED_ARGS), *resume])}
 
@@ -337,7 +337,7 @@ def _check_written_out(checkpoint: str | None) -> None:
     if checkpoint is not None and (checkpoint.startswith("~") or unset_variables(checkpoint, {})):
         raise UserError(
             f"--print k8s: --checkpoint {checkpoint} depends on a pod's home or variables, so it might miss its volume",
-            remedy="write the path out",
+            remedy="write the full path",
         )
 
 
@@ -366,25 +366,27 @@ def _is_mounted(path: str, mounts: Sequence[_Mount]) -> bool:
 def _notes(plan: ProcessPlan, pods: Sequence[Sequence[Process]], mounts: Sequence[_Mount]) -> list[str]:
     notes = []
     if secrets_in(plan.command):
-        notes.append("whoever may list the pods can read the token in their command; forward it with --env NAME")
+        notes.append("anyone who can list the pods can read the token in their command; forward it with --env NAME")
     if plan.training_script is not None and plan.training_script.uses_trainer:
         notes.append("put output_dir on a volume; a restarted job continues only if the script resumes from there")
     elif plan.is_ddp:
         notes.append("a restarted job continues only if the program saves to a --volume, and resumes from there")
     elif plan.options.checkpoint is None:
-        notes.append("found no --checkpoint DIR; without one on a volume, a lost pod restarts training from the start")
+        notes.append(
+            "found no --checkpoint DIR; without one on a volume, a lost pod restarts training from the beginning"
+        )
     elif not plan.options.resumes:
         added = plan.training_script is not None
         notes.append(f"restarts need --resume: {'it was added' if added else 'add it, unless the script sets it'}")
     for option, path in plan.options.outputs.items():
         if not _is_mounted(path, mounts):
-            notes.append(f"{option} {path} is on no volume and is lost with its pod; give --volume CLAIM:PATH")
+            notes.append(f"{option} {path} is not on a volume and will be lost with its pod; pass --volume CLAIM:PATH")
     if len(gpus := {_gpus(plan, pod) for pod in pods}) > 1:
         notes.append(
-            f"all pods are alike, so each reserves {plural(max(gpus), 'GPU')}, although some use only {min(gpus)}"
+            f"all pods are identical, so each reserves {plural(max(gpus), 'GPU')}, although some use only {min(gpus)}"
         )
     if plan.options.device != "cpu" and any(process.device in ("auto", "-") for process in plan.processes):
-        notes.append("no GPU is reserved; for GPUs give --device cuda, or `gpus:` in a cluster file")
+        notes.append("no GPU is reserved; for GPUs pass --device cuda, or `gpus:` in a cluster file")
     if plan.cluster.servers > 1:
         notes.append("`servers` has no effect: pod 0 runs the coordinator and the only parameter server")
     return notes

@@ -47,8 +47,8 @@ def with_job_steps(
     outside = [node.host for node in remote if allocated_node(plan, node.host) is None]
     if outside and launcher == "slurm":
         raise UserError(
-            f"--launcher slurm: {outside[0]} is not a node of this Slurm job ({environ['SLURM_JOB_NODELIST']}); leave "
-            "out -c to use the job's nodes"
+            f"--launcher slurm: {outside[0]} is not a node of this Slurm job ({environ['SLURM_JOB_NODELIST']}); "
+            "omit -c to use the job's nodes"
         )
     if not outside or launcher in ("local", "threads"):
         return plan

@@ -128,7 +128,10 @@ def mark_saved(path: Path) -> None:
         path.parent.mkdir(mode=0o700, exist_ok=True)  # a cleaner of /tmp may have removed it
         path.touch()
     except OSError as error:
-        print(f"heturun: the job has saved, but cannot tell its script ({error}); submit it again", file=sys.stderr)
+        print(
+            f"heturun: the job has saved, but cannot notify its batch script ({error}); submit it again",
+            file=sys.stderr,
+        )
 
 
 def _warning_s(plan: ProcessPlan, grace_s: float | None) -> int:
@@ -153,7 +156,7 @@ def _resources(plan: ProcessPlan) -> list[str]:
     if uneven and gpus:
         raise UserError(
             f"--print slurm: the hosts have {min(workers)} to {max(workers)} GPU workers, but Slurm gives all nodes "
-            "the same number of GPUs; make them equal, or give --placement"
+            "the same number of GPUs; make them equal, or pass --placement"
         )
     options = [f"--nodes={len(workers)}", f"--ntasks={sum(workers)}" if uneven else f"--ntasks-per-node={max(workers)}"]
     return [*options, f"--gpus-per-node={max(gpus)}", f"--cpus-per-task={CPUS_PER_GPU}"] if gpus else options
@@ -177,8 +180,8 @@ def _resumable(plan: ProcessPlan) -> tuple[str, bool]:
     source = options.resume_from
     if source is not None and (directory is None or Path(source) != Path(directory)):
         raise UserError(
-            f"--print slurm: with --resume {source}, every requeue would go back to that checkpoint; give "
-            "--checkpoint DIR --resume, with the checkpoint to start from in DIR"
+            f"--print slurm: with --resume {source}, every requeue would go back to that checkpoint; "
+            "pass --checkpoint DIR --resume, with the checkpoint to start from in DIR"
         )
     command = shlex.join(plan.command)
     resumes = options.resumes

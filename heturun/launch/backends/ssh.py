@@ -85,11 +85,11 @@ def real_name(config: Path, node: Node) -> str:
         )
     except FileNotFoundError:
         raise UserError(
-            f"host {node.host} is another machine and there is no ssh here; install OpenSSH's client"
+            f"host {node.host} is another machine and ssh is not installed here; install OpenSSH's client"
         ) from None
     host_names = [line.partition(" ")[2] for line in result.stdout.splitlines() if line.startswith("hostname ")]
     if result.returncode != 0 or not host_names:
-        raise UserError(f"host {node.host}: ssh says: {' '.join(result.stderr.split())}; correct ~/.ssh/config")
+        raise UserError(f"host {node.host}: ssh reports: {' '.join(result.stderr.split())}; correct ~/.ssh/config")
     return host_names[0]
 
 

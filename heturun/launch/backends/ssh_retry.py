@@ -61,7 +61,7 @@ def main(command: list[str]) -> int:
         try:
             status, was_dropped = _run(command, reported)
         except FileNotFoundError:
-            print("there is no ssh here; install OpenSSH's client", file=sys.stderr)
+            print("ssh is not installed here; install OpenSSH's client", file=sys.stderr)
             return FAILED_STATUS
         if status < 0:
             os.kill(os.getpid(), -status)

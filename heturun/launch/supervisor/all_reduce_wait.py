@@ -82,7 +82,10 @@ def explain_wait(
         if computes_no_longer and last.own_s - usual_own_s >= lateness_s / 2:
             reasons[Cause.LATE_REPLICA] = _slow_loader(last, usual_own_s, options)
         elif computes_no_longer:
-            late = f"pipeline {last.busiest.pipeline} on {last.busiest.host} is late, though it computes no longer"
+            late = (
+                f"pipeline {last.busiest.pipeline} on {last.busiest.host} is late, although its compute time is no "
+                "longer than the others'"
+            )
             reasons[Cause.LATE_REPLICA] = f"a slow replica is the cause: {late}; check its data loading (--workers)"
         elif not options.replans:
             reasons[Cause.SLOW_REPLICA] = _slow_replica(last, usual_compute_s, options)
@@ -116,17 +119,17 @@ def _replicas(processes: Sequence[Process], rows: Mapping[int, WorkerReport]) ->
 
 
 def _slow_replica(replica: _Replica, usual_compute_s: float, options: AllReduceOptions) -> str:
-    slow = f"{replica.busiest} computes {replica.compute_s / usual_compute_s:.1f} times as long as the others"
+    slow = f"{replica.busiest} takes {replica.compute_s / usual_compute_s:.1f} times as long to compute as the others"
     remedy = "--replan would move work away from it"
     if not options.could_replan:
-        remedy = "give it smaller batches, or leave it out of --placement"
+        remedy = "assign it smaller batches, or exclude it from --placement"
     return f"a slow replica is the cause: {slow}; {remedy}"
 
 
 def _slow_loader(replica: _Replica, usual_own_s: float, options: AllReduceOptions) -> str:
     name = f"pipeline {replica.busiest.pipeline} on {replica.busiest.host}"
     slow = f"{name} loads its data slowly, and takes {replica.own_s / usual_own_s:.1f} times as long as the others"
-    remedy = "check its data loading: give more loader processes (--workers), or use faster storage"
+    remedy = "check its data loading: use more loader processes (--workers), or use faster storage"
     if options.could_replan and not options.replans:
         remedy += "; --replan would give it fewer samples"
     return f"a slow replica is the cause: {slow}; {remedy}"

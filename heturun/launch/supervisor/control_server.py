@@ -43,7 +43,7 @@ from pipeline.core.io.encoding import describe_parse_error
 
 SILENT_S = DEADLINES.host_unresponsive_s
 MONITOR_EVERY_S = 0.5
-WENT_AWAY = "the agent that ran it went away: it was killed, or its host is unreachable"
+WENT_AWAY = "the agent that ran it disconnected: it was killed, or its host is unreachable"
 
 
 class KeyValueStore:

@@ -40,7 +40,7 @@ class DdpGracePeriod(GracePeriod):
         self._control.announce({"type": PREEMPT, "signal": int(passed), "whole_job": True})
         self._control.announce({"type": PASS_SIGNAL, "ranks": self._ranks, "signal": int(passed)})
         name = signal.Signals(number).name
-        self._note(f"{name}: the program has {self._allowed_s:g} s to end (--grace); Ctrl-C ends it now")
+        self._note(f"{name}: the program has {self._allowed_s:g} s to exit (--grace); Ctrl-C kills it now")
         return True
 
     @override

@@ -537,7 +537,7 @@ class SupervisorState:
             if pipeline.unreachable or is_being_tried:
                 pipeline = pipeline.abandoned(HOST_UNREACHABLE, now)
             elif not pipeline.trained and now >= end_by:
-                pipeline = pipeline.abandoned(f"it had not ended {END_S:g} s after the others", now)
+                pipeline = pipeline.abandoned(f"it had not exited {END_S:g} s after the others", now)
             pipelines.append(pipeline)
         return replace(self, end_by=end_by, pipelines=tuple(pipelines))
 
@@ -573,7 +573,7 @@ class SupervisorState:
             if pipeline.outcome.started or not pipeline.incarnation:  # otherwise the helpers know it as lost
                 first = pipeline.outcome.failures[0]
                 error = error_of(RootCause(first.rank, first.status, first.message, first.error))
-                orders.append(NotifyHelpers(*known, "a process ended" if error is None else error.line))
+                orders.append(NotifyHelpers(*known, "a process exited" if error is None else error.line))
         verdict = None if pipeline.lost else pipeline.outcome.verdict(now)
         if verdict is not None:
             verdict = job_state.with_hang(verdict, now, tail)

@@ -186,7 +186,7 @@ def format_hang_report(report: HangReport, processes: Sequence[Process]) -> list
         rows.append((str(rank), where.get(rank, "-"), *cells))
     reason = f"timeout on rank {report.rank}"
     if report.still_s is not None:
-        reason = f"the job has stood still for {report.still_s:.0f} s"
+        reason = f"the job has been stalled for {report.still_s:.0f} s"
     return [f"{reason}; status of all workers:", *align_columns(rows)]
 
 

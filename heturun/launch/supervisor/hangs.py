@@ -91,7 +91,7 @@ def diagnose(
         elif status.activity is Activity.COMPUTES:
             hung.append(Suspect(rank, f"hangs in {status.doing}, at {status.line}", True))
         elif status.activity is Activity.COMPILES:
-            delayed.append(Suspect(rank, "still compiles its stage, which may need a longer --timeout", False))
+            delayed.append(Suspect(rank, "is still compiling its stage, which may need a longer --timeout", False))
         else:
             delayed.append(Suspect(rank, f"is stuck while it {status.activity.value}, at {status.line}", False))
             if status.activity is Activity.CALLS_BACK:

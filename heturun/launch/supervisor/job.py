@@ -333,7 +333,9 @@ class Job:
         grace = self.grace
         if isinstance(grace, ProgramGracePeriod):
             if grace.is_overdue(time.monotonic()):
-                self.console.note("the grace period has ended before the program; --grace S gives more time")
+                self.console.note(
+                    "the grace period expired before the program exited; raise --grace to allow more time"
+                )
             return end
         losses = self.job_state.losses
         if isinstance(end, TooFewPipelines) and grace.number is None and self.checkpoint is not None and losses:
@@ -346,7 +348,9 @@ class Job:
             assert grace.deadline is not None
             self._until(lambda: self.job_state.closed, grace.deadline - time.monotonic())
             if not self.job_state.closed and time.monotonic() >= grace.deadline:
-                self.console.note("the grace period has ended before the program; --grace S gives more time")
+                self.console.note(
+                    "the grace period expired before the program exited; raise --grace to allow more time"
+                )
             return Signalled(grace.number)
         if isinstance(end, RootCause | TooFewPipelines):
             verdict = end.first if isinstance(end, TooFewPipelines) else end
@@ -354,7 +358,9 @@ class Job:
         elif grace.finished:
             self._until(lambda: self.job_state.closed, EXIT_S)
         elif end is not None:
-            self.console.note("the grace period has ended before the checkpoint was written; --grace S gives more time")
+            self.console.note(
+                "the grace period expired before the checkpoint was written; raise --grace to allow more time"
+            )
         self.console.note(self._last_save())
         return Signalled(grace.number)
 
@@ -459,7 +465,7 @@ class Job:
         elif report.still_s is not None and self.grace.number is None:
             hang = diagnose(report.statuses)
             limit = "for a multiple of its --timeout" if hang.users_code else "until its --timeout"
-            advice = f"warning: {self.report.describe_hang(hang)}; the job waits on, {limit}"
+            advice = f"warning: {self.report.describe_hang(hang)}; the job keeps waiting, {limit}"
             self.console.note(*format_hang_report(report, self.plan.processes), advice)
 
     def _write_journal(self, event: Published, before: SupervisorState) -> None:
@@ -606,7 +612,8 @@ class Job:
         missing = [str(self.plan.who(rank)) for rank in self.job_state.missing]
         named = ", ".join(missing[:4]) + (f" and {len(missing) - 4} more" if len(missing) > 4 else "")
         first = (
-            f"not started within {self.rules.start_s:g} s: {named}; check those hosts, or give more time with --timeout"
+            f"not started within {self.rules.start_s:g} s: {named}; "
+            "check those hosts, or allow more time with --timeout"
         )
         late = [running for running in self.running if set(running.launch.ranks) & set(self.job_state.missing)]
         lines = [f"{running.launch.name}: {line}" for running in late for line in ssh_errors_last(running.output)]

@@ -59,7 +59,10 @@ class JobReport:
         if record.is_final:
             return f"{line}; {record.why_not or 'heturun --max-restarts N would start it again'}"
         if record.is_free:
-            return f"pipeline {number} stays out: {cause}; it is tried again with growing delays, using no restart"
+            return (
+                f"pipeline {number} stays out: {cause}; "
+                "heturun retries it with increasing delays, which does not count as a restart"
+            )
         if record.delay_s:
             return f"{line}; its restart follows in {record.delay_s:g} s"
         return line
@@ -95,7 +98,7 @@ class JobReport:
             if end.left == 0:
                 return [f"heturun: all replicas of stage 0 are gone; {last_save}"]
             left = "1 pipeline is" if end.left == 1 else f"{end.left} pipelines are"
-            return [f"heturun: {left} left, --min-replicas asks for {end.wanted}; {last_save}"]
+            return [f"heturun: {left} left, but --min-replicas requires {end.wanted}; {last_save}"]
         failed = self.plan.who(end.rank)
         if failed is self.coordinator.helper and self.coordinator.attempts:
             return [f"heturun: {self.coordinator.attempts} new coordinators in a row have failed; {last_save}"]

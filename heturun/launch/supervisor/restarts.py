@@ -325,7 +325,10 @@ class Restarter:
 
     def _describe(self, record: Record, job: RestartableJob) -> str:
         if record.is_free:
-            return f"the job is tried again for up to {self._rules.wait_s:g} s (--wait-for-hosts), using no restart"
+            return (
+                f"the job is tried again for up to {self._rules.wait_s:g} s (--wait-for-hosts), which does not count "
+                "as a restart"
+            )
         times = f"{record.restarts} of {self._rules.max_restarts} restarts"
         origin = "its newest checkpoint, if any" if job.directories else "the beginning"
         if job.checkpoint is not None:  # the workers report a checkpoint only some time after it is complete

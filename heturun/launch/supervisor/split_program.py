@@ -48,7 +48,7 @@ class ProgramGracePeriod(GracePeriod):
             self.deadline = now + self._allowed_s
             self._control.announce({"type": PREEMPT, "signal": int(number), "whole_job": True})
             name = signal.Signals(number).name
-            self._note(f"{name}: the program has {self._allowed_s:g} s to end (--grace); Ctrl-C ends it now")
+            self._note(f"{name}: the program has {self._allowed_s:g} s to exit (--grace); Ctrl-C kills it now")
         elif number == signal.SIGINT:
             return False
         elif number == signal.SIGPIPE:  # Ctrl-C has also ended the reader of `heturun ... | tee`

@@ -60,9 +60,9 @@ def check_target(target: Path) -> None:
         with tempfile.TemporaryFile(dir=target):
             endangered = sorted(filter(is_known, os.listdir(target)))
     except OSError as error:
-        raise UserError(f"--export {target}: {error.strerror}; give a directory that can be written") from None
+        raise UserError(f"--export {target}: {error.strerror}; use a writable directory") from None
     if endangered:
-        raise UserError(f"--export {target}: it has {endangered[0]} already; give a new directory")
+        raise UserError(f"--export {target}: it already contains {endangered[0]}; use a new directory")
 
 
 def export_handlers(state_directory: Path) -> dict[str, requests.Handler]:
@@ -76,7 +76,7 @@ def export_handlers(state_directory: Path) -> dict[str, requests.Handler]:
 
     def read(message: wire.ControlMessage, peer: wire.Channel) -> wire.ControlMessage:
         if not is_known(message["file"]):
-            raise ValueError(f"{message['file']!r:.80} is no file of an export")
+            raise ValueError(f"{message['file']!r:.80} is not an export file")
         with (folder(message) / message["file"]).open("rb") as file:
             peer.send({})
             while chunk := file.read(CHUNK_BYTES):
@@ -102,7 +102,7 @@ def receive_export(target: Path, attempt: int, source: wire.Channel | Path) -> N
         offered = dict(requests.request(source, {"type": LIST, "of_attempt": attempt})["sizes"])
         sizes = {name: number(size) for name, size in offered.items() if is_known(name)}
     if not any(map(WEIGHTS.fullmatch, sizes)):
-        raise ValueError("the job has exported no safetensors file of a known name")
+        raise ValueError("the job did not export a safetensors file with a recognised name")
     target.mkdir(parents=True, exist_ok=True)
     total_bytes = sum(sizes.values())
     if shutil.disk_usage(target).free < total_bytes:
@@ -146,6 +146,6 @@ def _check_content(path: Path, names: Mapping[str, int]) -> None:
         except ValueError:
             values = None
     if not isinstance(values, dict):
-        raise ValueError(f"{path.name} is not in the format that its name says")
+        raise ValueError(f"{path.name} is not in the format that its name implies")
     if INDEX.fullmatch(path.name) and not all(shard in names for shard in dict(values["weight_map"]).values()):
         raise ValueError(f"{path.name} names a file that is not in the export")

@@ -36,7 +36,7 @@ def write_secret(path: Path, text: str, *, option: str) -> None:
     except OSError as error:
         with suppress(OSError):  # the temporary file may never have been created
             temporary.unlink()
-        raise UserError(f"{option} {path}: cannot be written ({error.strerror}); give another path") from None
+        raise UserError(f"{option} {path}: cannot be written ({error.strerror}); use another path") from None
 
 
 def read_key(path: Path, *, remedy: str, option: str = "--key-file") -> bytes:

@@ -24,7 +24,9 @@ from pipeline.cluster.secure.pending_connections import PendingConnections
 from pipeline.cluster.snapshots.store import Peers
 
 NETWORK_MESSAGES = ("listen", "roster", "token")
-KEEPS_RELAY = "it has joined through a relay, and opens no port; give the launcher --relay, and run heturun join again"
+KEEPS_RELAY = (
+    "it has joined through a relay, and opens no port; start the launcher with --relay, and run heturun join again"
+)
 
 
 class HostNetwork:

@@ -85,7 +85,7 @@ def _run(config: HostConfig, env: Mapping[str, str], log: Path) -> int:
             done = subprocess.run(tied(config.command), cwd=config.directory, env=env, timeout=PROBE_S, **streams)
         except subprocess.TimeoutExpired:
             raise UserError(
-                f"its command did not begin to train within {PROBE_S:g} s; run it alone to see why"
+                f"its command did not start training within {PROBE_S:g} s; run it alone to see why"
             ) from None
         except OSError as error:
             raise UserError(explain_spawn_error(error, config.command, config.directory)) from None

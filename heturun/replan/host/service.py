@@ -191,7 +191,7 @@ class HostService:
                 self._note(f"{signal_name}: leaving the job after a snapshot")
                 with suppress(OSError):  # `_dial` notices the broken connection
                     channel.send({"type": "leaving"})
-        return Exit(128 + signal.SIGTERM, f"the launcher did not let this host go within {LEAVE_S:g} s")
+        return Exit(128 + signal.SIGTERM, f"the launcher did not release this host within {LEAVE_S:g} s")
 
     def _warn(self, text: str) -> None:
         self._note(f"warning: {text}")
@@ -202,7 +202,7 @@ class HostService:
     def _dial(self) -> None:
         try:
             first = self._first_connection()
-            self._note(f"the launcher at {self._options.launcher} answers; waiting to be admitted")
+            self._note(f"the launcher at {self._options.launcher} is responding; waiting to be admitted")
             end = self._obey(first)
             remind_at = 0.0
             while end is None:
@@ -211,7 +211,7 @@ class HostService:
                 elif not self._admitted:
                     if time.monotonic() >= remind_at:
                         remind_at = time.monotonic() + REMIND_S
-                        self._note("the connection broke before this host was admitted; dialling again")
+                        self._note("the connection broke before this host was admitted; reconnecting")
                     time.sleep(REDIAL_S)
                     end = self._obey(self._first_connection())
                 elif (channel := self._next_connection()) is None:
@@ -248,7 +248,7 @@ class HostService:
                 raise UserError(f"{problem}; check that it runs with --listen, and that no firewall blocks the port")
             if time.monotonic() >= remind_at:
                 left_s = wait_s if not remind_at else round(deadline - time.monotonic())
-                self._note(f"no launcher answers at {address} yet ({reason}); waiting {left_s:g} s for one")
+                self._note(f"no launcher is responding at {address} yet ({reason}); waiting {left_s:g} s for one")
                 remind_at = time.monotonic() + REMIND_S
             time.sleep(REDIAL_S)
 
@@ -362,7 +362,10 @@ class HostService:
         except UserError as error:
             return {"type": "probed", "problem": str(error)}
         except OSError as error:
-            return {"type": "probed", "problem": f"it cannot write a temporary file ({error.strerror}); free its disk"}
+            return {
+                "type": "probed",
+                "problem": f"it cannot write a temporary file ({error.strerror}); free some disk space",
+            }
         if self._standby.is_pending():  # now, while the job still trains
             self._note("preloading the libraries, so that the job pauses only briefly for this host")
             self._standby.warm_up()
@@ -443,7 +446,7 @@ class HostService:
     def _redial(self, message: wire.ControlMessage, channel: wire.Channel) -> wire.ControlMessage:
         """Switch to the launcher that makes this request, if its attempt number is higher than this host's."""
         if self._network.is_relayed:  # the request seems to come from this host itself
-            raise OSError("under --relay a host dials only the address that it was given")
+            raise OSError("under --relay a host connects only to the address that it was given")
         with self._lock:
             if number(message["attempt"]) > self.attempt:
                 self._called = wire.join_address(channel.peer_address, number(message["port"], 65535))

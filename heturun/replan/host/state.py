@@ -328,7 +328,7 @@ def _create(root: Path, stem: str) -> tuple[Path, IO[str]]:
             path.mkdir(mode=0o700)
             if not _is_private(path):
                 path.rmdir()
-                raise OSError(errno.EPERM, "its file system keeps no directory private")
+                raise OSError(errno.EPERM, "its file system does not support private directories")
         lock = _lock(path)
         if lock is None:
             continue

@@ -137,7 +137,7 @@ class Hub:
     def _attach(self, member: _Member, _: ControlMessage, channel: Channel) -> None:
         with self._changed:
             if member.line is not None:
-                raise ConnectionRefusedError("this host has a line already")
+                raise ConnectionRefusedError("this host is already connected")
             member.streams.add(channel.sock)
             channel.set_timeout(SILENT_S)
             channel.send({})
@@ -191,7 +191,7 @@ class Hub:
         with self._changed:
             pending = sum(other.caller is caller for other in self._calls.values())
             if caller is not None and pending >= MAX_PENDING_CALLS:
-                raise ConnectionError(f"this host waits for {MAX_PENDING_CALLS} answers already")
+                raise ConnectionError(f"this host is already waiting for {MAX_PENDING_CALLS} answers")
             self._calls[ticket] = call
             self._changed.wait_for(lambda: called.line is not None or called.has_left, timeout_s)
         if called.line is not None:

@@ -104,7 +104,7 @@ class OpenStreams:
             if last_attempt < self._attempt:
                 raise ConnectionRefusedError(f"attempt {last_attempt} is over")
             if len(self._last_attempts) >= MAX_STREAMS:
-                raise ConnectionError(f"a host has {MAX_STREAMS} relayed connections already; give it fewer workers")
+                raise ConnectionError(f"a host already has {MAX_STREAMS} relayed connections; run fewer workers on it")
             self._last_attempts[sockets] = last_attempt
 
     def begin_attempt(self, attempt: int) -> None:

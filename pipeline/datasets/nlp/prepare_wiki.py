@@ -107,7 +107,7 @@ class Job:
             fewer = f", or --shards {most} or fewer" if most > 0 else ""
             raise UserError(
                 f"{articles} article{'s' * (articles != 1)} cannot fill {count} shard{'s' * (count != 1)}, which "
-                f"need{'s' * (count == 1)} 2 each; give more text (a blank line stands between two articles){fewer}"
+                f"need{'s' * (count == 1)} 2 each; provide more text (articles are separated by a blank line){fewer}"
             )
         return replace(self, shards=shards, test_shards=test_shards)
 
@@ -134,7 +134,7 @@ def prepare(
         UserError: the text is unreadable, there are too few articles, or the vocabulary or an option is invalid.
     """
     if (vocab is None) == (train_vocab is None):
-        raise UserError("exactly one vocabulary is needed; give either --vocab FILE or --train-vocab SIZE")
+        raise UserError("exactly one vocabulary is needed; pass either --vocab FILE or --train-vocab SIZE")
     if processes < 1:
         raise UserError(f"--processes is {processes}; use 1 or more")
     if not 0 < character_coverage <= 1:
@@ -193,7 +193,7 @@ def _work_directory(output: Path) -> Iterator[Path]:
         work.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise UserError(
-            f"--output: cannot create the directory {output} ({error.strerror}); give another one"
+            f"--output: cannot create the directory {output} ({error.strerror}); use another one"
         ) from error
     with (work / "lock").open("w") as lock:
         with suppress(OSError):  # a file system without locks
@@ -210,7 +210,7 @@ def _work_directory(output: Path) -> Iterator[Path]:
 def _check_no_other_shards(output: Path, job: Job) -> None:
     others = sorted({path.name for path in output.glob("*.hdf5")} - set(job.file_names()))
     if others:
-        raise UserError(f"--output: {output / others[0]} is from another run; delete it or give another directory")
+        raise UserError(f"--output: {output / others[0]} is from another run; delete it or use another directory")
 
 
 def _read(files: Sequence[Path], work: Path, report: _Report) -> ArticleStore:
@@ -224,15 +224,16 @@ def _read(files: Sequence[Path], work: Path, report: _Report) -> ArticleStore:
     if reader.empty:
         report.say(f"warning: {reader.describe_empty()}")
     if reader.markup:
-        report.say(f"left out {plural(reader.markup, 'paragraph')} with markup or JSON in them")
+        report.say(f"skipped {plural(reader.markup, 'paragraph')} containing markup or JSON")
     if reader.tail_lines:
         report.say(
-            f"left out {plural(reader.tail_lines, 'line')} of headings, lists and categories that end the articles"
+            f"skipped {plural(reader.tail_lines, 'line')} of headings, lists and categories at the ends of articles"
         )
     if reader.repeated:
         ((path, count),) = reader.repeated.most_common(1)
         report.say(
-            f"left out {plural(reader.repeated.total(), 'article')} that an earlier file has, {count:,} in {path}"
+            f"skipped {plural(reader.repeated.total(), 'article')} already found in an earlier file, {count:,} in "
+            f"{path}"
         )
     if reader.overlong:
         report.say(
@@ -314,7 +315,7 @@ def _written(writer: ShardWriter, paths: Mapping[int, Path], processes: int) -> 
                 yield numbers[future], future.result()
         except BrokenProcessPool as error:
             raise UserError(
-                "a process writing a shard was killed, possibly for lack of memory; give fewer --processes"
+                "a process writing a shard was killed, possibly for lack of memory; use fewer --processes"
             ) from error
         finally:
             pool.shutdown(cancel_futures=True)
@@ -362,15 +363,24 @@ def parser(prog: str = COMMAND) -> argparse.ArgumentParser:
         help="truncate sentences longer than a sequence, as NVIDIA does, or split them (default: cut)",
     )
     result.add_argument(
-        "--cased", action="store_true", help="keep capitals and accents (default: as --vocab does, else not)"
+        "--cased", action="store_true", help="keep capitals and accents (default: follow --vocab, otherwise lowercase)"
     )
     result.add_argument("--seq-length", type=int, default=SampleConfig.sequence_length, metavar="N")
     result.add_argument(
-        "--max-predictions", type=int, metavar="N", help="most masked tokens of a sequence (default: enough for all)"
+        "--max-predictions",
+        type=int,
+        metavar="N",
+        help="maximum number of masked tokens per sequence (default: enough for all)",
     )
     result.add_argument("--masked-lm-prob", type=float, default=SampleConfig.masked_lm_prob, metavar="P")
     result.add_argument("--short-seq-prob", type=float, default=SampleConfig.short_seq_prob, metavar="P")
-    result.add_argument("--dup-factor", type=int, default=Job.dup_factor, metavar="N", help="maskings of each article")
+    result.add_argument(
+        "--dup-factor",
+        type=int,
+        default=Job.dup_factor,
+        metavar="N",
+        help="number of times that each article is masked",
+    )
     result.add_argument(
         "--shards", type=int, metavar="N", help="number of training shards (default: by the size of the text)"
     )
@@ -410,7 +420,7 @@ def main(arguments: Sequence[str] | None = None, *, prog: str = COMMAND) -> int:
         print(f"error: {_describe_os_error(error, flags.output)}", file=sys.stderr)
         return 2
     except KeyboardInterrupt:
-        print("interrupted; the same command resumes", file=sys.stderr)
+        print("interrupted; run the same command again to resume", file=sys.stderr)
         return 130
     everything = total(written)
     checks = losses(written, trained=flags.train_vocab is not None)
@@ -430,7 +440,7 @@ def _pair_checks(written: Written, recipe: SampleConfig) -> list[str]:
     not_next = written.not_next / written.rows
     padding = 1 - written.row_tokens / (written.rows * recipe.sequence_length)
     lines = [f'{not_next:.0%} of the pairs are "not next", {padding:.0%} of the positions are padding']
-    whole_articles = "give a whole article in each row, or between two blank lines"
+    whole_articles = "put a whole article in each row, or between two blank lines"
     if not_next > MAX_NOT_NEXT and written.rows >= FEWEST_JUDGED_PAIRS:
         lines.append(
             f'warning: {not_next:.0%} of the pairs are "not next", expected little more than half: most articles or '
@@ -453,7 +463,7 @@ def _masking_warning(written: Written, recipe: SampleConfig) -> list[str]:
         return []
     return [
         f"warning: --max-predictions {recipe.predictions} lets only {share:.1%} of the tokens be masked, not "
-        f"{recipe.masked_lm_prob:.0%}; leave it out, or give {enough}"
+        f"{recipe.masked_lm_prob:.0%}; remove the option, or set it to {enough}"
     ]
 
 
@@ -469,7 +479,10 @@ def _describe_os_error(error: OSError, output: Path) -> str:
     if error.errno != errno.ENOSPC:
         return str(error)
     free = shutil.disk_usage(output).free if output.exists() else 0
-    return f"--output {output}: the disk is full ({free / 1e6:.1f} MB free); free some space, or give another directory"
+    return (
+        f"--output {output}: the disk is full ({free / 1000000.0:.1f} MB free); "
+        "free some space, or use another directory"
+    )
 
 
 def losses(written: Sequence[Written], *, trained: bool) -> list[str]:
@@ -477,13 +490,13 @@ def losses(written: Sequence[Written], *, trained: bool) -> list[str]:
     tokens = max(1, sum(shard.tokens for shard in written))
     unknown = sum(shard.unknown for shard in written) / tokens
     cut = sum(shard.cut for shard in written) / tokens
-    lines = [f"{unknown:.2%} of the tokens are [UNK], {cut:.2%} of the text stands in no sequence, cut off"]
+    lines = [f"{unknown:.2%} of the tokens are [UNK], {cut:.2%} of the text was cut off and is in no sequence"]
     if unknown > WARN_ABOVE:
         remedy = "a larger --train-vocab or --character-coverage" if trained else "a vocabulary made for this text"
-        lines.append(f"warning: {unknown:.1%} of the tokens are [UNK], which nothing can be learnt from; give {remedy}")
+        lines.append(f"warning: {unknown:.1%} of the tokens are [UNK], which carry no information; use {remedy}")
     if cut > WARN_ABOVE:
         lines.append(
             f"warning: {cut:.1%} of the text was cut off, as its sentences are longer than a sequence; "
-            "give --long-sentences split, or a larger --seq-length"
+            "use --long-sentences split, or a larger --seq-length"
         )
     return lines

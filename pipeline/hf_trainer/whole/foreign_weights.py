@@ -252,11 +252,14 @@ class ForeignWeights:
         world = self._loop.world
         rank = f"rank {world.rank} on {world.host}"
         if isinstance(error, MemoryError | torch.OutOfMemoryError):
-            return f"{rank} has too little memory ({first_line(error)})"
+            return f"{rank} does not have enough memory ({first_line(error)})"
         if not isinstance(error, OSError):
-            return f"{rank} has failed with {type(error).__name__} ({first_line(error)})"
+            return f"{rank} failed with {type(error).__name__} ({first_line(error)})"
         directory = store_directory(os.environ)
-        return f"{rank} cannot write weights to {directory} ({first_line(error)}; {DIRECTORY_VARIABLE} names another)"
+        return (
+            f"{rank} cannot write weights to {directory} ({first_line(error)}; "
+            f"set {DIRECTORY_VARIABLE} to use another directory)"
+        )
 
 
 def _entries_by_tensor(model: nn.Module) -> list[Weights]:

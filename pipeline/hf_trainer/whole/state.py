@@ -108,7 +108,7 @@ class ModelState:
         except Exception as error:
             if not is_secondary(error):
                 raise
-            problem = f"another stage has gone away or is too slow ({first_line(error)})"
+            problem = f"another stage has disconnected or is too slow ({first_line(error)})"
         return self._loop.peers.first_problem(problem)
 
     def make_whole(self) -> None:
@@ -180,9 +180,9 @@ class ModelState:
         if problem is None:
             until_split.enter_context(self._shown())
         if problem is not None and not self._has_lent:
-            logger.warning(f"warning: a callback finds no values in the other stages' weights, since {problem}")
+            logger.warning(f"warning: a callback cannot read the other stages' weights, since {problem}")
         elif not self._has_lent and self._loop.is_main:
-            logger.info("a callback reads the weights, so its ranks fetch those of the other stages each time")
+            logger.info("a callback reads the weights, so its ranks fetch the other stages' weights on every call")
         self._has_lent = True
 
     @contextmanager

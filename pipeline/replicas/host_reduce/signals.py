@@ -120,6 +120,6 @@ class Signals:
                 continue
             ended = [rank for rank in ranks if not self._members[rank].segment.owner_is_alive()]
             if ended and not self._poll.poll(0):  # a member may end right after its last signal
-                raise self._timeout.lost(f"rank {ended[0]} has ended")
+                raise self._timeout.lost(f"rank {ended[0]} has exited")
             if not ended and deadline.expired():
                 raise self._timeout.overdue(f"no answer from rank {', '.join(map(str, ranks))}")

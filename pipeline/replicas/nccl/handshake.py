@@ -80,7 +80,7 @@ class PairTable:
         """Disable NCCL for a pair, or give the pair one more attempt if a member of the round was `stalled`."""
         if stalled and key not in self._retried:
             self._retried.add(key)
-            logger.warning("warning: %s while a replica was stalled; using TCP once, then NCCL again", error)
+            logger.warning("warning: %s while a replica was stalled; falling back to TCP for one round", error)
         else:
             self._failed[key] = error
 
@@ -141,7 +141,7 @@ class NcclRound:
         for peer, hello in self._hellos.items():
             if not problems[peer] and hello["vendor"] != vendor:
                 problems[peer] = (
-                    f"NCCL cannot join the NVIDIA and AMD GPUs of pipelines {self._p2p.pipeline} and {peer}"
+                    f"NCCL cannot connect the NVIDIA and AMD GPUs of pipelines {self._p2p.pipeline} and {peer}"
                 )
         return {peer: hello["content"] for peer, hello in self._hellos.items()}, problems
 

@@ -131,7 +131,7 @@ def receive_header(wire: Wire) -> Header:
     header = Header(*_HEADER.unpack(head))
     if header.kind not in _KINDS or header.nbytes > MAX_BYTES:
         raise ConnectionError(
-            f"invalid frame (kind {header.kind}, {header.nbytes} bytes): the peer uses another protocol"
+            f"invalid frame (kind {header.kind}, {header.nbytes} bytes): the peer uses a different protocol"
         )
     if header.kind == FrameKind.DELAY:
         left_s = (header.round - time.time_ns()) / 1e9

@@ -58,7 +58,7 @@ def unpack(memory: Tensor) -> Payload:
             raise ValueError(f"its header describes {end} bytes")
         return tuple(_tensor(memory, at, layout) for at, layout in places)
     except (struct.error, IndexError, RuntimeError, TypeError, ValueError) as error:
-        raise ValueError(f"{memory.nbytes} bytes are no payload: {error}") from None
+        raise ValueError(f"{memory.nbytes} bytes are not a valid payload: {error}") from None
 
 
 @lru_cache(CACHED_HEADERS)

@@ -110,7 +110,7 @@ class Round:
         nbytes = like.nbytes if numel is None else numel * like.itemsize
         if memory.nbytes != nbytes:
             raise ValueError(
-                f"pipeline {sender} sent in round {self.number} {memory.nbytes} bytes, expected {nbytes}: "
+                f"pipeline {sender} sent {memory.nbytes} bytes in round {self.number}, expected {nbytes}: "
                 "the replicas' models differ"
             )
         return memory.view(like.dtype)

@@ -196,8 +196,8 @@ class TcpCommunicator(Communicator):
         except TimeoutError as error:
             self._drop(peer, "parts", link)
             raise PeerLost(
-                f"pipeline {self.pipeline} waited {self.timeout_s:g} s for pipeline {peer} to take its part "
-                f"of round {header.round}"
+                f"pipeline {self.pipeline} waited {self.timeout_s:g} s for pipeline {peer} to receive its part of "
+                f"round {header.round}"
             ) from error
         except OSError:
             self._drop(peer, "parts", link)

@@ -55,5 +55,5 @@ def _rank_0_server(world: World) -> tuple[str, str]:
     try:
         host, address = map(str, value)
     except (TypeError, ValueError):
-        raise UntrustedMessage(f"the store names {value!r:.60} as a server, which no rank 0 would") from None
+        raise UntrustedMessage(f"the store names {value!r:.60} as a server, which rank 0 cannot have written") from None
     return host, address

@@ -63,6 +63,6 @@ def watch(
             silent_s += min(p2p.now() - began, within_s) + pause_s  # any excess means that this process was frozen
             ended = isinstance(error.__cause__, ConnectionRefusedError)
             if ended or silent_s >= limit_s:
-                why = "nobody listens there any more" if ended else f"it was silent for {limit_s:g} s"
+                why = "it no longer accepts connections" if ended else f"it was silent for {limit_s:g} s"
                 listener.on_unreachable(number, f"{why}, as pipeline {p2p.pipeline} found")
                 silent_s = 0.0

@@ -254,7 +254,7 @@ class ShardStore:
             payload = tuple(tensor.clone() for tensor in payload)
         shard = self.shards.get(place)
         if shard is None:
-            raise LookupError(f"the weights of stage {heading.stage} are not here (any more)")
+            raise LookupError(f"the weights of stage {heading.stage} are not stored on this server")
         with shard.lock:
             if shard.is_outdated(peer, heading.generation):
                 return None

@@ -51,6 +51,6 @@ def _local(servers: Sequence[str], stage: set[str]) -> tuple[float, ...] | None:
 
 
 REQUIREMENTS = {
-    "mixed": "two hosts or more with workers and a server each, and not more hosts with a server only",
+    "mixed": "two or more hosts that each have workers and a server, and no more server-only hosts than that",
     "local": "a server on the host where all replicas of the stage are",
 }

@@ -47,9 +47,9 @@ def copy_optimizer(
     """
     cls = type(optimizer)
     attributes = dict(vars(optimizer))
-    problem = f"{cls.__name__} cannot be copied for workers that are threads"
+    problem = f"{cls.__name__} cannot be copied for threaded workers"
     if "step" in attributes and not hasattr(attributes.pop("step"), SCHEDULER_MARK) and not fresh:
-        raise UserError(f"{problem}, since its `step` was replaced; use a step hook, or leave out --launcher threads")
+        raise UserError(f"{problem}, since its `step` was replaced; use a step hook, or remove --launcher threads")
     hooks = {name: attributes.pop(name) for name in list(attributes) if name.endswith("_hooks")}
     if fresh:
         attributes["state"] = defaultdict(dict)
@@ -61,7 +61,7 @@ def copy_optimizer(
     try:
         attributes, scheduler = copy.deepcopy((attributes, scheduler), memo)
     except (TypeError, RuntimeError, copy.Error) as error:
-        raise UserError(f"{problem} ({error}); leave out --launcher threads") from None
+        raise UserError(f"{problem} ({error}); remove --launcher threads") from None
     step = partial(cls.step, twin)
     patches.SCHEDULER_ORDER.mark(step, SCHEDULER_MARK, reader=LRScheduler.step)
     vars(twin).update(attributes, step=step)

@@ -94,7 +94,9 @@ def measure_optimizer(groups: Sequence[tuple[Build, Named]], trained: int, devic
             largest = max(first.values(), key=lambda entry: entry[2].numel())
             one, two, three = (_scratch(*largest, device, count) for count in (1, 2, 3))
     except Exception as error:  # the optimiser needs its real parameters; other errors recur in the first step
-        logger.info(f"the optimiser's memory is taken to be AdamW's, since measuring it fails ({type(error).__name__})")
+        logger.info(
+            f"the optimiser's memory is assumed to be AdamW's, since measuring it fails ({type(error).__name__})"
+        )
         return OptimizerMemory(UNKNOWN_STATE)
     of_all = max(0.0, three - two)
     return OptimizerMemory(round(state, 3), StepScratch(round(of_all, 2), round(max(0.0, one - of_all), 2)))

@@ -50,7 +50,9 @@ class PluginOptimizer:
         self._named = declared[0].name in NAMED
         self._arguments = self._choose_arguments(declared[1:])
         if self._named and settings.no_decay_norm_bias:
-            raise UserError(f"--no-decay-norm-bias with {self._given}, which forms its own groups; leave it out")
+            raise UserError(
+                f"--no-decay-norm-bias cannot be used with {self._given}, which forms its own groups; remove it"
+            )
 
     def _choose_arguments(self, declared: list[inspect.Parameter]) -> dict[str, float]:
         by_name = {argument.name: argument for argument in declared}
@@ -66,7 +68,9 @@ class PluginOptimizer:
                 if takes_any:
                     arguments[names[0]] = value
                 elif value and field != "learning_rate":  # the schedule sets the rate in any case
-                    raise UserError(f"{option(field)} with {self._given}, which has no `{field}`; leave it out")
+                    raise UserError(
+                        f"{option(field)} cannot be used with {self._given}, which has no `{field}`; remove it"
+                    )
         return arguments
 
     def bind(self, weights: Weights) -> BoundOptimizer:

@@ -55,11 +55,14 @@ class UserOptimizer:
         check_optimizer(optimizer)
         assert optimizer is not None
         if scheduler is not None and scheduler.optimizer is not optimizer:
-            raise UserError("the scheduler was built on another optimiser than the one given; build it on that one")
+            raise UserError(
+                "the scheduler was built on a different optimiser from the one that you passed; "
+                "build it on the same one"
+            )
         if not isinstance(model, nn.Module):
             raise UserError(
-                f"an optimiser object needs the nn.Module that it was built on, and the model is a "
-                f"{type(model).__name__}; give the module, or --optimizer {PLUGIN_SYNTAX}"
+                "an optimiser object needs the nn.Module that it was built on, and the model is a "
+                f"{type(model).__name__}; pass the module, or --optimizer {PLUGIN_SYNTAX}"
             )
         self.optimizer = optimizer
         self.scheduler = scheduler
@@ -114,8 +117,8 @@ class UserOptimizer:
         for name, part in (*self._model.named_modules(), *self._model.named_buffers(), *self._parameters.items()):
             if id(part) in reached.modules or id(part) in reached.tensors:
                 raise UserError(
-                    f"a hook of {type(self.optimizer).__name__} refers to {name or 'the model'}, but workers that are "
-                    "threads train copies of the model; leave out --launcher threads"
+                    f"a hook of {type(self.optimizer).__name__} refers to {name or 'the model'}, but threaded workers "
+                    "train copies of the model; remove --launcher threads"
                 )
 
     def bind(self, weights: Weights) -> BoundOptimizer:
@@ -138,8 +141,8 @@ class UserOptimizer:
 def _check_scheduler(scheduler: object) -> None:
     if not isinstance(scheduler, LRScheduler):
         raise UserError(
-            f"the scheduler is a {type(scheduler).__name__}; expected an object of torch.optim.lr_scheduler, such as "
-            "LambdaLR(optimizer, function)"
+            f"the scheduler is a {type(scheduler).__name__}; "
+            "expected a scheduler from torch.optim.lr_scheduler, such as LambdaLR(optimizer, function)"
         )
     if isinstance(scheduler, ReduceLROnPlateau) and scheduler.mode != "min":
         raise UserError(f'ReduceLROnPlateau has mode="{scheduler.mode}", but is given the validation loss; use "min"')
@@ -157,6 +160,6 @@ def check_no_optimizer_options(option_names: Collection[str]) -> None:
     for name in REPLACED_OPTIONS:
         if name in option_names:
             raise UserError(
-                f"{option(name)} was given beside an optimiser object, which has its own settings; leave it out, and "
-                "set it in the optimiser or in a torch scheduler"
+                f"{option(name)} cannot be used with an optimiser object, which has its own settings; "
+                "remove the option, and set it in the optimiser or in a torch scheduler"
             )

@@ -60,7 +60,7 @@ def decided_by(attempt: Attempt, settings: Settings, *, depths: tuple[int, ...])
         return Decided(attempt=attempt.number)
     pipeline_counts = {len(per_pipeline) for per_pipeline in (attempt.partitions, attempt.microbatches) if per_pipeline}
     if (attempt.depths or depths) != depths or pipeline_counts - {len(depths)}:
-        raise UserError(f"--replan: the attempt's layout does not fit the pipelines that started, of {depths} stages")
+        raise UserError(f"--replan: the attempt's layout does not match the pipelines that started, of {depths} stages")
     decided = _batches(settings, attempt, _first_batch_sizes(settings, attempt), pipelines=len(depths))
     if settings.emulate is not None and attempt.partitions:  # the model stays as it is, whatever the depth
         decided["emulate_blocks"] = settings.emulate_blocks or sum(attempt.partitions[0])
@@ -100,7 +100,7 @@ def _batches(settings: Settings, attempt: Attempt, first: tuple[int, ...], *, pi
     if not min(sizes):
         raise UserError(
             f"--replan: a global batch of {global_batch} leaves one of {pipelines} pipelines without a sample; "
-            "give a larger --batch-size"
+            "use a larger --batch-size"
         )
     if not attempt.microbatches:  # no micro-batch is larger than in the first attempt
         shares = tuple(math.ceil(size * nominal_microbatches / global_batch) for size in sizes)
@@ -130,20 +130,24 @@ def check_options(settings: Settings) -> None:
     if settings.synchroniser not in REPLANNING:
         others = any_of(nearest(settings.synchroniser, REPLANNING)[:2])
         raise UserError(
-            f"--replan with {settings.given_synchroniser}, whose state belongs to a fixed set of replicas; "
-            f"choose {others}, or leave out --replan"
+            f"--replan cannot be used with {settings.given_synchroniser}, whose state belongs to a fixed set of "
+            f"replicas; choose {others}, or remove --replan"
         )
     if settings.codec and settings.synchroniser == "local_sgd":
         raise UserError(
-            f"--replan with {settings.given_synchroniser} and --compressor {settings.codec}: a new layout may have "
-            "unequal batches, whose average must be exact; leave out --compressor, or choose all-reduce or --preduce"
+            f"--replan cannot be used with {settings.given_synchroniser} and --compressor {settings.codec}: a new "
+            "layout may have unequal batches, whose average must be exact; remove --compressor, or choose all-reduce "
+            "or --preduce"
         )
     if settings.team > 1:
-        raise UserError(f"--replan with --team {settings.team}: a new layout would break up the teams; give one")
+        raise UserError(
+            f"--replan cannot be used with --team {settings.team}: a new layout would break up the teams; "
+            "use only one of these options"
+        )
     if settings.partition_data != "random":
         raise UserError(
-            f"--replan with --partition-data {settings.partition_data}: each pipeline has its own data, so their "
-            "number cannot change; give one"
+            f"--replan cannot be used with --partition-data {settings.partition_data}: "
+            "each pipeline has its own data, so their number cannot change; use only one of these options"
         )
 
 
@@ -158,8 +162,8 @@ def check_task(settings: Settings, task: Task, world: World) -> None:
         return
     if reads_in_order(task):
         raise UserError(
-            f"--replan with --dataset {settings.dataset}: each pipeline reads its own part of it in order, so their "
-            "number cannot change; leave out --replan"
+            f"--replan cannot be used with --dataset {settings.dataset}: "
+            "each pipeline reads its own part of it in order, so their number cannot change; remove --replan"
         )
     if world.earlier_runs and not settings.evaluate:
         raise trains_once()
@@ -168,6 +172,6 @@ def check_task(settings: Settings, task: Task, world: World) -> None:
 def trains_once() -> UserError:
     """Return the error for a second training in one script."""
     return UserError(
-        "a job with --replan trains once, since a relaunch runs the script from its start; start another job for "
-        "the next run"
+        "a job with --replan can train only once, since a relaunch runs the script from its start; "
+        "start another job for the next run"
     )

@@ -23,7 +23,7 @@ _SCHEDULER = "the scheduler"
 def difference(job: Identity, own: Identity) -> str | None:
     """Return the first difference between a host and the job, with its remedy; None if there is none."""
     if own["version"] != job["version"]:
-        return f"its command has heturun {own['version']}, the job has {job['version']}; install the same"
+        return f"its command has heturun {own['version']}, the job has {job['version']}; install the same version"
     error = model_difference(job, own) or data_difference(job, own) or options_difference(job, own)
     if error is not None:
         return str(error)
@@ -36,7 +36,7 @@ def model_difference(job: Identity, own: Identity) -> UserError | None:
     for theirs, ours in zip_longest(job["model"], own["model"], fillvalue="nothing"):
         if theirs not in (ours, respelt.get(ours)):
             return UserError(
-                f"the model differs: it has {ours} where the job has {theirs}", remedy="give the same model"
+                f"the model differs: it has {ours} where the job has {theirs}", remedy="use the same model"
             )
     return None
 
@@ -48,13 +48,13 @@ def data_difference(job: Identity, own: Identity) -> UserError | None:
         own_size, ours = own["data"].get(name, (0, []))
         if own_size != size:
             problem = f"the data differ: it has {own_size} {name} samples, the job has {size}"
-            return UserError(problem, remedy="give the same data")
+            return UserError(problem, remedy="use the same data")
         has_same_values = same_values(job.get("values", {}).get(name), own["values"].get(name))
         if not same_samples(theirs, ours) or not has_same_values:
             return UserError(
-                f"the data differ: its {name} samples are not the job's",
-                remedy="give the same data, in the same order; if the script splits or shuffles them without a seed, "
-                "as with random_split, seed that and begin a new job, with --start-afresh if it has a key file or an "
+                f"the data differ: its {name} samples differ from the job's",
+                remedy="use the same data, in the same order; if the script splits or shuffles them without a seed, "
+                "as with random_split, set a seed and start a new job, with --start-afresh if it has a key file or an "
                 "invitation",
             )
     return None
@@ -72,7 +72,7 @@ def options_difference(job: Identity, own: Identity) -> UserError | None:
         theirs = job["options"].get(name)
         if ours != theirs:
             problem = f"the options differ: {name} is {ours} in its command, and {theirs} in the job"
-            return UserError(problem, remedy="give the same")
+            return UserError(problem, remedy="use the same options")
     return None
 
 

@@ -75,7 +75,7 @@ def compare_with_first_start(
     run = _runs[-1] + 1 if _runs else 0
     records = list(_records(world, world.rank, run))
     if records and records[0].device_type == "cuda" and world.device.type != "cuda":
-        raise UserError(f"the GPUs of {world.host} cannot be used as at the job's start; check nvidia-smi")
+        raise UserError(f"the GPUs of {world.host} cannot be used as they were when the job started; check nvidia-smi")
     if not records and world.incarnation:  # this rank was lost before it had written a record
         records = [record for rank in range(world.size) for record in _records(world, rank, run)][:1]
     if not records:
@@ -95,7 +95,7 @@ def compare_with_first_start(
             continue
         if warning or edited:
             finding = warning or "the model, data and options still agree"
-            logger.warning(f"warning: {change}{finding}; pipeline {world.pipeline} trains on")
+            logger.warning(f"warning: {change}{finding}; pipeline {world.pipeline} continues training")
         _runs.append(number)
         return
     world.control.publish(DIFFERS, problems[0])

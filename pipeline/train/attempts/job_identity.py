@@ -407,7 +407,9 @@ def _from_rank_zero(key: str, world: World) -> str:
     try:
         return world.control.lookup(key, timeout_s=world.timeout_s)
     except TimeoutError:
-        raise PeerLost(f"rank 0 has not begun to train within {world.timeout_s:g} s; give a longer --timeout") from None
+        raise PeerLost(
+            f"rank 0 has not started training within {world.timeout_s:g} s; use a longer --timeout"
+        ) from None
 
 
 def _check_agreement(job: Identity, identity: Identity, edited: Sequence[str], world: World) -> None:
@@ -434,7 +436,7 @@ def _check_agreement(job: Identity, identity: Identity, edited: Sequence[str], w
         world.control.publish(SCALED_OPTIONS, json.dumps(scaled))
     if edited:
         logger.warning(
-            f"warning: {changed}; the model, data and options still agree, so the job goes on with the new code"
+            f"warning: {changed}; the model, data and options still agree, so the job continues with the new code"
         )
 
 
@@ -443,14 +445,17 @@ def _log_limits(identity: Identity) -> None:
     computation = identity.get("computation", {})
     if "failure" in computation:
         logger.warning(
-            f"warning: {computation['failure']}, so a host that joins is not compared by what its model computes; "
-            "give all hosts the same script and arguments"
+            f"warning: {computation['failure']}, so a host that joins cannot be checked against the job's model "
+            "outputs; use the same script and arguments on every host"
         )
     elif computation and not computation["is_repeatable"]:
-        logger.info("a host that joins is compared by what its model computes only if it reads the same first samples")
+        logger.info(
+            "a host that joins can be checked against the job's model outputs only if it reads the same first samples"
+        )
     if "values" in computation and GRADIENT not in computation["values"]:
         logger.info(
-            "a host that joins is compared by its model's outputs and loss, but not by the gradient of the loss"
+            "a host that joins is checked against the job's model outputs and loss, but not against the gradient of "
+            "the loss"
         )
     sampled = [name for name, values in identity["values"].items() if not values["is_whole"]]
     if sampled:

@@ -44,8 +44,8 @@ def _small_share_warning(plan: RunPlan, task: Task) -> str:
     pipeline = pass_sizes.index(fewest)
     return (
         f"warning: under {asked.shares_option}, BatchNorm on pipeline {pipeline}, unless it is frozen, normalises over "
-        f"only {plural(fewest, 'sample')}, which can cost accuracy; give that pipeline {FEW_SAMPLES} or more per "
-        "micro-batch, or leave it out"
+        f"only {plural(fewest, 'sample')}, which can cost accuracy; assign that pipeline {FEW_SAMPLES} or more samples "
+        "per micro-batch, or exclude it"
     )
 
 
@@ -63,7 +63,7 @@ def _small_microbatch_warning(plan: RunPlan, task: Task) -> str:
                 return ""
         return (
             f"warning: a batch of {size} runs as {count} micro-batches, so BatchNorm, unless it is frozen, normalises "
-            f"over only {plural(max(1, size // count), 'sample')}, which can cost accuracy; give --microbatches "
+            f"over only {plural(max(1, size // count), 'sample')}, which can cost accuracy; use --microbatches "
             f"{max(1, size // FEW_SAMPLES)}, or a larger batch"
         )
     return ""
@@ -87,7 +87,7 @@ def warn_of_cudnn_batch_norm(blocks: Iterable[nn.Module], who: str) -> None:
         if is_cudnn and layer.training and not output.is_contiguous():
             logger.warning(
                 f"warning: {who} has cuDNN's channels-last BatchNorm, which may wait for ever for the early receives "
-                "of --nccl-duplex; leave that option out, or train in bfloat16"
+                "of --nccl-duplex; remove that option, or train in bfloat16"
             )
             while handles:
                 handles.popitem()[1].remove()

@@ -45,15 +45,16 @@ GLIMPSED_VALUES = 16  # values compared per tensor of such a sample
 ROUGH_TOLERANCE = 0.1  # relative to the largest value; hosts may decode and resize an image slightly differently
 TOLERANCE = 1e-4  # tolerance for floating-point labels, which two hosts may compute with different rounding
 _REMEDY = (
-    "all ranks need the same samples in the same order: copy the same files to every host, and in a data set of your "
-    "own sort listings and sets, and seed every generator that it creates; in a script, seed what makes, splits "
-    "or shuffles the data: torch.manual_seed(0) before random_split, seed=0 in train_test_split and shuffle; do not "
+    "all ranks need the same samples in the same order: copy the same files to every host, and in a custom data set, "
+    "sort listings and sets, and seed every generator that it creates; in a script, seed whatever creates, splits or "
+    "shuffles the data: torch.manual_seed(0) before random_split, seed=0 in train_test_split and shuffle; do not "
     "divide them by rank"
 )
 _STREAM_REMEDY = (
-    "all ranks need the same stream, since heturun divides its samples: seed what shuffles it (for WebDataset, give "
-    "seed= to the data set and to .shuffle, or use detshuffle), and do not divide it by rank, as split_dataset_by_node "
-    "does; to read only a share on each pipeline, give the batches of your own loader to Pipeline.step"
+    "all ranks need the same stream, since heturun divides its samples: seed whatever shuffles it (for WebDataset, "
+    "pass seed= to the data set and to .shuffle, or use detshuffle), and do not divide it by rank, as "
+    "split_dataset_by_node does; to read only a share on each pipeline, pass the batches of your own loader to "
+    "Pipeline.step"
 )
 _trained: dict[str, list[StoredFingerprint]] = {}  # run id -> the data on which this process has trained the run
 
@@ -180,8 +181,8 @@ def _warn_of_copies(draws: int | None, other_pipeline: int, other_draws: int, *,
         first, second = sorted((pipeline, other_pipeline))
         warning = (
             f"warning: pipelines {first} and {second} read the same samples under different indices, so they repeat "
-            "each other's work; the data set seems to draw from a generator of its own, which starts alike on all "
-            "ranks; draw from the global generators of torch, numpy.random or random, or seed it from "
+            "each other's work; the data set seems to draw from its own generator, which starts in the same state on "
+            "all ranks; draw from the global generators of torch, numpy.random or random, or seed it from "
             "get_worker_info().seed in a DataLoader's worker_init_fn"
         )
     warning = collectives.first_problem(warning)
@@ -213,14 +214,14 @@ def _warn_of_other_samples(glimpse: list[list[float]], collectives: Collectives,
         tolerance = ROUGH_TOLERANCE * max(map(abs, mine + theirs))
         if len(mine) != len(theirs) or not np.allclose(mine, theirs, rtol=0, atol=tolerance):
             warning = (
-                f"warning: the training stream begins with other inputs on rank {collectives.world.rank}, though with "
-                f"the same labels; unless it only augments them at random, samples are missed; {_STREAM_REMEDY}"
+                f"warning: the training stream begins with different inputs on rank {collectives.world.rank}, though "
+                f"with the same labels; unless it only augments them at random, samples are missed; {_STREAM_REMEDY}"
             )
     if has_other_labels:
         warning = (
-            f"warning: the training stream begins with other samples on rank {collectives.world.rank}, and only the "
-            "first stage's are trained; if it only shuffles without a seed, a resume repeats and misses samples, and "
-            f"several pipelines would refuse it; {_STREAM_REMEDY}"
+            f"warning: the training stream begins with different samples on rank {collectives.world.rank}, and only "
+            "the first stage's are trained on; if it only shuffles without a seed, a resume repeats and misses "
+            f"samples, and several pipelines would refuse it; {_STREAM_REMEDY}"
         )
     warning = collectives.first_problem(warning)
     if warning is not None and collectives.is_leader:
@@ -248,7 +249,7 @@ def _difference(
         other = DataFingerprint(*second_report[name])
         remedy = _STREAM_REMEDY if has_stream and name == "training" else _REMEDY
         if one.size != other.size:
-            return f"the data differ: {first} has {one.size} {name} samples, {second} has {other.size}; {remedy}"
+            return f"the data differ: {first} has {one.size} {name} samples, but {second} has {other.size}; {remedy}"
         if name not in only_sizes and not same_labels(one, other):
             return f"the data differ: {first} and {second} have different labels for the same {name} samples; {remedy}"
     return None
@@ -348,8 +349,8 @@ def summarise_samples(size: int, read: Callable[[int], SampleColumns]) -> Stored
 def warn_of_unread_samples() -> None:
     """Warn that the identity of a job lacks the fingerprint of a data set's samples."""
     logger.warning(
-        "warning: the samples by which hosts and restarts are compared cannot all be read, so other data may go "
-        "unnoticed; give all of them the same data"
+        "warning: the samples used to compare hosts and restarts cannot all be read, so a difference in the data may "
+        "go unnoticed; use the same data everywhere"
     )
 
 
@@ -403,8 +404,9 @@ def check_resumed_data(
         return
     if any(same_samples(stored, earlier) for earlier in _trained.get(run, ())):
         raise UserError(
-            f"{directory} belongs to an earlier run of this script, on other training data; give each run its own "
-            "directory, with checkpoint= and not with --checkpoint, or give init= to start from those weights"
+            f"{directory} belongs to an earlier run of this script, on different training data; use a separate "
+            "directory for each run, with checkpoint= and not with --checkpoint, or pass init= to start from those "
+            "weights"
         )
     logger.warning(
         f"warning: the training data differ from those that {directory} was written with; the run continues at the "

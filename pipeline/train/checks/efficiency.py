@@ -68,10 +68,10 @@ def efficiency_warning(settings: Settings, *, stages: int, pipelines: int, may_p
         could_predict = may_predict and settings.pipeline in STALE_SCHEDULES and not settings.predict_weights
         if settings.synchroniser == "hetpipe" and could_predict:
             remedies.insert(0, "--predict-weights")
-    finding = f"a sample teaches about {efficiency:.2f} times as much as in synchronous training"
+    finding = f"the sample efficiency is about {efficiency:.2f} times that of synchronous training"
     if not efficiency_at_start(settings, [depth] * pipelines).is_measured:
         finding = f"the sample efficiency is not measured, but that of a milder setting is only {efficiency:.2f}"
     return (
         f"warning: under {' and '.join(causes)}, {finding} (an estimate from small models); "
-        f"give {', or '.join(remedies)}"
+        f"use {', or '.join(remedies)}"
     )

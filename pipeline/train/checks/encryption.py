@@ -20,8 +20,8 @@ def check_encryption(settings: Settings, collectives: Collectives) -> None:
     key_from_mpi = world.mpi and world.identity.store_address is None and is_mpi_private
     if world.size > 1 and job_key(os.environ) is None and not key_from_mpi:
         raise UserError(
-            f"--require-encryption: under {world.launcher} this job has no secret key; give every process the same "
-            "HETURUN_KEY, e.g. from `openssl rand -hex 32`, or start it with heturun"
+            f"--require-encryption: under {world.launcher} this job has no secret key; "
+            "set the same HETURUN_KEY for every process, e.g. from `openssl rand -hex 32`, or start it with heturun"
         )
     collectives.connect()
     if is_relayed():  # the relay encrypts everything that leaves a host
@@ -34,5 +34,5 @@ def check_encryption(settings: Settings, collectives: Collectives) -> None:
         if not has_tunnel and not stays_on_host:
             raise UserError(
                 f"--require-encryption with {cause}: weights would leave {world.host} unencrypted, since it declared "
-                f"no tunnel; leave out {cause}, or declare one"
+                f"no tunnel; remove {cause}, or declare one"
             )

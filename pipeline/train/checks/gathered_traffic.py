@@ -52,7 +52,7 @@ def describe_excess_traffic(settings: SyncConfig, places: Sequence[Place]) -> st
     )
     if crosses_hosts:
         return f"warning: {excess} between hosts; --sync allreduce --compressor int8 sends a quarter of those"
-    return f"{excess}; inside one host, give --sync allreduce without a compressor"
+    return f"{excess}; inside one host, pass --sync allreduce without a compressor"
 
 
 def _message_share(name: str, settings: SyncConfig) -> float:

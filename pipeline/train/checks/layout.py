@@ -17,7 +17,7 @@ def check_layout(settings: Settings, placement: Placement) -> None:
     if settings.pipeline == "dp" and max(depths) > 1:
         raise UserError(
             f"--pipeline dp trains replicas of the whole model, but the layout has {max(depths)} stages; "
-            "choose a layout of one stage (as device_8dp, local_1x2), or another --pipeline"
+            "choose a layout of one stage (such as device_8dp or local_1x2), or another --pipeline"
         )
     settings.global_batch_size(pipelines)  # raises unless there is one share per pipeline
     if not settings.chooses_microbatches:
@@ -29,4 +29,6 @@ def check_layout(settings: Settings, placement: Placement) -> None:
             f"{settings.team}, or another --team"
         )
     if (settings.min_replicas or 1) > pipelines:
-        raise UserError(f"--min-replicas {settings.min_replicas}: expected 1 to {pipelines}, the pipelines of this job")
+        raise UserError(
+            f"--min-replicas {settings.min_replicas}: expected 1 to {pipelines}, the number of pipelines in this job"
+        )

@@ -66,9 +66,9 @@ def check_outputs_writable(outputs: Iterable[Output], *, rank: int | None = None
                 _try_file(path, whole=kind == "whole file")
         except OSError as error:
             reason = describe_write_error(error, path.parent)
-            where = "" if rank is None else f", as rank {rank} on {host} found"
+            where = "" if rank is None else f", on rank {rank} on {host}"
             raise UserError(
-                f"{option(name)} {path}: cannot be written ({reason}){where}; give a writable path"
+                f"{option(name)} {path}: cannot be written ({reason}){where}; use a writable path"
             ) from None
         if name == "checkpoint":
             check_can_publish(path, option(name))

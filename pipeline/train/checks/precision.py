@@ -104,14 +104,14 @@ def _bfloat16_warning(modules: Sequence[nn.Module], amp: str, world: World) -> s
     if amp == "bf16" and world.amp_source == "trainer":
         remedies.append("set bf16=False")  # True is TRL's default
     elif amp == "bf16":
-        remedies.append(f"leave out {spelling.format('bf16')}")
+        remedies.append(f"remove {spelling.format('bf16')}")
     if not remedies or not lacks_bfloat16(world.device):
         return None
 
     device = f"the CPU of {world.host}"
     if on_gpu:
         device = f"{world.device} of {world.host} ({torch.cuda.get_device_name(world.device)})"
-        remedies.append(f"give {spelling.format('fp16')}")
+        remedies.append(f"use {spelling.format('fp16')}")
     return f"warning: {device} only emulates bfloat16, which is slow; {' and '.join(remedies)}"
 
 
@@ -152,8 +152,8 @@ def _try_on_16_bits(bound: BoundOptimizer, weights: Weights, narrow: Slot, world
         return
     if overshoot > NOTABLE_OVERSHOOT:
         logger.warning(
-            f"warning: {name} may diverge on trained float16 weights, where small gradients give it {overshoot:.0f} "
-            f"times too large steps; {_float32_remedy(torch.float16, world)}"
+            f"warning: {name} may diverge on trained float16 weights, where small gradients make its steps "
+            f"{overshoot:.0f} times too large; {_float32_remedy(torch.float16, world)}"
         )
         return
     with GENERATOR_LOCK:
@@ -188,5 +188,5 @@ def _float32_remedy(dtype: torch.dtype, world: World) -> str:
     elif world.device.type == "cuda":
         remedy += f" and use {spelling.format('fp16')}"
     if world.amp_source != "trainer":
-        remedy += ', or give fit a built-in optimiser such as optimizer="adamw"'
+        remedy += ', or pass a built-in optimiser to fit, such as optimizer="adamw"'
     return remedy

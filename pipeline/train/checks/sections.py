@@ -43,7 +43,9 @@ def check_sections(sections: Sequence[StageSection], collectives: Collectives) -
     if collectives.joined_late:
         for number, digest in local_digests.items():
             if number in job_digests and digest != job_digests[number]:
-                raise UserError(f"section {number} of this pipeline has other tensors than the running job; {REMEDY}")
+                raise UserError(
+                    f"section {number} of this pipeline has different tensors from the running job; {REMEDY}"
+                )
         return
 
     differing = [number for number, digest in job_digests.items() if digest is None]

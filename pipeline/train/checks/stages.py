@@ -33,14 +33,14 @@ def check_stages(plan: RunPlan, task: Task, collectives: Collectives | None) -> 
         return
     if plan.spec.stages_per_worker > 1 and model.recipe.plan.carried:
         raise UserError(
-            f"the forward keeps {min(model.recipe.plan.carried)} for the next forward, which the stages of one worker "
+            f"the forward pass keeps {min(model.recipe.plan.carried)} for the next one, which the stages of one worker "
             f"would share under --pipeline {settings.pipeline}; choose a schedule with one stage per worker"
         )
     if plan.spec.stages_per_worker > 1 and model.recipe.plan.outer_changes:
         changes = model.recipe.plan.outer_changes
         logger.warning(
-            f"warning: the forward changes {changes[0]}, and under --pipeline {settings.pipeline} does so once for "
-            "each stage of a worker; if its result depends on that, choose a schedule with one stage per worker"
+            f"warning: the forward pass changes {changes[0]}, and under --pipeline {settings.pipeline} does so once "
+            "for each stage of a worker; if its result depends on that, choose a schedule with one stage per worker"
         )
 
     for counts in partitions:
@@ -48,7 +48,7 @@ def check_stages(plan: RunPlan, task: Task, collectives: Collectives | None) -> 
             attribute = name.rpartition(".")[2]
             if stage and task.optimizer is not None and task.optimizer.hooks_mention(attribute):
                 raise UserError(
-                    f"a hook of the optimiser uses {name}, which the forward assigns only from stage {stage} on; "
+                    f"a hook of the optimiser uses {name}, which the forward pass assigns only from stage {stage} on; "
                     "assign it before the first layer, or in the hook"
                 )
 

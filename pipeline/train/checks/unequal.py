@@ -36,7 +36,7 @@ def _problem(settings: Settings) -> str:
     if settings.num_stages_per_worker > 1:
         return f"need one stage per worker, and {schedule} has several; choose 1f1b, gpipe or zb-h1"
     if settings.team > 1:
-        return f"cannot form teams; leave out --team {settings.team}"
+        return f"cannot form teams; remove --team {settings.team}"
     if sync != ALLREDUCE:
         return ""
     if not schedule_of(settings.pipeline).flushes and not settings.evaluate:

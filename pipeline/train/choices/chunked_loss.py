@@ -43,7 +43,7 @@ def choose_chunked_loss(settings: ComputeConfig, model: LayeredModel, *, is_shor
         reason = "" if is_requested else ", since memory is short"
         logger.info(f"the head and the loss are computed in chunks{reason}")
     elif is_requested:
-        logger.warning(f"warning: --chunked-loss has no effect, and the logits stay whole: {obstacle}")
+        logger.warning(f"warning: --chunked-loss has no effect, and the full logits are materialised: {obstacle}")
     return obstacle is None
 
 

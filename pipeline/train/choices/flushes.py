@@ -44,8 +44,9 @@ def choose_flushes(
         changing = memory.ask_leader(collectives, lambda: changing_tensor(settings, memory.task.model))
         if changing:
             logger.warning(
-                f"warning: the pipeline drains after each accumulated batch, since a forward may change {changing} in "
-                "place before an earlier one's backward; if that does no harm, give --microbatches 2 or more",
+                "warning: the pipeline drains after each accumulated batch, since a forward pass may change "
+                f"{changing} in place before the backward pass of an earlier batch; if that does no harm, use "
+                "--microbatches 2 or more",
                 extra=STDOUT,
             )
             return Decided(flushes_each_batch=True)

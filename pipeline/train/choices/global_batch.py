@@ -45,7 +45,7 @@ def log_global_batch(decisions: Decisions, *, pipelines: int) -> None:
     logger.info(line)
     if asked.global_batch not in (None, samples):
         logger.warning(
-            f"warning: --global-batch {asked.global_batch} is rounded to {samples}, a whole number of batches for each "
-            "pipeline; the learning rate stays as it is, and another --batch-size may come closer",
+            f"warning: --global-batch {asked.global_batch} is rounded to {samples}, a whole number of batches for "
+            "each pipeline; the learning rate is unchanged, and another --batch-size may come closer",
             extra=STDOUT,
         )

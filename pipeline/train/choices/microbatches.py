@@ -125,7 +125,7 @@ def _stored_preset_count(stored: Mapping[str, Any]) -> int | None:
 
 def _log_count(count: int, reason: str) -> None:
     plural = "es" if count > 1 else ""
-    logger.info(f"{count} micro-batch{plural} a batch, {reason}; --microbatches sets another number")
+    logger.info(f"{count} micro-batch{plural} per batch, {reason}; --microbatches overrides this")
 
 
 def kept_microbatches(decisions: Decisions, stored: Mapping[str, Any], *, workers: int) -> int | None:

@@ -97,7 +97,7 @@ def _why_rounds_block(
     if "overlap_sync" in settings.typed or not is_parsed:
         return "" if settings.overlap_sync else AS_GIVEN
     if chosen(stored.get) == "preduce" and not stored["overlap_sync"]:
-        return "as in the run that is resumed; --overlap-sync overlaps them"
+        return "as in the resumed run; --overlap-sync overlaps them"
     if settings.overlap_sync:
         return ""
     if "overlap_sync" in settings.from_preset:
@@ -105,9 +105,9 @@ def _why_rounds_block(
     if settings.wait == "reference":
         return "since --wait reference is SDPipe's algorithm"
     if settings.sync_momentum in NEED_BLOCKING:
-        return f"as --sync-momentum {settings.sync_momentum} needs"
+        return f"as --sync-momentum {settings.sync_momentum} requires"
     if settings.replica_transport == "nccl":
-        return "as --replica-transport nccl needs"
+        return "as --replica-transport nccl requires"
     if has_post_hook:
         return f"since {HOOKED}; if it does not, --overlap-sync is faster"
     if is_own_loop:

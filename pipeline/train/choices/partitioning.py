@@ -145,7 +145,7 @@ def _resumed_own_partitions(
         partitions.append(counts)
     if len(set(partitions)) == 1:
         return None
-    logger.info("the partitions are the checkpoint's")
+    logger.info("the partitions come from the checkpoint")
     return tuple(partitions)
 
 
@@ -159,7 +159,7 @@ def _partitions_by_cards(settings: Settings, memory: MemoryModel, profile: Profi
     )
     if partitions is None:
         return None
-    logger.info("the pipelines have different cards, so each gets its own partition")
+    logger.info("the pipelines have different GPU models, so each gets its own partition")
     profile.tables.clear()
     for pipeline in range(world.num_pipelines):
         profile.tables.append(_table(settings, measured, *balance_of(pipeline), pipeline=pipeline))
@@ -252,7 +252,7 @@ def balanced_partition(
     whose = "" if pipeline is None else f" of pipeline {pipeline}"
     resumed_counts = resumed_partition(settings, task, world, pipeline, resume=resume)
     if resumed_counts is not None:
-        logger.info(f"the partition{whose} is the checkpoint's")
+        logger.info(f"the partition{whose} comes from the checkpoint")
         return resumed_counts
     costs, counts = balance(settings, memory, profile=profile, pipeline=pipeline)
     measured = measured_profile(settings, task, world, profile)

@@ -93,7 +93,7 @@ def _warn_of_preset(settings: Settings, sync_defaults: Mapping[str, float]) -> N
         if name in settings.from_preset and value > default:
             logger.warning(
                 f"warning: the preset's {option(name)} {value:g} may be too high for {_described(settings)}, whose "
-                f"default is {default:g}; give {option(name)} to change it"
+                f"default is {default:g}; set {option(name)} to change it"
             )
 
 
@@ -126,7 +126,7 @@ def _rate_advice(settings: Settings, lowered: Mapping[str, float]) -> str:
     if isinstance(settings.learning_rate, Default):
         return ""
     same_steps = settings.learning_rate * (1 - lowered["momentum"]) / (1 - settings.momentum)
-    return f". If your rate was tuned for momentum {settings.momentum:g}, give --learning-rate {same_steps:g}"
+    return f". If your learning rate was tuned for momentum {settings.momentum:g}, use --learning-rate {same_steps:g}"
 
 
 def _is_coarse(name: str, values: Mapping[str, Any]) -> bool:

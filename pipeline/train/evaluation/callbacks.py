@@ -53,8 +53,8 @@ class TrainerControl:
     def __setattr__(self, name: str, value: Any) -> None:
         if name not in self.__dataclass_fields__:
             raise UserError(
-                f"a callback sets control.{name}, but fit offers only should_training_stop and should_save; give "
-                "eval_steps= or disp_batches=, or use heturun.Trainer"
+                f"a callback sets control.{name}, but fit offers only should_training_stop and should_save; "
+                "set eval_steps= or disp_batches=, or use heturun.Trainer"
             )
         super().__setattr__(name, value)
 
@@ -81,7 +81,7 @@ def checked_callbacks(callbacks: Any) -> tuple[Any, ...]:
         UserError: a callback handles no event, or an unsupported event, or has state that cannot be stored.
     """
     if not isinstance(callbacks, list | tuple | None):
-        raise UserError(f"callbacks is a {type(callbacks).__name__}; give a list, as in callbacks=[MyCallback()]")
+        raise UserError(f"callbacks is a {type(callbacks).__name__}; pass a list, as in callbacks=[MyCallback()]")
     instances = tuple(
         callback_or_class() if isinstance(callback_or_class, type) else callback_or_class
         for callback_or_class in callbacks or ()
@@ -92,11 +92,11 @@ def checked_callbacks(callbacks: Any) -> tuple[Any, ...]:
         unsupported = sorted(events - set(EVENTS))
         if unsupported:
             raise UserError(
-                f"the callback {name} has {', '.join(unsupported)}, but fit calls only {', '.join(EVENTS)}; use "
-                "heturun.Trainer, or a loop of your own with heturun.Pipeline"
+                f"the callback {name} has {', '.join(unsupported)}, but fit calls only {', '.join(EVENTS)}; "
+                "use heturun.Trainer, or a custom training loop with heturun.Pipeline"
             )
         if not events:
-            raise UserError(f"a callback is a {name}; give an object with some of the methods {', '.join(EVENTS)}")
+            raise UserError(f"a callback is a {name}; pass an object with some of the methods {', '.join(EVENTS)}")
     states_of(instances)  # raises now, rather than at the first checkpoint
     return instances
 

@@ -265,7 +265,7 @@ def describe_failure(error: Exception, what: str, rank: int) -> str:
     text = f"{one_line(error):.2000}"
     if isinstance(error, UserError):
         return text
-    return f"{what} has failed on rank {rank}: {type(error).__name__}: {text}"
+    return f"{what} failed on rank {rank}: {type(error).__name__}: {text}"
 
 
 def _as_arrays(outputs: tuple[Any, Any]) -> EvalPrediction:
@@ -277,7 +277,7 @@ def _checked(metrics: Any) -> dict[str, Any]:
 
     def plain(value: Any) -> Any:
         if not hasattr(value, "tolist"):
-            raise UserError(f"compute_metrics returns a {type(value).__name__} as a value; return numbers by name")
+            raise UserError(f"compute_metrics returns a {type(value).__name__} as a value; return a dict of numbers")
         return value.tolist()
 
     if not isinstance(metrics, Mapping):

@@ -74,7 +74,7 @@ class Monitor(ValuesOnly):
         if os.environ.get(TRIAL_TARGET):
             self._target = Target.parse(os.environ[TRIAL_TARGET])
             if task.val is None or not (plan.steps.validate_every or plan.steps.validate_steps):
-                raise UserError(f"--target {self._target}: the command makes no validation; give it a validation set")
+                raise UserError(f"--target {self._target}: the command does not validate; add a validation set")
         has_users_loss = isinstance(task.model, CutModel) and task.model.recipe.loss is not default_loss
         self._has_users_metrics = bool(has_users_loss or plan.settings.loss or task.evaluation.compute_metrics)
         # A run that resumes with another rule forgets the best metric.
@@ -191,7 +191,7 @@ class Monitor(ValuesOnly):
         elif self._is_out_of_patience:
             why = f"{self._key} has not improved in {plural(self.best.waited, 'validation')}"
         else:
-            why = "a callback has asked for it"
+            why = "a callback requested it"
         return f"stopping after {self._schedule.updates_after(batches)} steps: {why}"
 
     @property

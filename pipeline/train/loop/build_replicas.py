@@ -259,7 +259,7 @@ def _make_builder(
     sync = make_synchroniser(settings)
     if settings.replica_transport == "nccl" and "parameters" in sync.acts_on and not mixes_on_device("nccl", sync):
         how = "parameter servers" if sync.uses_servers else "a background thread"
-        collectives.report_tcp_fallback(f"{settings.synchroniser}, as it is set, mixes through {how}")
+        collectives.report_tcp_fallback(f"{settings.synchroniser}, as configured, mixes through {how}")
     group = collectives.elastic_group
     local_sections: Sequence[StageSection | None] = sections
     if not sections:
@@ -365,8 +365,8 @@ def _momentum_policy(
         return KeepMomentum()
     if sync.timing == "background" or (sync.every > 1 and settings.sync_momentum == "quasi-global"):
         raise UserError(
-            f"--sync-momentum {settings.sync_momentum} with {settings.synchroniser} as it is set: it needs an average "
-            "right after every update; choose --sync d_psgd"
+            f"--sync-momentum {settings.sync_momentum} cannot be used with {settings.synchroniser} as configured: "
+            "the replicas must average right after every update; choose --sync d_psgd"
         )
     if settings.sync_momentum == "reset":
         return ResetMomentum(stage, section)

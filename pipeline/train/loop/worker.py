@@ -550,8 +550,8 @@ class Worker(ABC):
             view = stage.weights.slots[view_slot].name
             base = stage.weights.slots[base_slot].name
             raise UserError(
-                f"{base} and {view} are two Parameters over the same memory, which the servers of --sync "
-                f"{settings.synchroniser} would train apart; choose another synchroniser"
+                f"{base} and {view} are two Parameters that share memory, which the servers of --sync "
+                f"{settings.synchroniser} would train separately; choose another synchroniser"
             )
         return stage
 

@@ -53,7 +53,7 @@ def warmup_warning(config: LearningRateConfig, steps: StepSchedule) -> str:
     remedy = f"--warmup-steps {round(USUAL_WARMUP_SHARE * length)}"
     if is_cut_short:
         remedy += " --steps-set-length"
-    return f"warning: the warm-up of {plural(warmup, 'step')} takes over half of the run's {length:,}; give {remedy}"
+    return f"warning: the warm-up of {plural(warmup, 'step')} takes over half of the run's {length:,}; use {remedy}"
 
 
 def unreached_decay_warning(config: LearningRateConfig) -> str:
@@ -70,7 +70,7 @@ def unreached_decay_warning(config: LearningRateConfig) -> str:
         return ""
     if not is_unreached:
         return ""
-    return f"warning: the preset's {flag} reach past --epochs {config.epochs}; give {flag} for this length"
+    return f"warning: the preset's {flag} extend beyond --epochs {config.epochs}; set {flag} for this length"
 
 
 def _length(steps: StepSchedule) -> int:

@@ -79,7 +79,7 @@ def macrobatch_accumulation(settings: Settings, *, pipelines: int) -> Decided:
     global_batch = settings.global_batch_size(pipelines)
     if settings.macrobatch_size < global_batch:
         logger.warning(
-            f"--macrobatch-size {settings.macrobatch_size} is raised to {global_batch}, a batch of every pipeline",
+            f"--macrobatch-size {settings.macrobatch_size} is raised to {global_batch}, one batch per pipeline",
             extra=STDOUT,
         )
     return Decided(accumulate=batches_per_update(settings, pipelines=pipelines), macrobatch_size=0)
@@ -93,4 +93,4 @@ def describe_large_batch(settings: LearningRateConfig, step_schedule: StepSchedu
         warmup_text = f"{settings.warmup_strategy} warm-up over {updates} updates"
     else:
         warmup_text = "a rate for every layer (lars)"
-    return f"lbsgd: {plural(scale, 'batch')} an update, {warmup_text}"
+    return f"lbsgd: {plural(scale, 'batch')} per update, {warmup_text}"

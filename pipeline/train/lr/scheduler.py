@@ -90,7 +90,10 @@ class LRScheduler:
         if self._state.plateau.scale == previous.scale:
             return ""
         lr = self.logged(self._step_schedule.updates_after(batches))
-        return f"no better loss in {plural(previous.waited + 1, 'validation')}: the learning rate falls to {lr:g}"
+        return (
+            f"the loss has not improved in {plural(previous.waited + 1, 'validation')}: "
+            f"the learning rate drops to {lr:g}"
+        )
 
     def _counts_for_plateau(self, batches: int) -> bool:
         """Return whether a validation counts: not in the warm-up, and not if a longer run would not have made it."""

@@ -123,8 +123,8 @@ def make_learning_rate(
     """
     if updates_per_epoch < 1:
         raise UserError(
-            f"--batch-size {settings.batch_size} with --accumulate {settings.accumulate}: an epoch has "
-            "too few samples for one update; give a smaller batch"
+            f"--batch-size {settings.batch_size} with --accumulate {settings.accumulate}: "
+            "an epoch has too few samples for one update; use a smaller batch"
         )
     lr = settings.learning_rate
     warmup = settings.warmup_updates(updates_per_epoch)

@@ -128,7 +128,7 @@ class UserLRScheduler(ValuesOnly):
 
         self.stateful: list[Stateful] = [] if self._scheduler is None else [self]
         if isinstance(self._scheduler, ReduceLROnPlateau) and not plan.steps.validate_every:
-            raise UserError("ReduceLROnPlateau follows the validation loss, and this run has none; give val=")
+            raise UserError("ReduceLROnPlateau follows the validation loss, and this run has none; pass val=")
 
     def __call__(self, update: int) -> float:
         """Set the groups' options for this update, and return the highest rate, which some synchronisers need."""
@@ -155,7 +155,7 @@ class UserLRScheduler(ValuesOnly):
             if needed > scheduler.total_steps:
                 raise UserError(
                     f"OneCycleLR has total_steps={scheduler.total_steps}, but this run takes it to step {needed}; "
-                    f"give total_steps={needed}, or fewer epochs or max_steps"
+                    f"set total_steps={needed}, or fewer epochs or max_steps"
                 )
         with self._guard:
             for update in range(self._update, updates + 1):
@@ -170,7 +170,7 @@ class UserLRScheduler(ValuesOnly):
         collapse = self._collapse.observe(update, max(self._group_rates()))
         if not collapse:
             return
-        remedy = "give its steps in updates"
+        remedy = "specify its steps in updates"
         if not self._is_endless:
             remedy += f", of which an epoch has {self._step_schedule.updates_per_epoch}"
         logger.warning(
@@ -201,7 +201,7 @@ class UserLRScheduler(ValuesOnly):
         rates_after = self._group_rates()
         if rates_after == rates_before:
             return ""
-        return f"no better validation loss: the learning rate falls to {rates_after[0]:g}"
+        return f"the validation loss has not improved: the learning rate drops to {rates_after[0]:g}"
 
     def _group_rates(self) -> list[float]:
         # The rate is None if the optimiser chooses it itself.
@@ -263,8 +263,8 @@ class UserLRScheduler(ValuesOnly):
             self._has_warned_of_edits = True
             logger.warning(
                 f"warning: the script builds its {type(self._scheduler).__name__} with {', '.join(changes)}, but the "
-                "stored values win, as in torch; to apply the new ones, set the scheduler's attributes in a hook of "
-                "optimizer.register_step_pre_hook, which may then remove itself"
+                "stored values take precedence, as in torch; to apply the new ones, set the scheduler's attributes in "
+                "a hook of optimizer.register_step_pre_hook, which may then remove itself"
             )
 
     def _follow_new_length(self, values: Mapping[str, Any], *, updates_per_epoch: int) -> None:
@@ -303,13 +303,13 @@ class UserLRScheduler(ValuesOnly):
         course = f"{subject} continues at its step {self._steps}, and this run takes it to step {last_step}"
         if isinstance(scheduler, CosineAnnealingLR) and last_step > scheduler.T_max + 1:
             logger.warning(
-                f"warning: {course}; after T_max={scheduler.T_max} the scheduler raises the rate again; size it for "
-                "epochs x ceil(samples / global batch) steps"
+                f"warning: {course}; after T_max={scheduler.T_max} the scheduler raises the learning rate again; "
+                "size it for epochs x ceil(samples / global batch) steps"
             )
         elif unsure:
             logger.warning(
-                "warning: the global batch has changed in a run that ends at max_steps, so the scheduler cannot "
-                f"follow both the data and the updates: {course}; check that this fits its size"
+                "warning: the global batch has changed in a run that ends at max_steps, so the scheduler cannot follow "
+                f"both the data and the updates: {course}; check that the scheduler's length still fits"
             )
         elif resized or self._progress.steps != self._progress.updates:
             logger.info(f"at the job's position in the data, {course}")

@@ -130,7 +130,8 @@ def _warn_of_unmeasured_gpus(world: World, places: Sequence[tuple[str, str]], co
     warning = None
     if missing is not None:
         warning = (
-            f"warning: the {missing} of {world.host} is not measured; to plan for it, give all {gpus} GPUs a worker"
+            f"warning: the {missing} of {world.host} is not measured; "
+            f"to plan for it, run a worker on each of the {gpus} GPUs"
         )
     warning = collectives.first_problem(warning)
     if warning is not None:

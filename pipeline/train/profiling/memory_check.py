@@ -43,8 +43,8 @@ logger = get_logger(__name__)
 COLUMNS = ("weights", "versions", "optimiser", "gradients", "activations", "communication")
 SHAPE_ESTIMATE_ERROR = 0.15  # an estimate from shapes may be too high by this fraction
 REMEDY = (
-    "take more stages (--placement auto makes one of each device), another --partition, more --microbatches, "
-    "--recompute or a smaller --batch-size"
+    "use more stages (--placement auto puts one on each device), another --partition, more --microbatches, --recompute "
+    "or a smaller --batch-size"
 )
 
 
@@ -87,10 +87,10 @@ def log_memory_estimate(plan: RunPlan, memory: MemoryModel, *, profile: ProfileC
     basis = f"as measured in {settings.profile}"
     if sizes is None:
         sizes = memory.sizes(settings)
-        basis = "by the shapes of tensors"
+        basis = "estimated from tensor shapes"
     if sizes is None:
         sizes = _weights(memory, settings)
-        basis = "without activations, which only heturun profile can tell of this model"
+        basis = "without activations, which only heturun profile can measure for this model"
     estimates = _estimate(plan, plan.settings, memory, sizes)
     snapshots = snapshot_bytes(plan, memory, estimates)
     places = world.places if plan.unequal else ()
@@ -98,10 +98,12 @@ def log_memory_estimate(plan: RunPlan, memory: MemoryModel, *, profile: ProfileC
     logger.info(f"memory per stage, above that of an idle process, {basis}:\n{table}")
     if world.device.type == "cpu":
         logger.info(
-            f"on a host with room for it, workers take up to {FRAGMENTATION_HEADROOM:g} times as much, which is faster"
+            f"on a host with room for it, workers use up to {FRAGMENTATION_HEADROOM:g} times as much, which is faster"
         )
     if elsewhere:
-        logger.info(f"whether {world.host} has so much is not known here; heturun plan checks that, from a profile")
+        logger.info(
+            f"it is not known here whether {world.host} has that much memory; heturun plan checks that, from a profile"
+        )
     else:
         check_fits(estimates, world, refuses=not settings.no_memory_check)
 
@@ -130,8 +132,8 @@ def check_memory(plan: RunPlan, memory: MemoryModel, *, profile: ProfileCache) -
         needed = human_bytes(_host_total(estimates, world), binary=True)
         available = human_bytes(host_memory(), binary=True)
         logger.warning(
-            f"memory is scarce on {world.host}: workers need about {needed} of {available}, "
-            f"and give back what they free, which can halve their speed; for more room, {REMEDY}",
+            f"memory is scarce on {world.host}: workers need about {needed} of {available}, and return freed memory "
+            f"to the system, which can halve their speed; for more room, {REMEDY}",
             extra=STDOUT,
         )
 
@@ -174,7 +176,7 @@ def _check_unmeasured(plan: RunPlan, settings: Settings, memory: MemoryModel) ->
     shortage = _shortage(estimates, world, error=SHAPE_ESTIMATE_ERROR)
     if shortage:
         is_sure = world.device.type == "cpu" and not settings.compile
-        _report(shortage, "by the shapes of tensors ", refuses=is_sure and not settings.no_memory_check)
+        _report(shortage, "estimated from tensor shapes, ", refuses=is_sure and not settings.no_memory_check)
     return estimates
 
 

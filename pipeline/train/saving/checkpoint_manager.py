@@ -310,7 +310,9 @@ class CheckpointManager:
         origin = "a snapshot" if local_snapshot(resume.folder) else resume.folder
         self._log.info(f"resumed from {origin} after {resume.updates} updates, {report}")
         if SAVED_BY in values:
-            self._log.info(f"pipeline {values[SAVED_BY]} wrote that checkpoint alone, without an average")
+            self._log.info(
+                f"pipeline {values[SAVED_BY]} wrote that checkpoint alone, without averaging with the other replicas"
+            )
         sync_warning = synchroniser_warning(values["settings"], self._settings, origin=origin)
         if sync_warning and not self._settings.evaluate:
             rank_zero_logger.warning(sync_warning)
@@ -322,8 +324,9 @@ class CheckpointManager:
         stored_threads = values.get("threads", threads)
         if self._world.device.type == "cpu" and stored_threads != threads:
             self._log.warning(
-                f"the checkpoint was written with {plural(stored_threads, 'thread')} a process, this run has "
-                f"{threads}: they agree up to rounding, not bit for bit; set OMP_NUM_THREADS={stored_threads} for that"
+                f"the checkpoint was written with {plural(stored_threads, 'thread')} per process, but this run has "
+                f"{threads}, so results agree up to rounding, not bit for bit; set OMP_NUM_THREADS={stored_threads} "
+                "for exact results"
             )
 
     def load_weights(self, folder: str) -> None:
@@ -551,7 +554,10 @@ class CheckpointManager:
             replicas.write_alone()
             self._write_shared(batches, self._log.gather_state(), background=False, saved_by=pipeline)
         if not self._store.failure and self._world.stage == 0:
-            logger.warning(f"pipeline {pipeline} has saved its own weights after {step} updates, without an average")
+            logger.warning(
+                f"pipeline {pipeline} has saved its own weights after {step} updates, without averaging with the "
+                "other replicas"
+            )
         return not self._store.failure
 
     def call_epoch_hook(self, batches: int) -> None:
@@ -677,7 +683,9 @@ class CheckpointManager:
         average = self._states.weight_average
         if average is None or not average.has_begun:
             if self._resumed_has_average and self._settings.evaluate and self._world.stage == receiver:
-                logger.info("exporting the trained weights, not their moving average; --model-ema exports that")
+                logger.info(
+                    "exporting the trained weights, not their moving average; pass --model-ema to export the average"
+                )
             self._export_stage(receiver)
             return
         if self._world.stage == receiver:

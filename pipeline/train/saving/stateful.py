@@ -159,7 +159,7 @@ class States:
         targets = self.load_targets(shapes, dtypes)
         missing = sorted(targets.keys() - tensors.keys())
         if missing:
-            raise ValueError(f"the state of another stage was given: it has no {missing[0]}")
+            raise ValueError(f"the state belongs to another stage: it has no {missing[0]}")
         for name, target in targets.items():
             target.copy_(tensors[name])
         self.load(targets, values)

@@ -53,7 +53,7 @@ def _encoded_bookmark(reader: StreamReader, position: DataPosition) -> Any:
     try:
         return encode(bookmark, strict=True)
     except TypeError as error:
-        logger.warning(f"warning: the stream's state_dict: {error}, so a resume reads the stream again")
+        logger.warning(f"warning: the stream's state_dict cannot be saved ({error}), so a resume re-reads the stream")
         return None
 
 
@@ -88,7 +88,10 @@ def position_stream(plan: RunPlan, task: Task, collectives: Collectives) -> None
     if bookmark is not None:
         is_restored = reader.restore(Bookmark(*decode(bookmark)))
         if not is_restored:
-            logger.warning("warning: other samples than before follow the stream's stored state, so it is read again")
+            logger.warning(
+                "warning: the stream yields different samples after its stored state than before, so it is re-read "
+                "from the start"
+            )
     log_at = 0.0
     while True:
         samples_left = reader.skip(position.epoch, position.samples, seconds=min(SLICE_S, world.timeout_s / 4))

@@ -66,8 +66,8 @@ def check_synchroniser(settings: Settings, user: UserOptimizer | None) -> None:
         )
     if settings.synchroniser == "dist_async" or make_synchroniser(settings).server_side_optimizer:
         raise UserError(
-            f"{sync} cannot use {name}: its parameter servers make the updates; choose --sync dist_sync, or a "
-            "built-in --optimizer"
+            f"{sync} cannot use {name}: its parameter servers apply the updates; "
+            "choose --sync dist_sync, or a built-in --optimizer"
         )
     resettable = user is not None and isinstance(user.optimizer, RESETTABLE)
     quantised = user is not None and type(user.optimizer).__module__.startswith(("bitsandbytes.", "torchao."))
@@ -79,8 +79,8 @@ def check_synchroniser(settings: Settings, user: UserOptimizer | None) -> None:
         is_supported = settings.sync_momentum != "quasi-global"
     if not is_supported:
         raise UserError(
-            f"--sync-momentum {settings.sync_momentum} cannot rewrite the state of {name}; leave it out, or choose "
-            "the built-in --optimizer sgd"
+            f"--sync-momentum {settings.sync_momentum} cannot rewrite the state of {name}; "
+            "remove it, or choose the built-in --optimizer sgd"
         )
 
 
@@ -110,8 +110,9 @@ def check_splittable(bound: BoundOptimizer | None, *, workers: int, warns: bool)
     except ProbeFailed as failure:
         if warns:
             logger.warning(
-                f"warning: could not check that {type(bound.optimizer).__name__} updates each parameter by itself, "
-                f"since {failure}; if it needs all of them, as for a global norm, each stage gives it only its own"
+                f"warning: could not check that {type(bound.optimizer).__name__} updates each parameter independently, "
+                f"since {failure}; if it needs all of them, as for a global norm, the result will be wrong, since it "
+                "sees only one stage's parameters"
             )
 
 
@@ -122,8 +123,8 @@ def check_same_optimizer(states: Mapping[str, Any], user: UserOptimizer | None, 
     if stored != current:
         built_in = "an optimiser chosen by --optimizer"
         raise UserError(
-            f"{directory} was written with {stored or built_in}, this run has {current or built_in}; give the same, "
-            "or --init to load the weights only"
+            f"{directory} was written with {stored or built_in}, but this run has {current or built_in}; "
+            "use the same optimiser, or --init to load the weights only"
         )
 
 
@@ -154,8 +155,8 @@ def overruled_options_warning(states: Mapping[str, Any], bound: BoundOptimizer |
         remedy += ": scale each group's lr by the new rate over its initial_lr, then set initial_lr and the scheduler's"
         remedy += " base_lrs to the new rate"
     return (
-        f"warning: the script builds its optimiser with {', '.join(changes)}, but the stored values win, as in torch; "
-        f"to apply the new ones, {remedy}"
+        f"warning: the script builds its optimiser with {', '.join(changes)}, but the stored values take precedence, "
+        f"as in torch; to apply the new ones, {remedy}"
     )
 
 
@@ -243,7 +244,8 @@ class UserOptimizerState:
             self._has_warned = True
             logger.warning(
                 f"warning: {type(self._optimizer).__name__} keeps state by name instead of by parameter, so a "
-                "checkpoint has only one stage's, and a resume starts the others' anew; use one stage to resume exactly"
+                "checkpoint has only one stage's, and a resume resets that of the other stages; use one stage to "
+                "resume exactly"
             )
 
     def _options(self) -> list[dict[str, Any]]:

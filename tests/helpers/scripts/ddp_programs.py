@@ -97,7 +97,7 @@ def with_accelerate(model, data, compressor):
             optimizer.step()
 
     assert len(list(skip_first_batches(loader, 1))) == len(loader) - 1
-    with pytest.raises(ValueError, match="would shard it again; leave it out of prepare"):
+    with pytest.raises(ValueError, match="would shard it again; do not pass that loader to prepare"):
         next(iter(accelerator.prepare(loader)))
 
 

@@ -551,7 +551,7 @@ def loop_that_reads_what_the_forward_left():
     return script
 
 
-@habit(refused="a hook of the optimiser uses seen, which the forward assigns only from stage 1 on")
+@habit(refused="a hook of the optimiser uses seen, which the forward pass assigns only from stage 1 on")
 def optimiser_hook_that_reads_what_the_forward_left():
     def body(net, x):
         x = through(net, x)

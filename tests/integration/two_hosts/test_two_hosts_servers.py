@@ -107,7 +107,7 @@ def test_server_rejoins_at_the_next_sync_point_after_a_link_outage(tmp_path: Pat
         running.until(r"server 1 has recovered all its shards, and is back in service")
         (first,) = (pid for pid, line in net.processes_in("w0").items() if SERVER in line)
         os.kill(first, signal.SIGKILL)
-        running.until(r"server 0 was declared lost: nobody listens there any more")
+        running.until(r"server 0 was declared lost: it no longer accepts connections")
         running.until(r"^\[w0/0/0\] Epoch\[0\] Batch ")
         lines = running.end()
     assert lines[-1] == "heturun: the job succeeded, but lost server0 (w0)"

@@ -54,7 +54,7 @@ def test_a_loop_and_a_trainer_warn_once_of_a_directory_that_one_host_does_not_se
     with two_hosts(private=True) as net:
         script = [sys.executable, "train.py", str(net.local), "--placement", "layout.py:two"]
         output = run_job(net, tmp_path, ["-i", str(net.key), *script])
-    warned = re.findall(r"(\S+) is not shared: what w0 writes there is not seen on w1", output)
+    warned = re.findall(r"(\S+) is not shared: what w0 writes there is not visible on w1", output)
     assert warned == [f"{net.local}/loop", f"{net.local}/trainer"], output
     assert not list(tmp_path.glob("shared/*/.shared-*"))
 

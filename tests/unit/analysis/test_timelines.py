@@ -326,7 +326,7 @@ def test_longest_segment_is_the_same_for_all_ranks() -> None:
 
 def test_directory_without_a_trace_is_a_usage_error(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["trace", str(tmp_path)]) == 2
-    assert "give a directory that a run with --trace has written" in capsys.readouterr().err
+    assert "pass a directory that a run with --trace has written" in capsys.readouterr().err
     (tmp_path / "pipeline-0-stage-0.json").write_text("[1]")
     with pytest.raises(UserError, match="not a file written by --trace"):
         read_recordings(tmp_path)

@@ -170,7 +170,9 @@ def test_an_export_without_a_tokenizer_says_so_and_spares_anothers_files(run):
     assert "without a tokenizer" in export_checkpoint(Path("saved"), Path("directory"))
     assert "without a tokenizer" in export_checkpoint(Path("saved"), Path("file/model.safetensors"))
     Path("vocab.txt").write_text("mine")
-    assert "without a tokenizer, since vocab.txt belongs to another" in run("--data shards --export w.safetensors")
+    assert "without a tokenizer, since vocab.txt belongs to a different tokenizer" in run(
+        "--data shards --export w.safetensors"
+    )
     assert Path("vocab.txt").read_text() == "mine"
 
 
@@ -203,7 +205,7 @@ def test_what_a_preset_says_of_validation_gives_way_in_a_run_without_any(run, ca
     Path("bare/wikicorpus_en_test_0.hdf5").unlink()
     Path("best.yml").write_text("load-best-model-at-end: true\nearly-stopping-patience: 2\nearly-stopping-threshold: 1")
     printed = run(f"--preset best.yml {flags} --checkpoint saved")
-    assert "dropped --early-stopping-patience: this run makes no validations" in printed
+    assert "dropped --early-stopping-patience: this run does not validate" in printed
     assert Path("saved/step-00000002").is_dir()
     with pytest.raises(SystemExit, match="2"):
         run(f"--preset best.yml {flags} --early-stopping-patience 2")

@@ -157,9 +157,9 @@ def test_shares_without_weights_raise_but_get_one_warning_if_they_may_have_serve
         for _ in range(2):
             list(sampler)
             optimizer.step()
-        with pytest.raises(UserError, match=r"nothing weights the loss .* sampler.weigh.* reduction="):
+        with pytest.raises(UserError, match=r"the loss is not weighted .* sampler.weigh.* reduction="):
             train(sampler, optimizer, weighs=False)
-    assert len(lines) == 1 and "nothing weights the loss of the unequal shares [6, 2]" in lines[0]
+    assert len(lines) == 1 and "the loss is not weighted for the unequal shares [6, 2]" in lines[0]
 
 
 @pytest.mark.parametrize("reduction", ["mean", "sum"])
@@ -193,7 +193,7 @@ def test_a_resume_without_set_epoch_gets_a_warning(options, sets_epoch):
 def test_a_sum_that_would_count_a_repeated_sample_gets_a_warning(weighs):
     with as_rank(0), logged_lines() as lines:
         train(ShareSampler(range(17), [6, 2], reduction="sum"), make_optimizer(), weighs=weighs)
-    assert ["a repeated one counts too" in line for line in lines] == [True] * (not weighs)
+    assert ["a repeated sample also counts towards the loss" in line for line in lines] == [True] * (not weighs)
 
 
 def test_a_loss_cannot_get_the_weight_of_both_the_sampler_and_the_hook():
@@ -201,11 +201,11 @@ def test_a_loss_cannot_get_the_weight_of_both_the_sampler_and_the_hook():
     hooked, weighed = (ShareSampler(range(16), [6, 2]) for _ in range(2))
     with as_rank(0):
         state = HookState(nn.ReLU(), sampler=hooked)
-        with pytest.raises(UserError, match="leave out sampler="):
+        with pytest.raises(UserError, match="remove sampler="):
             hooked.weigh(loss, 6)
         assert weighed.weigh(loss, 6) == 1.5
         for other in (weighed, ShareSampler(range(16), [6, 2], reduction="sum")):
-            with pytest.raises(UserError, match="leave out sampler="):
+            with pytest.raises(UserError, match="remove sampler="):
                 state.sampler = other
 
 
@@ -241,14 +241,14 @@ def test_the_module_is_an_attribute_of_the_package(monkeypatch):
         (lambda: ShareSampler(range(8), [4, 0]), "a positive batch size per rank"),
         (lambda: ShareSampler(range(8), [0.75, 0.25]), "a positive batch size per rank"),
         (lambda: ShareSampler(range(8), [3, 2, 1]).batch_size, "3 batch sizes for 2 ranks"),
-        (lambda: ShareSampler(range(8), [3, 2], reduction="none"), 'give "mean" or "sum"'),
+        (lambda: ShareSampler(range(8), [3, 2], reduction="none"), 'pass "mean" or "sum"'),
         (lambda: ShareSampler(range(12), [6, 2]).weigh(torch.ones(()), 8), "8 samples, but .* rank 0 has 6 or 3"),
         (lambda: ShareSampler(range(12), [6, 2]).weigh(torch.ones(()), torch.ones(6)), "a tensor and a number"),
-        (lambda: ShareSampler(range(3), [1, 1]).weigh(torch.ones(()), 1), "cannot tell a repeated sample"),
+        (lambda: ShareSampler(range(3), [1, 1]).weigh(torch.ones(()), 1), "cannot detect a repeated sample"),
         (lambda: comm_hook(HookState(nn.ReLU()), (None, None)), "python_reducer"),
-        (lambda: HookState(None), "give it the model"),
-        (lambda: HookState(nn.ReLU(), compressor="bf16"), 'give "int8", or "none"'),
-        (lambda: HookState(nn.ReLU(), sampler=DistributedSampler(range(8))), "give a ShareSampler"),
+        (lambda: HookState(None), "pass the model"),
+        (lambda: HookState(nn.ReLU(), compressor="bf16"), 'pass "int8", or "none"'),
+        (lambda: HookState(nn.ReLU(), sampler=DistributedSampler(range(8))), "pass a ShareSampler"),
         (lambda: comm_hook(None, None), "register it with HookState"),
     ],
 )

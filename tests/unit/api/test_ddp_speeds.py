@@ -21,18 +21,19 @@ def test_a_rank_that_is_slow_in_two_windows_is_named_with_the_shares_that_would_
     first, second = lines_for([0.1, 0.3], [0.1, 0.3])
     assert first is None
     assert (
-        "rank 1 (place 1) computes 3.0 times as long as rank 0; batch sizes of [48, 16] in place of [32, 32]" in second
+        "rank 1 (place 1) takes 3.0 times as long to compute as rank 0; batch sizes of [48, 16] instead of [32, 32]"
+        in second
     )
 
 
 def test_of_a_slow_host_the_slowest_rank_is_named():
     _, line = lines_for([0.21, 0.2, 0.1, 0.1], [0.2, 0.21, 0.1, 0.1])
-    assert "rank 1 (place 1) computes 2.1 times as long as rank 2, the slowest of 2 slow ranks;" in line
+    assert "rank 1 (place 1) takes 2.1 times as long to compute as rank 2, the slowest of 2 slow ranks;" in line
 
 
 @pytest.mark.parametrize("batch_size", [0, 1])
 def test_without_a_batch_that_can_be_divided_the_shares_are_factors(batch_size):
-    assert "[1.5, 0.5] times the present batch sizes" in lines_for([0.1, 0.3], [0.1, 0.3], batch_size=batch_size)[1]
+    assert "[1.5, 0.5] times the current batch sizes" in lines_for([0.1, 0.3], [0.1, 0.3], batch_size=batch_size)[1]
 
 
 @pytest.mark.parametrize(

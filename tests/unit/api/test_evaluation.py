@@ -194,7 +194,7 @@ def test_the_log_has_the_gradient_norm_and_the_speed_in_tokens():
         ({"compute_metrics": lambda found: 1 / 0}, ZeroDivisionError, "division"),
         ({"preprocess_logits_for_metrics": lambda logits, labels: {}["a"]}, KeyError, "a"),
         ({"compute_metrics": lambda found: 0.5}, UserError, "return a dict of numbers"),
-        ({"metric_for_best_model": "f1"}, UserError, "no number named eval_f1; choose from eval_accuracy"),
+        ({"metric_for_best_model": "f1"}, UserError, "no metric named eval_f1; choose from eval_accuracy"),
     ],
 )
 def test_a_validation_that_fails_saves_first_and_is_made_at_the_resume(options, error, message):
@@ -213,17 +213,17 @@ class Stepping:
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"val": None}, "give val= or test="),
+        ({"val": None}, "pass val= or test="),
         ({"val": None, "compute_metrics": None, "eval_steps": 2}, "--eval-steps needs validations"),
         ({"val": {"a": HELD_OUT, "b": []}}, r"val\['b'\] has no samples"),
-        ({"val": [[1, 2]]}, "val has no labels; give data without labels as test="),
+        ({"val": [[1, 2]]}, "val has no labels; pass unlabelled data as test="),
         ({"eval_steps": 2.5}, "expected a whole number"),
         ({"eval_steps": 2, "validate_every": 2}, "use only one"),
         ({"greater_is_better": "up"}, "expected true or false"),
-        ({"compute_metrics": {"f1": len}}, "give one function"),
+        ({"compute_metrics": {"f1": len}}, "pass one function"),
         ({"label_names": ["tags"]}, "a batch has tokens, labels"),
         ({"callbacks": [Stepping]}, "Stepping has on_step_end, but fit calls only"),
-        ({"callbacks": [print]}, "give an object with"),
+        ({"callbacks": [print]}, "pass an object with"),
         ({"report_to": ["comet"]}, "choose from wandb, mlflow"),
     ],
 )

@@ -86,7 +86,7 @@ def test_one_stage_takes_whole_batches_and_says_so(capfd):
     assert heturun.fit(model, data).settings.microbatches == 1 and seen[True] == [8]
     plain(data[0])
     torch.testing.assert_close(model[1].running_var, plain[1].running_var)
-    assert "1 micro-batch a batch" in capfd.readouterr().out
+    assert "1 micro-batch per batch" in capfd.readouterr().out
 
 
 def test_a_batch_that_does_not_fit_is_split_alike_in_every_run_and_gives_the_same_update(limit_memory):
@@ -149,7 +149,7 @@ def test_weights_that_fill_the_device_leave_one_micro_batch_if_only_that_fits():
 def test_two_stages_get_enough_to_overlap(make, batch_size, count):
     with logged_lines() as lines:
         train_threads(*make(), stages=2, batch_size=batch_size)
-    assert any(line.startswith(f"{count} micro-batches a batch, to keep 2 stages busy") for line in lines)
+    assert any(line.startswith(f"{count} micro-batches per batch, to keep 2 stages busy") for line in lines)
 
 
 @pytest.mark.parametrize(("middle", "count"), [((), 1), ((nn.BatchNorm1d(8),), 4)], ids=["plain", "BatchNorm"])

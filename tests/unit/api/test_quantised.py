@@ -120,13 +120,13 @@ def test_a_quantised_model_is_exported_and_read_again_as_it_is(kind):
     result = heturun.fit(heturun.quantize(on_meta(path="tuned")), ROWS, init="tuned", checkpoint="saved", **SGD)
     assert_close(result.weights, plain_training(pretrained(kind), 2))
     assert_close(dcp.read_weights(dcp.latest("saved")), result.weights, atol=0)
-    with pytest.raises(UserError, match=r"quantised there, but not in the model; call heturun\.quantize"):
+    with pytest.raises(UserError, match=r"quantised in the file, but not in the model; call heturun\.quantize"):
         heturun.fit(on_meta(), ROWS, init="tuned")
 
 
 def test_a_resume_with_another_quantisation_is_refused():
     heturun.fit(with_lora(on_meta("nf4")), ROWS, init="base", checkpoint="saved", **SGD)
-    with pytest.raises(UserError, match="another shape or quantisation"):
+    with pytest.raises(UserError, match="a different shape or quantisation"):
         heturun.fit(with_lora(on_meta("fp4")), ROWS, init="base", resume="saved", epochs=2, **SGD)
 
 
@@ -188,7 +188,7 @@ def test_a_dry_run_needs_no_weights(init, base, capfd):
     [
         (lambda: heturun.quantize(with_lora(on_meta()), quantisation("nf4")), "before get_peft_model"),
         (lambda: heturun.quantize(pretrained(), quantisation("nf4")), "has its weights"),
-        (lambda: heturun.quantize(on_meta("nf4"), quantisation("nf4")), "quantised already"),
+        (lambda: heturun.quantize(on_meta("nf4"), quantisation("nf4")), "already quantised"),
         (lambda: heturun.quantize(on_meta()), "no config; expected BitsAndBytesConfig"),
         (lambda: heturun.quantize(on_meta(), "nf4"), "a str without"),
     ],

@@ -87,7 +87,7 @@ def test_modules_and_losses_train_as_in_plain_torch(run, model, loss):
 @pytest.mark.parametrize(
     ("flags", "expected"),
     [
-        ("--model mine.py:plain --loss mine.py:noisy", "on another input than the batch's"),
+        ("--model mine.py:plain --loss mine.py:noisy", "on an input other than the batch's"),
         ("--model torchvision:resnet17", "did you mean resnet18"),
         ("--loss mse", "expected FILE.py:NAME"),
     ],

@@ -117,9 +117,11 @@ def test_a_resume_takes_a_copy_of_the_weights_and_refuses_others(device):
     other = load_file("moved.safetensors")
     other["body.weight"][0, 0] += 1e-6
     save_file(other, BASE)
-    with pytest.raises(UserError, match=r"has other weights .* body\.weight differs .* give init= those weights"):
+    with pytest.raises(
+        UserError, match=r"has different weights .* body\.weight differs .* set init= to the original weights"
+    ):
         fit(net(device), 2, resume="saved")
-    with pytest.raises(UserError, match="has other weights"):
+    with pytest.raises(UserError, match="has different weights"):
         dcp.read_weights(dcp.latest("saved"))
     result = fit(net(device), 2, init="moved.safetensors", resume="saved", checkpoint="saved")
     torch.testing.assert_close(result.weights, plain(2, path="moved.safetensors"))
@@ -146,7 +148,7 @@ def test_a_resume_without_init_finds_the_weights_from_any_directory(monkeypatch,
     monkeypatch.chdir("saved")
     torch.testing.assert_close(fit(net("cpu"), 2, init=None, resume=str(tmp_path / "saved")).weights, expected)
     os.remove(tmp_path / BASE)
-    with pytest.raises(UserError, match=r"not stored, but read from .*base\.safetensors.* name a copy of them"):
+    with pytest.raises(UserError, match=r"not stored, but read from .*base\.safetensors.* set init= to a copy"):
         fit(net("cpu"), 2, init=None, resume=str(tmp_path / "saved"))
 
 

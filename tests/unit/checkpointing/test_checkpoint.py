@@ -266,9 +266,9 @@ def load_error(folder: Path, wanted: dict[str, Tensor]) -> str:
 
 
 def test_missing_directory_or_checkpoint_is_reported(tmp_path: Path) -> None:
-    with pytest.raises(UserError, match=r"--resume .*/none: there is no such folder"):
+    with pytest.raises(UserError, match=r"--resume .*/none: there is no such directory"):
         dcp.latest(tmp_path / "none")
-    with pytest.raises(UserError, match="there is no complete checkpoint in it"):
+    with pytest.raises(UserError, match="contains no complete checkpoint"):
         dcp.latest(tmp_path)
     assert dcp.find_latest(tmp_path / "none") is None
     assert "checkpoint.json cannot be read (No such file" in load_error(tmp_path, {"w": torch.zeros(1)})
@@ -276,9 +276,9 @@ def test_missing_directory_or_checkpoint_is_reported(tmp_path: Path) -> None:
 
 def test_missing_tensor_or_shape_mismatch_is_reported(tmp_path: Path) -> None:
     folder = save_one(tmp_path, 1)
-    assert "optim.w.exp_avg is not in it" in load_error(folder, {"optim.w.exp_avg": torch.zeros(8)})
+    assert "optim.w.exp_avg is missing" in load_error(folder, {"optim.w.exp_avg": torch.zeros(8)})
     wrong = load_error(folder, {"model.w": torch.zeros(2, 4)})
-    assert "model.w has shape (8,), this run needs (2, 4)" in wrong
+    assert "model.w has shape (8,), but this run needs (2, 4)" in wrong
 
 
 @pytest.mark.parametrize("name", ["__0_0.distcp", ".metadata", "checkpoint.json"])
@@ -334,7 +334,7 @@ def test_missing_shared_file_system_is_reported_on_all_ranks(tmp_path: Path) -> 
     for rank in range(2):
         (tmp_path / "c" / str(rank)).mkdir(parents=True)
     for reply in replies(start(save_on_a_host_of_its_own, tmp_path, tmp_path / "c", 2)):
-        assert reply.startswith("UserError: checkpoint") and "(stage 1) does not see the folder" in reply
+        assert reply.startswith("UserError: checkpoint") and "(stage 1) does not see the directory" in reply
         assert "put --checkpoint on a file system that all hosts share" in reply
     assert dcp.find_latest(tmp_path / "c") is None
 
@@ -350,7 +350,7 @@ def die_while_saving(store: Path, directory: Path, rank: int, size: int, conn) -
 @pytest.mark.integration
 def test_stage_dying_during_save_raises_peer_lost_and_publishes_nothing(tmp_path: Path) -> None:
     first, second = replies(start(die_while_saving, tmp_path, tmp_path / "c", 2))
-    assert second == "dead" and first.startswith("PeerLost: checkpoint") and "another stage went away" in first
+    assert second == "dead" and first.startswith("PeerLost: checkpoint") and "another stage disconnected" in first
     assert dcp.find_latest(tmp_path / "c") is None
 
 

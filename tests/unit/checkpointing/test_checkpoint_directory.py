@@ -118,7 +118,7 @@ def test_non_finite_weights_are_never_written(tmp_path: Path) -> None:
     good = save(tmp_path, 1, MINE, finite=["model.w", "model.of_another_stage"])
     for bad in (float("nan"), float("inf")):
         tensors = {"model.w": torch.tensor([1.0, bad]), "model.n": torch.tensor(3)}
-        with pytest.raises(UserError, match=r"step 2: model\.w has values that are not finite"):
+        with pytest.raises(UserError, match=r"step 2: model\.w has non-finite values"):
             dcp.save(tmp_path, 2, tensors=tensors, values={}, writer=lambda: MINE, finite=tensors.keys())
         dcp.save(tmp_path / "elsewhere", 2, tensors=tensors, values={}, writer=lambda: MINE, finite=["model.n"])
     assert find_latest(tmp_path) == good and names(tmp_path) == ["elsewhere", "latest", "step-00000001"]

@@ -82,10 +82,13 @@ def test_second_job_is_rejected_until_the_first_releases_the_lock(lock: Make, tm
     first = lock("first")
     second = lock("second")
     assert first.take("run of the first") == "run of the first"
-    expected = rf"--checkpoint {tmp_path}/c: another job writes there \(process {os.getpid()} on .*, since ..:..:..\)"
+    expected = (
+        rf"--checkpoint {tmp_path}/c: another job is writing to it \(process {os.getpid()} on .*, running "
+        r"since ..:..:..\)"
+    )
     with pytest.raises(UserError, match=expected) as raised:
-        second.take("another run")
-    assert "give another directory" in str(raised.value) and "\n" not in str(raised.value)
+        second.take("a different run")
+    assert "use another directory" in str(raised.value) and "\n" not in str(raised.value)
     second.release()
     assert first.take("whatever") == "run of the first", "one that is not its own is not given back"
     first.release()
@@ -129,7 +132,7 @@ def test_lock_of_another_host_is_taken_over_if_not_refreshed(lock: Make) -> None
 def test_lock_of_another_host_is_respected_once_refreshed(lock: Make) -> None:
     mine = lock("mine", lambda seconds: os.utime(mine.path))
     write_leftover_lock(mine, age_s=SILENT_S - 2, host="elsewhere")
-    with pytest.raises(UserError, match=r"another job writes there \(process \d+ on elsewhere"):
+    with pytest.raises(UserError, match=r"another job is writing to it \(process \d+ on elsewhere"):
         mine.take("run")
 
 
@@ -154,4 +157,4 @@ def test_unwritable_directory_gives_a_user_error(tmp_path: Path) -> None:
 
 
 def test_owner_description_shows_pid_host_name_and_start_time() -> None:
-    assert OWNER.description == "process 4711 on w0, since 12:03:44" and " " in this_host()
+    assert OWNER.description == "process 4711 on w0, running since 12:03:44" and " " in this_host()

@@ -44,7 +44,7 @@ def make_metadata(**changes: Any) -> metadata.Metadata:
 
 def read_error(path: Path, found: Any) -> str:
     path.write_bytes(found if isinstance(found, bytes) else pickle.dumps(found))
-    with pytest.raises(ValueError, match="it is no list of tensors") as raised:
+    with pytest.raises(ValueError, match="it is not valid tensor metadata") as raised:
         dcp_metadata.read_metadata_file(path)
     assert "\n" not in str(raised.value)
     return str(raised.value)
@@ -63,7 +63,7 @@ CRAFTED: dict[str, Callable[[str], Any]] = {
 
 @pytest.mark.parametrize("crafted", CRAFTED.values(), ids=list(CRAFTED))
 def test_malicious_metadata_is_rejected_without_running_code(tmp_path: Path, crafted: Callable[[str], Any]) -> None:
-    assert "which no list of tensors needs" in read_error(tmp_path / "list", crafted(f"touch {tmp_path}/ran"))
+    assert "which tensor metadata never needs" in read_error(tmp_path / "list", crafted(f"touch {tmp_path}/ran"))
     assert not (tmp_path / "ran").exists()
 
 
@@ -94,17 +94,17 @@ def test_malformed_metadata_is_rejected(tmp_path: Path) -> None:
         read_error(tmp_path / "list", found)
     strange = make_metadata()
     strange.state_dict_metadata[7] = strange.state_dict_metadata["model.w"]  # type: ignore[index]
-    assert "7 is not described" in read_error(tmp_path / "list", strange)
+    assert "7 is not a valid tensor entry" in read_error(tmp_path / "list", strange)
     assert "it holds a Size" in read_error(tmp_path / "list", torch.Size([1]))
-    assert "which tensors there are" in read_error(tmp_path / "list", metadata.Metadata(None))  # type: ignore[arg-type]
+    assert "the tensors and their locations" in read_error(tmp_path / "list", metadata.Metadata(None))  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("elsewhere", ["/etc/passwd", "../step-00000001/__0_0.distcp", "..", "", 7])
 def test_metadata_may_only_refer_to_files_in_its_directory(tmp_path: Path, elsewhere: Any) -> None:
-    assert "which is no place in a file beside it" in read_error(
+    assert "which is not a location in a file of this checkpoint" in read_error(
         tmp_path / "list", make_metadata(relative_path=elsewhere)
     )
-    assert "which is no place" in read_error(tmp_path / "list", make_metadata(transform_descriptors=["zlib"]))
+    assert "which is not a location" in read_error(tmp_path / "list", make_metadata(transform_descriptors=["zlib"]))
 
 
 def test_merged_metadata_prefers_the_first_stage_for_duplicate_tensors(tmp_path: Path) -> None:
@@ -163,7 +163,7 @@ def test_malicious_checkpoint_with_valid_checksums_runs_no_code(tmp_path: Path) 
     write_manifest(folder, {"format": 1, "step": 2, "values": {}})
     for read in (checkpoint.read_shapes, lambda path: checkpoint.load(path, {"model.w": torch.zeros(8)})):
         with pytest.raises(
-            UserError, match=r"step-00000002: \.metadata is refused: it is no list of tensors: it names"
+            UserError, match=r"step-00000002: \.metadata was rejected: it is not valid tensor metadata: it names"
         ):
             read(folder)
     assert not (tmp_path / "ran").exists()
@@ -195,7 +195,7 @@ def test_corrupt_checksum_is_blamed_on_the_manifest(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ('{"format": 4}', "checkpoint.json is of format 4, and this version knows those up to 3"),
+        ('{"format": 4}', "checkpoint.json has format 4, and this version reads formats up to 3"),
         ("[" * 100_000, "checkpoint.json is damaged"),
         ("[]", "checkpoint.json is damaged"),
         ('{"format": 1, "step": 2, "values": {}, "files": []}', "checkpoint.json is damaged"),

@@ -28,12 +28,12 @@ def steps(folder: Path) -> list[int]:
     return [directory.head_of(path).step for path in directory.checkpoints(folder)]
 
 
-@pytest.mark.parametrize("change", ["damaged", "set aside", "rotated away"])
+@pytest.mark.parametrize("change", ["damaged", "renamed to", "rotated away"])
 def test_a_restart_accepts_a_last_checkpoint_that_is_damaged_or_has_a_successor(tmp_path, change):
     last = write(tmp_path, 20)
     if change == "damaged":
         (last / directory.VALUES_FILE).unlink()
-    elif change == "set aside":
+    elif change == "renamed to":
         directory.set_aside(last)
     else:
         write(tmp_path, 30, keep=1)

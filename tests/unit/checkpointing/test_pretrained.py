@@ -145,7 +145,7 @@ def test_mismatched_head_is_reinitialised_only_with_init_partial(tmp_path: Path)
     source = torchvision_resnet(classes=7)
     path = tmp_path / "m.pth"
     torch.save(source.state_dict(), path)
-    with pytest.raises(UserError, match=r"of another size: fc.weight, fc.bias; --init-partial leaves heads out$"):
+    with pytest.raises(UserError, match=r"of a different size: fc.weight, fc.bias; --init-partial skips heads$"):
         start(ours(), (3, 7), path)
     stages, line = start(ours(), (3, 7), path, partial=True)
     assert line.endswith("120 tensors; of a fresh head: fc.weight, fc.bias")
@@ -183,14 +183,16 @@ def test_init_partial_loads_a_masked_lm_bert_with_fresh_pretraining_heads(tmp_pa
 
 def test_different_config_is_rejected_even_if_names_and_shapes_match(tmp_path: Path) -> None:
     transformers_model(num_attention_heads=4).save_pretrained(tmp_path)
-    with pytest.raises(UserError, match=r"its config.json has num_attention_heads 4, this model 2; .*--bert-config"):
+    with pytest.raises(
+        UserError, match=r"its config.json has num_attention_heads 4, but this model has 2; .*--bert-config"
+    ):
         start(bert(), (4,), tmp_path)
 
 
 def test_tied_model_rejects_untied_weights(tmp_path: Path) -> None:
     source = transformers_model(tie_word_embeddings=False)
     torch.save(source.state_dict(), tmp_path / "m.bin")
-    with pytest.raises(UserError, match=r"cls.predictions.decoder.weight and .* differ, .*give --untied"):
+    with pytest.raises(UserError, match=r"cls.predictions.decoder.weight and .* differ, .*pass --untied"):
         start(bert(), (1, 3), tmp_path / "m.bin")
     stages, _ = start(bert(tied=False), (1, 3), tmp_path / "m.bin")
     ids, segments, mask = tokens()

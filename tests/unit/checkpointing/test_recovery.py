@@ -66,7 +66,7 @@ def test_a_recovery_checkpoint_leaves_room_for_an_ordinary_one(tmp_path, monkeyp
         lambda _: SimpleNamespace(total=1, free=room * size - disk_space.size_on_disk([tmp_path])),
     )
     if written == [10]:
-        with pytest.raises(UserError, match="what is left is for the next ordinary checkpoint"):
+        with pytest.raises(UserError, match="the remaining space is reserved for the next ordinary checkpoint"):
             save(tmp_path, 13, is_recovery=True)
     else:
         assert all(is_recovery(save(tmp_path, step, is_recovery=True)) for step in (13, 16))

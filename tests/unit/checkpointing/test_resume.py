@@ -99,7 +99,7 @@ def test_evaluate_from_a_checkpoint_reproduces_the_validation_loss(tmp_path: Pat
 
 def test_a_run_with_another_optimizer_is_refused_in_one_line(tmp_path: Path) -> None:
     run_here(tmp_path, checkpoint=str(tmp_path / "ck"), max_steps=2)
-    with pytest.raises(UserError, match=r"was written with --optimizer sgd, this run has adamw"):
+    with pytest.raises(UserError, match=r"was written with --optimizer sgd, but this run has adamw"):
         run_here(tmp_path, resume=str(tmp_path / "ck"), optimizer="adamw", max_steps=4)
 
 
@@ -172,7 +172,7 @@ def test_explicit_default_value_does_not_count_as_a_change() -> None:
     values = {"same": json.loads(json.dumps(resume_invariants(bert))), "samples": 44}
     given = dataclasses.replace(bert, bert_config='{"hidden_size": 768, "hidden_act": "gelu"}', microbatches=1)
     check_same(values, given, samples=44, folder="ck")
-    with pytest.raises(UserError, match=r"with --bert-config bert-base's, this run has num_hidden_layers 2"):
+    with pytest.raises(UserError, match=r"with --bert-config bert-base's, but this run has num_hidden_layers 2"):
         other = dataclasses.replace(bert, bert_config='{"num_hidden_layers": 2}')
         check_same(values, other, samples=44, folder="ck")
 

@@ -140,18 +140,18 @@ def test_no_code_beside_the_weights_runs(tmp_path, save):
 
 
 @pytest.mark.parametrize("save", [torch.save, save_early], ids=["zip", "early"])
-@pytest.mark.parametrize("kind", ["whole model", "call among the weights", "cut short"])
+@pytest.mark.parametrize("kind", ["whole model", "call among the weights", "truncated"])
 def test_a_file_without_plain_weights_is_refused_in_one_plain_line(tmp_path, save, kind):
     contents = {
         "whole model": nn.Linear(2, 2),
         "call among the weights": {"w": torch.ones(2), "b": Calls(os.mkdir, str(tmp_path / "ran"))},
-        "cut short": {"w": torch.ones(100)},
+        "truncated": {"w": torch.ones(100)},
     }
     file = tmp_path / "w"
     save(contents[kind], file)
-    if kind == "cut short":
+    if kind == "truncated":
         file.write_bytes(file.read_bytes()[:-8])
-    with pytest.raises(UserError, match=r"is no state dict that can be read without running code \(['\w]") as failed:
+    with pytest.raises(UserError, match=r"is not a state dict that can be read without running code \(['\w]") as failed:
         open_files(file)
     assert str(failed.value).isprintable() and "weights_only" not in str(failed.value)
     assert not (tmp_path / "ran").exists()

@@ -115,7 +115,7 @@ def test_every_mode_refuses_weights_that_it_could_not_load(tmp_path, mode, fault
     given, message = {
         "no file": ({"init": str(tmp_path / "absent")}, "^--init .*absent: cannot be read"),
         "other model": ({"init": str(tmp_path / "other")}, "^--init .*other does not fit"),
-        "no checkpoint": ({"resume": str(tmp_path / "absent")}, "^--resume .*absent: there is no such folder"),
+        "no checkpoint": ({"resume": str(tmp_path / "absent")}, "^--resume .*absent: there is no such directory"),
     }[fault]
     with pytest.raises(UserError, match=message):
         run(tmp_path, mode, **given)
@@ -130,7 +130,7 @@ def test_a_dry_run_for_other_hosts_does_not_need_their_files(tmp_path, monkeypat
 
 def test_evaluate_without_a_source_uses_the_initial_weights_and_says_so(tmp_path, capsys):
     (evaluated,) = run(tmp_path / "evaluate", "evaluate")
-    assert "evaluating the weights that the model is built with" in capsys.readouterr().out
+    assert "evaluating the model's initial weights" in capsys.readouterr().out
     assert evaluated["loss"] == run(tmp_path / "train", "train")[0]["loss"]
 
 

@@ -134,7 +134,7 @@ def test_a_damaged_file_comes_from_the_other_copy_or_else_the_previous_snapshot_
     for host in intact_on(hosts, newest, 1):
         damage(hosts[host].store.folder(newest) / name)
     assert resumed(hosts, 3) == previous
-    assert hosts.notes == ["the snapshot of step 2 is incomplete or damaged; using that of step 1"]
+    assert hosts.notes == ["the snapshot of step 2 is incomplete or damaged; using the snapshot of step 1"]
 
 
 def test_a_damaged_file_is_not_copied_and_its_holder_drops_it(hosts):

@@ -55,7 +55,7 @@ def test_launcher_accepts_elastic_replicas_without_a_layout_or_a_tunnel(plan, tm
 
 
 def test_interface_beside_another_tunnel_is_refused(plan):
-    with pytest.raises(UserError, match=r"nodes\[1\].interface: eth0 is not the tunnel wg0; leave it out"):
+    with pytest.raises(UserError, match=r"nodes\[1\].interface: eth0 is not the tunnel wg0; remove it"):
         plan("across", w1="tunnel: wg0, interface: eth0")
 
 

@@ -81,7 +81,7 @@ def test_short_lists_and_rows_are_not_downsampled() -> None:
 
 
 def test_oversized_value_without_long_lists_raises() -> None:
-    with pytest.raises(ValueError, match=r"1002 bytes without a list of more than 16 entries; 100 are taken"):
+    with pytest.raises(ValueError, match=r"1002 bytes without a list of more than 16 entries; 100 are allowed"):
         fit("x" * 1000, 100)
 
 

@@ -93,7 +93,7 @@ def test_lower_case_unit_means_bytes_and_warns_once(text, expected, bits, capsys
         ("- link: {bandwidth: 100mbps}", "may be bits or bytes; write Mbit or MB"),
         ("- link: {bandwidth: 100MBPS}", "may be bits or bytes"),
         ("- slow: {pipeline: 0, pipeline: 1, factor: 5}", "key 'pipeline' appears twice"),
-        ("- slow:pipeline=0,pipeline=1,factor=5", "'pipeline' is given twice"),
+        ("- slow:pipeline=0,pipeline=1,factor=5", "'pipeline' appears twice"),
         ("- slow: {factor: 2,5}", "unknown argument 5"),
     ],
 )
@@ -137,7 +137,7 @@ def test_trace_accepts_spreadsheet_csv_dialects(save, text):
         ("time_s,speed,Speed\n0,0.5,0.5", "column 'speed' appears twice"),
         ("time_s,speed\n0,1\n#DIV/0!,0.4", "line 3: #DIV/0! is a spreadsheet error"),
         ("time_s,speed\nnan,1", "line 2: nan,1 are not numbers"),
-        ("0,1\ntime_s,speed\n20,0.4", "expected a line time_s,speed"),
+        ("0,1\ntime_s,speed\n20,0.4", "expected a header line such as time_s,speed"),
     ],
 )
 def test_an_ambiguous_trace_is_refused(save, text, expected):

@@ -426,7 +426,10 @@ def test_directory_with_extra_shards_from_another_run_is_rejected(text: Path, vo
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["--shards", "13"], r"24 articles cannot fill 13 shards, .* give more text \(.*\), or --shards 12 or fewer"),
+        (
+            ["--shards", "13"],
+            r"24 articles cannot fill 13 shards, .* provide more text \(.*\), or --shards 12 or fewer",
+        ),
         (["--shards", "0"], "--shards is 0; use 1 or more"),
         (["--seq-length", "4"], "--seq-length is 4; use 8 or more"),
         (["--max-predictions", "0"], "--max-predictions is 0"),
@@ -453,9 +456,7 @@ def test_usage_errors_print_one_line_and_exit_2(
 
 def test_too_few_articles_error_explains_the_blank_line_separator(vocab: Path, tmp_path: Path) -> None:
     (tmp_path / "one.txt").write_text("The cat.\nThe dog.\n")
-    with pytest.raises(
-        UserError, match=r"^1 article cannot fill 1 shard, .*a blank line stands between two articles\)$"
-    ):
+    with pytest.raises(UserError, match=r"^1 article cannot fill 1 shard, .*articles are separated by a blank line\)$"):
         prepare([tmp_path / "one.txt"], tmp_path / "out", Job(recipe=JOB.recipe, shards=1), vocab=vocab, console=QUIET)
 
 
@@ -483,7 +484,7 @@ def test_unknown_and_truncated_tokens_are_counted_and_reported(vocab: Path, tmp_
         assert written.unknown / written.tokens == pytest.approx(0.1)
         assert written.cut / written.tokens == pytest.approx(cut)
         lines = losses([written], trained=False)
-        assert lines[0] == f"10.00% of the tokens are [UNK], {cut:.2%} of the text stands in no sequence, cut off"
+        assert lines[0] == f"10.00% of the tokens are [UNK], {cut:.2%} of the text was cut off and is in no sequence"
         assert ["--long-sentences split" in line for line in lines[1:]] == [False, True][: len(lines) - 1]
         assert "a vocabulary made for this text" in lines[1]
 

@@ -310,9 +310,9 @@ def compare(reference, mine):
 def test_data_mismatch_error_names_both_ranks_and_hosts():
     task = tiny_task()
     compare(task, tiny_task())
-    with pytest.raises(UserError, match=r"rank 0 \(w0\) has 44 training samples, rank 1 \(w1\) has 40; "):
+    with pytest.raises(UserError, match=r"rank 0 \(w0\) has 44 training samples, but rank 1 \(w1\) has 40; "):
         compare(task, tiny_task(train_size=40))
-    with pytest.raises(UserError, match=r"has 21 validation samples, rank 1 \(w1\) has 0; "):
+    with pytest.raises(UserError, match=r"has 21 validation samples, but rank 1 \(w1\) has 0; "):
         compare(task, replace(task, val=None))
     with pytest.raises(UserError, match="different labels for the same validation samples"):
         compare(task, replace(task, val=Points.make(21, 3)))

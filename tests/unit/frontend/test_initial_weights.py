@@ -192,7 +192,7 @@ def test_a_head_of_another_size_needs_init_partial(device):
 def test_tied_weights_that_are_stored_with_two_values_are_not_merged_silently(capsys):
     state = untrained("llama").state_dict()
     save_file(state | {"lm_head.weight": state["lm_head.weight"] + 1}, Path("untied.safetensors"))
-    with pytest.raises(UserError, match="uses one for both"):
+    with pytest.raises(UserError, match="ties them"):
         fitted("llama-full-cpu", init="untied.safetensors")
     fitted("llama-full-meta", init="untied.safetensors")
     assert "lm_head.weight differ" in "".join(capsys.readouterr())

@@ -74,7 +74,7 @@ def test_the_simulation_balances_the_blocks_and_sends_their_outputs(tmp_path):
 def test_a_missing_file_and_another_number_of_blocks_are_refused(tmp_path):
     with pytest.raises(UserError, match="cannot read profile"):
         make_emulated(tiny_settings(tmp_path, emulate=str(tmp_path / "none.json")), stages=1, pipelines=1)
-    with pytest.raises(UserError, match="has 4 blocks; leave out --emulate-blocks"):
+    with pytest.raises(UserError, match="has 4 blocks; remove --emulate-blocks"):
         make_emulated(settings_with(tmp_path, emulate_blocks=6), stages=1, pipelines=1)
 
 

@@ -162,7 +162,11 @@ def test_example_profiles_fit_two_stages_by_four_pipelines(file: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("often", "--hetero often: neither seconds, as 0.1, nor slow:pipeline=3,factor=5, nor a FILE.yml, nor one of "),
+        (
+            "often",
+            "--hetero often: expected seconds (such as 0.1), a profile (such as slow:pipeline=3,factor=5), a "
+            "FILE.yml, or one of ",
+        ),
         ("bad_wroker", "; did you mean bad_worker?"),
         ("neighbors:scale=60", "; did you mean neighbours?"),
         ("-1", "--hetero -1: seconds is -1, not 0 or more; expected something like random:probability=0.1,seconds=0.1"),
@@ -170,7 +174,7 @@ def test_example_profiles_fit_two_stages_by_four_pipelines(file: Path) -> None:
         ("slow:factor=0.5", "factor is 0.5, not 1 or more"),
         ("slow:factor=nan", "factor is nan, not 1 or more"),
         ("slow:factor=2,pipe=3", "unknown argument pipe"),
-        ("slow:factor=2,pipeline=-1", "pipeline is '-1', not a whole number from 0"),
+        ("slow:factor=2,pipeline=-1", "pipeline is '-1', not a whole number of at least 0"),
         ("slow:pipeline=3;factor=5", "pipeline=3;factor=5: factor is missing"),
         ("slow:5", "'5' is not KEY=VALUE"),
         ("slwo:factor=2", "no profile is called 'slwo'; choose from away, collect, flap, lengths, link, random, slow"),
@@ -180,7 +184,7 @@ def test_example_profiles_fit_two_stages_by_four_pipelines(file: Path) -> None:
         ("link:bandwidth=fast", "bandwidth is 'fast', not a rate above 0"),
         ("link:bandwidth=0", "bandwidth is '0', not a rate above 0"),
         ("trace:", "file is missing; expected something like trace:FILE.csv"),
-        ("0.1+", "--hetero : neither seconds"),
+        ("0.1+", "--hetero : expected seconds"),
     ],
 )
 def test_invalid_profile_is_a_one_line_error(text: str, expected: str) -> None:
@@ -210,13 +214,13 @@ def test_profile_file_error_names_the_entry(text: str, expected: str) -> None:
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("speed\n1", "a.csv: expected a line time_s,speed"),
-        ("time_s,speed\n0,2", "a.csv, line 2: speeds are above 0, up to 1"),
-        ("time_s,speed\n0,0", "a.csv, line 2: speeds are above 0, up to 1"),
-        ("time_s,speed\n0,1\n0,1", "a.csv, line 3: time 0 after 0; sort the lines by time"),
+        ("speed\n1", "a.csv: expected a header line such as time_s,speed"),
+        ("time_s,speed\n0,2", "a.csv, line 2: speeds must be above 0 and at most 1"),
+        ("time_s,speed\n0,0", "a.csv, line 2: speeds must be above 0 and at most 1"),
+        ("time_s,speed\n0,1\n0,1", "a.csv, line 3: time 0 comes after 0; sort the lines by time"),
         ("time_s,speed\n0,1,1", "a.csv, line 2: 3 numbers for 2 columns"),
         ("time_s,speed\n0,full", "a.csv, line 2: 0,full are not numbers"),
-        ("time_s,worker=1\n0,1", "column 'worker=1'; call it speed"),
+        ("time_s,worker=1\n0,1", "column 'worker=1' is not recognised; name it speed"),
     ],
 )
 def test_trace_file_error_names_the_line(text: str, expected: str) -> None:
@@ -225,7 +229,7 @@ def test_trace_file_error_names_the_line(text: str, expected: str) -> None:
 
 
 def test_a_missing_file_is_named(tmp_path: Path) -> None:
-    with pytest.raises(UserError, match=r"nowhere.yml: No such file or directory; give a file"):
+    with pytest.raises(UserError, match=r"nowhere.yml: No such file or directory; use a file"):
         read_profile(str(tmp_path / "nowhere.yml"))
 
 

@@ -157,7 +157,7 @@ def test_preemption_ends_a_training_process_and_delays_its_restart() -> None:
     with PreemptibleMachine(shipped("spot"), place(1), {}, end=late.set, trained=trained.set).until_preempted():
         assert not trained.is_set()
     assert trained.is_set() and not late.is_set()
-    with pytest.raises(UserError, match="take another launcher"):
+    with pytest.raises(UserError, match="use another launcher"):
         PreemptibleMachine(profile, place(0), {}, threads=True)
 
 

@@ -46,7 +46,7 @@ def test_a_flapping_link_is_slow_for_its_share_of_the_time():
         ("link:between=hosts,bandwidth=1MB", PLACES, "between is 'hosts', not stages or replicas"),
         ("slow:between=replicas,factor=2", PLACES, "unknown argument between"),
         (f"{LINK},stage=2", PLACES, "selects nothing"),
-        (LINK, PLACES[:2], "one pipeline has no replicas"),
+        (LINK, PLACES[:2], "a single pipeline has no replicas"),
         ("link:bandwidth=1MB", PLACES[::2], "add between=replicas"),
     ],
 )
@@ -58,7 +58,7 @@ def test_a_link_that_would_slow_nothing_is_refused(text, places, message):
 def test_nccl_refuses_the_link():
     settings = settings_of("train_resnet.py", f"--preduce --replica-transport nccl --hetero {LINK}".split())
     world = SimpleNamespace(places=PLACES, rank=0, num_pipelines=2, pipeline=0, stage=0, uses_nccl=True)
-    with pytest.raises(UserError, match="cannot slow NCCL; leave out --replica-transport"):
+    with pytest.raises(UserError, match="cannot slow NCCL; remove --replica-transport"):
         emulated_replica_link(settings, world)
 
     world.replica_link = emulated_replica_link(settings_of("train_resnet.py", ["--hetero", LINK]), world)

@@ -96,4 +96,4 @@ def test_the_launcher_ignores_a_passing_wait_and_names_a_lasting_one(monkeypatch
         line = lines.get(timeout=60)
     finally:
         watch.close()
-    assert "rank 2 (b, stage 0, pipeline 2) computes 3.0 times as long as the others; --replan" in line
+    assert "rank 2 (b, stage 0, pipeline 2) takes 3.0 times as long to compute as the others; --replan" in line

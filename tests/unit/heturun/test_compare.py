@@ -73,9 +73,9 @@ def test_invalid_variant_is_rejected(text: str, said: str) -> None:
 @pytest.mark.parametrize(
     ("runs", "heteros", "said"),
     [
-        (["x: --hetero 0.1"], ["0"], "--hetero in --run x: it is also given before --"),
+        (["x: --hetero 0.1"], ["0"], "--hetero in --run x: it is also set before --"),
         (["x: --metrics=m.jsonl"], [], "--metrics in --run x: heturun compare sets it"),
-        (["allreduce:max-steps=9"], [], "give --warmup and --steps before --"),
+        (["allreduce:max-steps=9"], [], "put --warmup and --steps before --"),
         (["allreduce", "allreduce"], [], "given twice"),
     ],
 )
@@ -121,7 +121,7 @@ def test_comparison_resumes_and_accepts_more_variants_and_rounds() -> None:
 
 
 def test_output_directory_is_locked(tmp_path: Path) -> None:
-    with lock_directory(tmp_path / "out"), pytest.raises(UserError, match="another heturun compare writes there"):
+    with lock_directory(tmp_path / "out"), pytest.raises(UserError, match="another heturun compare is writing to it"):
         lock_directory(tmp_path / "out").__enter__()
     with lock_directory(tmp_path / "out"):
         pass
@@ -152,9 +152,9 @@ def test_comparison_round_trips_through_json() -> None:
 def test_resume_rejects_a_different_comparison() -> None:
     begun = Comparison(command=("x",), warmup=3, steps=9).with_result(result(Trial(B, "", 1)))
     assert resume_comparison(begun, Comparison(command=("x",), warmup=3, steps=9), [A, B], where="d") == begun
-    with pytest.raises(UserError, match="--out d has a comparison with another --steps"):
+    with pytest.raises(UserError, match="--out d contains a comparison with a different --steps"):
         resume_comparison(begun, Comparison(command=("x",), warmup=3, steps=10), [A, B], where="d")
-    with pytest.raises(UserError, match="--run b: in d it stands for other options"):
+    with pytest.raises(UserError, match="--run b: d uses this name for different options"):
         resume_comparison(begun, Comparison(command=("x",), warmup=3, steps=9), [Variant("b", ())], where="d")
 
 
@@ -175,7 +175,7 @@ def test_only_options_that_change_no_measurement_may_change(launcher: str, chang
     stored = Comparison.from_values(begun.to_values())
     requested = Comparison(launcher=tuple(launcher.split()))
     if changed:
-        with pytest.raises(UserError, match=rf"another set of launcher options \({changed}\);"):
+        with pytest.raises(UserError, match=rf"different launcher options \({changed}\);"):
             resume_comparison(stored, requested, [B], where="d")
     else:
         assert resume_comparison(stored, requested, [B], where="d") == replace(begun, launcher=requested.launcher)
@@ -280,7 +280,7 @@ def test_totals_are_read_and_training_that_a_restart_repeats_is_named() -> None:
     assert [seconds for seconds, _ in figures.curve] == [5, 7] and figures.validations[0][:2] == (5, 80)
     assert figures.sent_bytes is None, "the summary has only the second attempt's"
     (warning,) = figures.warnings
-    assert "started 2 times" in warning and "leave out 4.0 s" in warning
+    assert "started 2 times" in warning and "exclude 4.0 s" in warning
 
 
 @pytest.mark.parametrize(("sync", "lost", "warns"), [("d_psgd", 1, True), ("d_psgd", 0, False), ("preduce", 1, False)])
@@ -450,7 +450,7 @@ SCENARIOS = {
         "each pipeline in turn is 3 times slower for 2 s; 1 Gbit/s between stages at stage 0"
     ),
     "flap:bandwidth=1Gbit,every=60,probability=0.5,lasts=5-9,factor=4": (
-        "no stragglers; 1 Gbit/s between stages, 4 times slower for 5 to 9 s of every 60, with a chance of 50 %"
+        "no stragglers; 1 Gbit/s between stages, 4 times slower for 5 to 9 s of every 60, with a probability of 50 %"
     ),
     "collect:every=75,seconds=0.1-0.3": "a pause of 0.1 to 0.3 s about every 75 micro-batches",
     "lengths:spread=0.2": "micro-batches vary in length, with a spread of 0.2",

@@ -123,7 +123,7 @@ def test_the_key_of_a_real_job_is_refused(trials, tmp_path):
 def test_a_comparison_does_not_continue_with_an_edited_preset():
     stored = Comparison.from_values(Comparison(preset={"--epochs": "9"}).to_values())
     assert resume_comparison(stored, Comparison(preset={"--epochs": "9"}), [], where="d") == stored
-    with pytest.raises(UserError, match="another content of --preset"):
+    with pytest.raises(UserError, match="a different content of --preset"):
         resume_comparison(stored, Comparison(preset={"--epochs": "8"}), [], where="d")
 
 

@@ -158,14 +158,14 @@ def test_finished_jobs_are_compared_without_training(jobs, monkeypatch, capsys):
     exact, local = table(printed)
     assert (exact["samples to target"], exact["samples"], exact["group size"]) == ("160", "320", "2")
     assert float(cell(local, "sent between replicas")) < float(cell(exact, "sent between replicas"))
-    assert float(cell(exact, "sent between replicas")) < float(cell(exact, "sent in all"))
+    assert float(cell(exact, "sent between replicas")) < float(cell(exact, "sent in total"))
     assert "Layout: 2 stages x 2 pipelines; devices: 4 x cpu on 1 host; precision: float32." in printed
     assert [line for line in printed.partition("Warnings:")[0].splitlines() if line.startswith("- ")] == [
         "- synchroniser: allreduce for exact; local_sgd for local",
         "- --partition: 4,4 for exact; 3,5 for local",
         "- blocks per stage: 4,4 for exact; 3,5 for local",
     ]
-    assert "replicas that drift apart between averages for local" in printed
+    assert "replicas that drift apart between averaging rounds for local" in printed
     assert {"validation-acc.png", "validation-loss.png"} <= {file.name for file in Path("report").iterdir()}
 
     records = map(json.loads, Path("local/metrics.jsonl").read_text().splitlines())
@@ -194,7 +194,7 @@ def test_a_running_job_takes_nothing_from_the_summary_of_an_earlier_one(jobs, tm
     _, running = table(printed)
     assert 160 < int(running["samples"]) == json.loads(lines[-6])["trained_samples"] < 320
     assert cell(running, "memory") == cell(running, "sent between replicas") == "n/a"
-    assert printed.startswith("This report is partial: 1 unfinished of 2 jobs") and "do not differ" in printed
+    assert printed.startswith("This report is partial: 1 unfinished of 2 jobs") and "have identical" in printed
     assert "\n'=running," in Path("out/compare/validation.csv").read_text(), "a spreadsheet takes it as text"
 
 
@@ -318,7 +318,7 @@ def test_a_setting_that_changes_between_rounds_is_listed_and_equal_runs_are_name
     assert differences(Comparison(results=results)) == [
         "precision: float32 for a; bfloat16 mixed for b, c",
         "blocks per stage: 2,3 or 3,2 for a; 3,2 for b, c",
-        "b and c do not differ: all of heturun's settings are the same",
+        "b and c have identical heturun settings",
     ]
     assert describe_setups(Comparison(results=results))[1:] == [
         "For b and c, layout: L; devices: D; precision: bfloat16 mixed.",

@@ -121,7 +121,7 @@ def test_a_wrong_metric_stops_after_one_run_and_another_target_repeats_none(laun
     assert "lossy reaches loss <= 1.5 first, after 2 s." in capsys.readouterr().out
     assert len(launches) == 9
     assert str(read_comparison(Path("out")).target) == "loss <= 1.5"
-    with pytest.raises(UserError, match="has a comparison with --target"):
+    with pytest.raises(UserError, match="contains a comparison with --target"):
         run()
 
 
@@ -139,7 +139,7 @@ def test_an_interrupted_trial_is_unknown_and_only_the_same_command_continues_it(
     assert "+0 at 80 samples" in report and report.count("| 3 at 80 |") == 2
     assert list(Path("out/trials").glob("*/checkpoint")) == [Path("out/trials/002/checkpoint")]
 
-    with pytest.raises(UserError, match="another command"):
+    with pytest.raises(UserError, match="a different command"):
         run("--target", "acc=90%", flags=["--epochs", "9"])
     Path("recipe.py").write_text("learning_rate = 2")
     assert run("--target", "acc=90%") == 0
@@ -291,7 +291,7 @@ def test_a_factor_and_a_winner_need_intervals_that_are_apart_in_most_rounds(slow
 
 def test_runs_that_meet_the_target_at_the_same_rare_validation_are_not_called_equal():
     assert "cannot be ranked" in ranking(a=[(5, 10)] * 3, b=[(5, 10)] * 3)[0]
-    assert "equally soon" in ranking(a=[(9.9, 10)] * 3, b=[(9.9, 10)] * 3)[0]
+    assert "equally quickly" in ranking(a=[(9.9, 10)] * 3, b=[(9.9, 10)] * 3)[0]
 
 
 def share_with_a_winner(times, noise, target):
@@ -357,7 +357,7 @@ def test_stopped_trials_have_no_final_value_and_cannot_serve_another_target(laun
     run("--target", "acc=90%", "--stop-at-target")
     assert all("--env=HETURUN_TRIAL_TARGET=acc >= 0.9" in flags for flags in launches)
     assert "final value" not in capsys.readouterr().out
-    with pytest.raises(UserError, match=r"has trials that stopped at acc >= 0\.9;"):
+    with pytest.raises(UserError, match=r"contains trials that stopped at acc >= 0\.9;"):
         run("--target", "acc=95%", "--stop-at-target")
-    with pytest.raises(UserError, match="another choice of --stop-at-target"):
+    with pytest.raises(UserError, match="a different choice of --stop-at-target"):
         run("--target", "acc=90%")

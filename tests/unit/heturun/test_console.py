@@ -158,7 +158,7 @@ def test_unread_pipe_does_not_block_the_job_and_the_log_stays_complete(tmp_path:
         wait_until(through.exists)  # the worker has written 13 MB, and nobody has read a byte
         assert running.finish(within_s=60) == 0
     assert running.lines[-1] == "[localhost/0/0] the end"
-    assert any("lines were dropped here: nobody read them in time" in line for line in running.lines)
+    assert any("lines were dropped here: they were not read in time" in line for line in running.lines)
     assert len((logs / "rank0-localhost-stage0-pipeline0.log").read_text().splitlines()) == 120_001
 
 

@@ -35,10 +35,16 @@ WRONG_FILES = {
     "unknown key at the top": (f"nodes: [{{{A}}}]\nshared: 1", ["'shared'", "nodes, env"]),
     "unknown key of a node": (f"nodes: [{{{A}, gpu: 1}}]", ["nodes[0]", "'gpu'", "gpus"]),
     "no chief": ("nodes: [{host: a, workers: 1}]", ["chief", "add `chief: true`"]),
-    "two chiefs": (f"nodes: [{{{A}}}, {{host: b, workers: 1, chief: true}}]", ["a, b", "leave `chief: true` at one"]),
+    "two chiefs": (
+        f"nodes: [{{{A}}}, {{host: b, workers: 1, chief: true}}]",
+        ["a, b", "keep `chief: true` on only one"],
+    ),
     "a host twice": (f"nodes: [{{{A}}}, {{host: a, workers: 1}}]", ["nodes[1].host", "a is listed twice", "once"]),
     "zero workers": ("nodes: [{host: a, servers: 1, chief: true}]", ["zero workers", "workers: 4"]),
-    "a host with nothing": (f"nodes: [{{{A}}}, {{host: b, workers: 0}}]", ["nodes[1].workers", "b has zero", "leave"]),
+    "a host with nothing": (
+        f"nodes: [{{{A}}}, {{host: b, workers: 0}}]",
+        ["nodes[1].workers", "b has zero", "remove the host"],
+    ),
     "workers in words": ("nodes: [{host: a, workers: eight}]", ["workers", "'eight'", "whole number"]),
     "workers true": ("nodes: [{host: a, workers: true}]", ["workers", "True", "whole number"]),
     "negative workers": ("nodes: [{host: a, workers: -1}]", ["workers", "-1", "whole number"]),

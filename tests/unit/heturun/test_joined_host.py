@@ -100,7 +100,7 @@ def test_a_directory_is_refused_if_the_export_could_replace_one_of_its_files(tmp
     (tmp_path / "sft.py").touch()
     exports.check_target(tmp_path)
     (tmp_path / name).touch()
-    with pytest.raises(UserError, match=f"it has {name} already"):
+    with pytest.raises(UserError, match=f"it already contains {name}"):
         exports.check_target(tmp_path)
 
 

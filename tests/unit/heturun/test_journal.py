@@ -85,7 +85,7 @@ def test_a_second_launcher_neither_continues_nor_writes_the_journal_of_one_that_
     trained(tmp_path).end(143, "ended by SIGTERM")
     first = Journal(COMMAND, JournalFile(tmp_path))
     second = Journal(COMMAND, JournalFile(tmp_path))
-    second.end(2, "another job writes there")
+    second.end(2, "another job is writing to it")
     first.end(0, "done")
     assert first.continues and not second.continues
     assert "another job" not in (tmp_path / NAME).read_text()
@@ -99,7 +99,7 @@ def test_the_same_command_is_refused_while_its_launcher_lives_and_two_jobs_never
     monkeypatch.setattr("heturun.launch.journal.TWIN_S", 0.0)
     trained(tmp_path).end(143, "ended by SIGTERM")
     first = Journal(COMMAND, JournalFile(tmp_path))
-    with pytest.raises(UserError, match="another job writes there"):
+    with pytest.raises(UserError, match="another job is writing to it"):
         check_no_twin(JournalFile(tmp_path), tmp_path, COMMAND)
     check_no_twin(JournalFile(tmp_path), tmp_path, f"{COMMAND} --evaluate")
     Journal("other", JournalFile(None, log_dir=tmp_path)).end(0, "done")

@@ -103,7 +103,7 @@ def test_a_script_that_fails_is_left_to_the_workers_unless_saved_work_may_depend
     plan = plan_of("raise OSError('the data is not mounted')")
     notes = []
     assert ask_for_directory(plan, notes.append, afresh=False) is None
-    assert notes[-1].startswith("warning: the script has ended with status 1")
+    assert notes[-1].startswith("warning: the script exited with status 1")
 
     state = StateDirectory(bytes(32), None, warn=pytest.fail)
     state.store(StoredJob(run="aaaa", directory="/runs/a"))

@@ -319,7 +319,7 @@ def test_replan_goes_on_without_a_host_whose_disk_is_late_and_tries_it_again():
     assert decision == Decision(Step.LEAVE_OUT) and state.recovery.blocked(11.0) == {Part(Kind.HOST, "b")}
     state = state.launched(AB, left_out=state.recovery.left_out(11.0)).training(frozenset("a"), 20.0)
     _, decision = state.decide(Situation(AB, left_out=state.recovery.left_out(71.0)), 71.0)
-    assert decision.reason == "host b can be tried again"
+    assert decision.reason == "host b can be retried"
     assert state.launched(AB).ended(added, 9000.0)[1].step is Step.LEAVE_OUT
 
 
@@ -332,7 +332,7 @@ def test_a_device_that_fails_twice_is_left_out_alone_and_later_tried_again(cause
         assert decision.step is Step.RELAUNCH and state.recovery.left_out(2.0) == expected
     state = state.launched(AB, left_out=state.recovery.left_out(2.0)).training(AB, 60.0)
     _, decision = state.decide(Situation(AB, left_out=state.recovery.left_out(700.0)), 700.0)
-    assert decision.reason == "device b:gpu3 can be tried again"
+    assert decision.reason == "device b:gpu3 can be retried"
     assert state.repays(15, 16, restores=decision.restores) and not state.repays(15, 16)
 
 

@@ -271,7 +271,7 @@ def test_a_hosts_pending_calls_are_bounded_and_hold_up_no_other_host(relay, monk
     for caller in "aab":
         call(relay, caller, "c")
         assert line.receive()["ticket"]
-    assert "waits for 2 answers" in call(relay, "a", "c").receive()["error"]
+    assert "already waiting for 2 answers" in call(relay, "a", "c").receive()["error"]
 
 
 def test_a_hosts_streams_are_bounded(relay, monkeypatch):

@@ -55,5 +55,5 @@ def test_what_replan_does_not_support_is_refused(arguments: list[str], message: 
 def test_a_program_that_does_not_train_through_heturun_ends_in_one_line(tmp_path: Path) -> None:
     with local_hosts(tmp_path, []) as hosts:
         launcher = hosts.start("home", "-w", "2", "--replan", "true")
-        launcher.ends_with(2, "--replan: true has ended without training through heturun.fit")
+        launcher.ends_with(2, "--replan: true exited without training through heturun.fit")
         assert hosts.states("home") == []

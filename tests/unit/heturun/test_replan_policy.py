@@ -260,7 +260,7 @@ def test_a_host_is_left_out_twice_as_long_each_time_and_is_then_planned_for() ->
     state = state.launched(AB, left_out=frozenset({host})).training(frozenset("a"), 2.0)
     state, decision = state.decide(Situation(AB, left_out=frozenset({host})), 3.0)
     assert decision is None
-    assert state.decide(Situation(AB), 4.0)[1] == Decision(Step.PLAN, "host b can be tried again", restores=True)
+    assert state.decide(Situation(AB), 4.0)[1] == Decision(Step.PLAN, "host b can be retried", restores=True)
 
 
 def test_a_first_layout_that_lacks_memory_is_planned_anew_if_hosts_may_join() -> None:

@@ -103,7 +103,7 @@ def test_a_mild_slowdown_is_answered_once_it_has_lasted_and_the_job_says_that_it
 def test_a_slowdown_that_gains_too_little_is_named_but_not_answered():
     outcome = run(slow_until(DAY_S, 1.12), 400, replicas=4, pause_s=10, tick_s=10)
     (line,) = outcome.advice.values()
-    assert not outcome.relaunches and "would not repay the pause" in line
+    assert not outcome.relaunches and "would not make up for the pause" in line
 
 
 def test_a_mild_slowdown_that_turns_severe_does_not_wait_for_the_mild_ones_time():

@@ -380,7 +380,7 @@ def test_a_copy_is_warned_with_the_step_and_the_directory_that_continues(site, r
     site.copy("a", "copy")
     assert site.start(Typed("copy", replan=replan)) == 0
     assert "snapshots of step 147 on w0" in site.notes
-    assert site.notes.strip().endswith(f"give --replan and --resume with --checkpoint {site.directory('a')}")
+    assert site.notes.strip().endswith(f"pass --replan and --resume with --checkpoint {site.directory('a')}")
     site.checkpoint(5)
     assert site.start(Typed()) == 147
 

@@ -277,9 +277,9 @@ def test_discovery_finds_the_users_live_jobs_and_skips_dead_ones(tmp_path: Path)
         (dead / "window.json").write_text(json.dumps(values))
         assert len(find_jobs([str(tmp_path)])) == 2
         attach(None, find_jobs([str(tmp_path)])).close()
-        with pytest.raises(UserError, match=r"2 jobs run here.*\n    heturun top \d+    train.py"):
+        with pytest.raises(UserError, match=r"2 jobs are running here.*\n    heturun top \d+    train.py"):
             attach(None, [job, job])
-        with pytest.raises(UserError, match="no job of yours with process 1 runs"):
+        with pytest.raises(UserError, match="no job of yours with process 1 is running"):
             attach(1, find_jobs([str(tmp_path)]))
         with pytest.raises(PermissionError):
             StatusClient(job._replace(key=bytes(32)))

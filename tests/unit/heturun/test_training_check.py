@@ -151,9 +151,9 @@ def failing(error):
     [
         (finishing(0.015), "--nccl-duplex was faster: 15.0 ms per batch of the float16 ResNet, against 20.0"),
         (finishing(0.0198), "was no faster than the default: 19.8 ms"),
-        (finishing(0.01, difference=1.0), "gave other weights"),
-        (failing("stage 0 waited 60 s; if NCCL hangs, remove --nccl-duplex"), "hung, and was ended"),
-        (failing("KeyError: 7"), "ended with status 1: KeyError: 7"),
+        (finishing(0.01, difference=1.0), "produced different weights"),
+        (failing("stage 0 waited 60 s; if NCCL hangs, remove --nccl-duplex"), "hung, and was killed"),
+        (failing("KeyError: 7"), "exited with status 1: KeyError: 7"),
     ],
 )
 def test_the_option_is_tried_last_never_fails_the_check_and_is_named_only_if_faster(check, trial, line):
@@ -165,7 +165,7 @@ def test_the_option_is_tried_last_never_fails_the_check_and_is_named_only_if_fas
 def test_a_silent_trial_is_ended_at_its_time_limit(check, monkeypatch):
     monkeypatch.setattr(duplex, "LIMIT_S", -1)
     has_passed, report, _ = check(trial=finishing(0.01))
-    assert has_passed and "hung, and was ended" in report and "--nccl-duplex" not in report
+    assert has_passed and "hung, and was killed" in report and "--nccl-duplex" not in report
 
 
 def test_the_option_is_not_tried_where_it_is_switched_off_or_the_default_has_failed(check, monkeypatch):

@@ -231,7 +231,7 @@ def test_a_first_batch_of_equal_lengths_does_not_hide_the_kind_of_mean(function)
 def test_a_loss_of_both_kinds_gets_its_warning_with_the_first_unequal_lengths(steps):
     trainer = make(with_loss(heturun.Trainer, of_both_kinds), **even_at_first())
     trainer.args.max_steps = steps
-    assert ("warning: the loss of a batch is a mean only while" in said_of_loss(trainer)) == (steps == 2)
+    assert ("warning: the loss of a batch is a mean only if" in said_of_loss(trainer)) == (steps == 2)
 
 
 @pytest.mark.parametrize("obeys_switch", [True, False])
@@ -335,7 +335,7 @@ def test_a_stated_kind_of_mean_replaces_the_test():
         assert expected in said_of_loss(trainer)
     trainer = make(heturun.Trainer)
     trainer.loss_is_mean_over = "tokens"
-    with pytest.raises(UserError, match="loss_is_mean_over is 'tokens'; give 'labels', 'samples', 'none'"):
+    with pytest.raises(UserError, match="loss_is_mean_over is 'tokens'; set it to 'labels', 'samples', 'none'"):
         trainer.train()
 
 
@@ -448,7 +448,7 @@ def test_what_compute_loss_stores_for_no_log_is_undone_with_one_warning():
     trainer.total = torch.zeros(())
     with logged_lines() as lines:
         trainer.train()
-    assert sum("(self.seen, self.total) is undone" in line for line in lines) == 1
+    assert sum("(self.seen, self.total) are discarded" in line for line in lines) == 1
     assert not trainer.seen and not trainer.total
 
 
@@ -581,11 +581,11 @@ def test_a_step_that_would_bypass_the_pipeline_is_refused():
 
     with pytest.raises(UserError, match=re.escape("Own.training_step does not call super().training_step")):
         make(heturun.adapt_trainer(Own)).train()
-    with pytest.raises(UserError, match="Twice makes a training step of its own"):
+    with pytest.raises(UserError, match="Twice runs its own training step"):
         make(Twice).train()
     with pytest.raises(UserError, match=r"Early\.on_pre_optimizer_step would run after the update"):
         make(heturun.Trainer, callbacks=[Early()]).train()
-    with pytest.raises(UserError, match="give a subclass of transformers"):
+    with pytest.raises(UserError, match="pass a subclass of transformers"):
         heturun.adapt_trainer(make(transformers.Trainer))
 
 
@@ -680,7 +680,7 @@ def test_what_a_relaunch_could_not_continue_is_refused_under_replan(monkeypatch)
         with pytest.raises(UserError, match=f"{name}=True with --replan"):
             make(heturun.Trainer, arguments={name: True})
     (trainer := make(heturun.Trainer, arguments={"max_steps": 1})).train()
-    with pytest.raises(UserError, match="trains once"):
+    with pytest.raises(UserError, match="can train only once"):
         trainer.train()
 
 

@@ -47,15 +47,15 @@ def test_a_resume_keeps_the_batch_size_that_the_stock_class_has_found():
 
 
 def test_no_rank_starts_again_alone_when_it_runs_out_of_memory():
-    with pytest.raises(UserError, match=r"step 1 needs more memory .* give more --microbatches"):
+    with pytest.raises(UserError, match=r"step 1 needs more memory .* use more --microbatches"):
         finding_trainer(heturun.Trainer).train()
 
 
 @pytest.mark.parametrize(
     ("batch_size", "in_training", "message"),
     [
-        (4, True, r"^step 2 needs more memory than cpu .* give more --microbatches than 1,"),
-        (1, True, r"^step 2 needs .* has one sample already, so use gradient checkpointing"),
+        (4, True, r"^step 2 needs more memory than cpu .* use more --microbatches than 1,"),
+        (1, True, r"^step 2 needs .* already has only one sample, so use gradient checkpointing"),
         (4, False, r"^the evaluation after step 1 needs .* lower per_device_eval_batch_size"),
     ],
 )

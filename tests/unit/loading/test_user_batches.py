@@ -194,7 +194,7 @@ def test_a_stream_is_read_in_order_in_every_epoch(tmp_path):
 
 
 def test_stream_without_a_length_needs_max_steps_and_resumes_at_its_position(tmp_path):
-    with pytest.raises(UserError, match="without a length; give --max-steps"):
+    with pytest.raises(UserError, match="without a length; pass --max-steps"):
         trained(tmp_path, net(), Stream())
     kept = str(tmp_path / "kept")
     trained(tmp_path, net(), Stream(), max_steps=2, checkpoint=kept)

@@ -220,7 +220,7 @@ def test_heturun_profile_rejects_the_thread_launcher(tmp_path: Path) -> None:
     train = [sys.executable, str(ROOT / "train_resnet.py"), "--dataset", "digits", "--placement", "1x2"]
     done = heturun("profile", "-w", "2", "--launcher", "threads", "--out", "p.json", "--", *train, cwd=tmp_path)
     output = done.stdout + done.stderr
-    assert done.returncode == 2 and "give --launcher local" in output and "Traceback" not in output
+    assert done.returncode == 2 and "use --launcher local" in output and "Traceback" not in output
 
 
 def test_dry_run_prints_the_memory_estimate_and_trains_nothing(
@@ -228,7 +228,7 @@ def test_dry_run_prints_the_memory_estimate_and_trains_nothing(
 ) -> None:
     run_here(tmp_path, dry_run=True)
     output = capsys.readouterr().out
-    assert "by the shapes of tensors" in output and "activations" in output and list(tmp_path.iterdir()) == []
+    assert "estimated from tensor shapes" in output and "activations" in output and list(tmp_path.iterdir()) == []
 
 
 def test_run_that_exceeds_local_memory_is_rejected_but_remote_hosts_are_not_judged(
@@ -245,7 +245,7 @@ def test_run_that_exceeds_local_memory_is_rejected_but_remote_hosts_are_not_judg
             run_here(tmp_path, profile=str(file), dry_run=dry_run)
     monkeypatch.setenv("HETURUN_ELSEWHERE", "1")
     run_here(tmp_path, profile=str(file), dry_run=True)
-    assert "has so much is not known here" in capsys.readouterr().out
+    assert "has that much memory" in capsys.readouterr().out
 
 
 def run_with_memory(folder: Path, monkeypatch: pytest.MonkeyPatch, nbytes: int, **values: Any) -> None:
@@ -279,7 +279,7 @@ def test_run_with_scarce_memory_reports_that_it_returns_freed_memory(
 ) -> None:
     """Heap fragmentation is significant: a ResNet-50 estimated at 779 MB can take 1,186 MB."""
     run_with_memory(tmp_path, monkeypatch, nbytes)
-    assert ("give back what they free" in capsys.readouterr().out) == scarce
+    assert ("return freed memory to the system" in capsys.readouterr().out) == scarce
 
 
 @pytest.mark.parametrize(
@@ -372,7 +372,7 @@ def test_profile_cache_reads_the_file_once_as_soon_as_it_exists(tmp_path: Path) 
 def test_heturun_dry_run_prints_the_scripts_memory_estimate(tmp_path: Path) -> None:
     train = [sys.executable, str(ROOT / "train_resnet.py"), "--dataset", "digits", "--placement", "2x1"]
     looked = heturun("-w", "2", "--dry-run", *train, "--partition", "4,4", cwd=tmp_path)
-    assert looked.returncode == 0 and "by the shapes of tensors" in looked.stdout, looked.stdout + looked.stderr
+    assert looked.returncode == 0 and "estimated from tensor shapes" in looked.stdout, looked.stdout + looked.stderr
 
 
 # ---------------------------------------------------------------- memory

@@ -380,7 +380,7 @@ def test_a_profile_of_another_model_with_blocks_of_the_same_names_is_refused(
     text = (folder / "p.json").read_text()
     (folder / "p.json").write_text(text.replace("resnet18", "resnet50"))
     assert main([command, "-c", "c.yml", "--profile", "p.json", "--", *train]) == 2
-    assert "the profile is of resnet50, and --model is resnet34; profile that model" in capsys.readouterr().err
+    assert "the profile is for resnet50, and --model is resnet34; profile that model" in capsys.readouterr().err
 
 
 def test_placement_auto_is_the_best_plan(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:

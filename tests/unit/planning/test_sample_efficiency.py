@@ -199,7 +199,7 @@ def test_rarer_averages_than_were_measured_warn_with_the_measured_figure():
     warning = efficiency_warning(settings, stages=1, pipelines=64)
     figure = measured(replicas=16, updates_per_round=16)
     assert f"not measured, but that of a milder setting is only {figure:.2f}" in warning
-    assert warning.endswith("give --sync allreduce")
+    assert warning.endswith("use --sync allreduce")
     assert not efficiency_warning(settings, stages=1, pipelines=4)
 
 
@@ -210,13 +210,13 @@ def test_a_guess_is_no_reason_for_a_warning(flags):
 
 def test_start_up_warns_of_2bw_with_its_figure():
     warning = efficiency_warning(settings_with("--pipeline 2bw"), stages=4, pipelines=1)
-    assert f"about {measured(schedule='2bw'):.2f} times" in warning and warning.endswith("give --pipeline 1f1b")
+    assert f"about {measured(schedule='2bw'):.2f} times" in warning and warning.endswith("use --pipeline 1f1b")
 
 
 def test_start_up_names_the_flags_with_which_hetpipe_learns_more():
     warning = efficiency_warning(settings_with(BASELINE_HETPIPE, 4), stages=4, pipelines=4)
     assert f"about {measured(staleness=1, predict_weights=0):.2f} times" in warning
-    assert "give --predict-weights, or --staleness 0" in warning
+    assert "use --predict-weights, or --staleness 0" in warning
 
 
 @pytest.mark.parametrize("flags", ["", "--preduce", "--adpsgd", "--local-sgd", "--pipeline hetpipe"])

@@ -266,7 +266,7 @@ def test_given_options_of_the_synchroniser_are_kept(planned):
     assert (chosen.outer_momentum, chosen.outer_learning_rate) == (0.5, 1)
     assert "docs/algorithms/local-sgd.md" in report
     report, chosen, layout = planned(1e8, "--sync", "allreduce", "--pipeline", "1f1b")
-    assert layout.num_pipelines == 1 and "left out" in report
+    assert layout.num_pipelines == 1 and "unused, since the job is faster without" in report
 
 
 def test_a_given_outer_momentum_keeps_the_default_outer_rate(planned):

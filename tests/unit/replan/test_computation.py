@@ -278,7 +278,7 @@ def test_a_model_that_cannot_run_on_other_weights_is_admitted_with_a_warning(ide
 
     job, newcomer = (identity(heturun.fit, Noisy(), PAIRS, loss=strict_loss, device="cpu") for _ in range(2))
     job_identity._log_limits(job)  # as the first attempt does
-    assert "is not compared by what its model computes" in "".join(capsys.readouterr())
+    assert "cannot be checked against the job's model outputs" in "".join(capsys.readouterr())
     assert job_identity.difference(job, newcomer) is None
     assert "no permutation" in problem(identity(fit, Noisy(), rows=PAIRS), newcomer)
 

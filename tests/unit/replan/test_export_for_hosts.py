@@ -15,7 +15,7 @@ def test_a_failed_write_only_warns_and_offers_nothing(tmp_path, monkeypatch, cap
     monkeypatch.setattr("pipeline.replan.export_for_hosts.control_channel", lambda: control)
     export_for_hosts(str(tmp_path / "export"), Mock(side_effect=error), is_main=True)
     warning = capsys.readouterr().err
-    assert "get no weights" in warning and "disk full" in warning
+    assert "will not receive the weights" in warning and "disk full" in warning
     control.publish.assert_not_called()
 
 

@@ -264,7 +264,7 @@ def test_a_base_that_init_provides_is_not_stored_and_another_is_refused(job):
     save_file(lora(seed=1).state_dict(), "other.safetensors")
     job.stop("a", lora(seed=2), init="base.safetensors")
     assert job.frozen_files("a") == []
-    with pytest.raises(UserError, match="has other weights than the run was trained on"):
+    with pytest.raises(UserError, match="has different weights from those that the run was trained on"):
         job.run("b", lora(seed=2), init="other.safetensors")
     assert_close(job.finish("b", lora(seed=2), init="base.safetensors"), plain_loop(lora()))
 

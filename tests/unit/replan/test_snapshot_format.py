@@ -95,12 +95,12 @@ def test_only_the_host_that_has_a_checkpoint_unpickles_it(hosts, tmp_path):
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        ({"file": "__0_0.distcp"}, "is no list of tensors"),
-        ({"file": "../__0_0.safetensors"}, "is no list of tensors"),
-        ({"dtype": "load"}, "is no list of tensors"),
-        ({"shape": [-24]}, "is no list of tensors"),
+        ({"file": "__0_0.distcp"}, "is not valid tensor metadata"),
+        ({"file": "../__0_0.safetensors"}, "is not valid tensor metadata"),
+        ({"dtype": "load"}, "is not valid tensor metadata"),
+        ({"shape": [-24]}, "is not valid tensor metadata"),
         ({"shape": [25]}, "does not hold the 100 bytes"),
-        (None, "__0_0.safetensors is refused"),
+        (None, "__0_0.safetensors was rejected"),
     ],
 )
 def test_a_part_with_an_invalid_index_or_a_renamed_pickle_is_refused(hosts, change, message):

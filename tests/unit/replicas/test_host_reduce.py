@@ -155,7 +155,7 @@ def test_closing_frees_the_segments():
 def test_a_replica_that_has_ended_is_noticed_long_before_the_timeout():
     survivor, other = Job("aa").connect(timeout=Timeout(600.0, "the others"))
     other.close()
-    with pytest.raises(PeerLost, match="gradients of the others will not come: rank 1 has ended"):
+    with pytest.raises(PeerLost, match="gradients of the others will not arrive: rank 1 has exited"):
         average(survivor, values_of(0, 0))
 
 

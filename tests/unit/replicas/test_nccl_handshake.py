@@ -15,7 +15,7 @@ from pipeline.simulation.events.p2p import VirtualCommunicator, VirtualNetwork
 TIMEOUT_S = 2.0
 LATENCY_S = 0.002
 FREEZE_S = 0.7 * TIMEOUT_S
-RETRY = "using TCP once, then NCCL again"
+RETRY = "falling back to TCP for one round"
 
 
 class Replicas:

@@ -179,7 +179,7 @@ def test_broadcast_gives_all_members_the_roots_weights() -> None:
 def test_size_mismatch_error_names_both_sizes() -> None:
     with (
         communicators(2) as made,
-        pytest.raises(ValueError, match=r"pipeline [01] sent in round 0 .* bytes, expected .*: the replicas' models"),
+        pytest.raises(ValueError, match=r"pipeline [01] sent .* bytes in round 0, expected .*: the replicas' models"),
     ):
         run_concurrently(
             {
@@ -428,7 +428,7 @@ def test_socket_buffers_are_fixed_on_loopback_and_autotuned_elsewhere(ip: str, f
 def test_blocked_send_times_out() -> None:
     with communicators(1, timeout_s=0.2) as (p2p,), frozen_peer() as address:
         p2p.set_peers({0: p2p.address, 1: address}, {}, 0)
-        with pytest.raises(PeerLost, match=r"waited 0\.2 s for pipeline 1 to take its part of round 3"):
+        with pytest.raises(PeerLost, match=r"waited 0\.2 s for pipeline 1 to receive its part of round 3"):
             p2p.average(torch.ones(20_000_000), (0, 1), 3)
 
 

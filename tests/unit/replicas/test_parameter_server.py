@@ -369,7 +369,7 @@ def test_duplicate_push_is_applied_once_and_a_lost_pipelines_push_is_ignored() -
 
 def test_restarted_server_reports_missing_weights() -> None:
     client = ParameterServerClient()
-    with pytest.raises(LookupError, match="the weights of stage 0 are not here"):
+    with pytest.raises(LookupError, match="the weights of stage 0 are not stored"):
         Kept().talk(client.read(weights()))
 
 

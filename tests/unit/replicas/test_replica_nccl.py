@@ -233,7 +233,7 @@ def _fall_back(folder, gpu, cause):
     ("cause", "gpu", "words"),
     [
         ("unusable", True, "it has no GPU"),
-        ("vendor", True, "cannot join the NVIDIA and AMD GPUs"),
+        ("vendor", True, "cannot connect the NVIDIA and AMD GPUs"),
         ("set-up", False, "(Duplicate GPU detected)"),
         ("error", True, "(remote process exited)"),
         ("stuck", False, "(a transfer took over 10 s)"),
@@ -308,7 +308,7 @@ def test_partial_reduce_runs_over_nccl(tmp_path):
     ("devices", "flags", "words"),
     [
         ("cpu", "--sync local_sgd --local-steps 1", "computes on CPUs"),
-        ("shared", "--sync d_psgd", "has a GPU of its own"),
+        ("shared", "--sync d_psgd", "has its own GPU"),
         ("gpu", "--preduce --overlap-sync", "a background thread"),
     ],
 )

@@ -225,7 +225,7 @@ def test_size_mismatch_error_names_both_sizes() -> None:
             members.lose(p, told=[1 - p])  # as when its process exits; the other member would wait for it
             raise
 
-    sizes = r"(8 bytes, expected 12|12 bytes, expected 8): the replicas' models differ"
+    sizes = r"(8 bytes in round \d+, expected 12|12 bytes in round \d+, expected 8): the replicas' models differ"
     with members_on("aa") as members, pytest.raises(ValueError, match=sizes):
         run_concurrently({p: partial(average, p) for p in range(2)})
 

@@ -28,10 +28,10 @@ def lines_of(saving, *, epochs, batches_per_epoch, start=0):
 
 def test_a_long_run_without_checkpoints_says_so_once_in_its_first_minute():
     assert lines_of(CheckpointConfig(), epochs=100, batches_per_epoch=360, start=18_000) == [
-        (50, "at this speed, training takes another 5.0 hours"),
+        (50, "at this speed, training will take another 5.0 hours"),
         (
             50,
-            "warning: this run writes no checkpoint, so a failure loses up to 5.0 hours of training; give "
+            "warning: this run writes no checkpoint, so a failure loses up to 5.0 hours of training; pass "
             "--checkpoint DIR --checkpoint-every 30m --resume",
         ),
     ]
@@ -56,4 +56,4 @@ def test_only_hours_of_unsaved_work_give_a_warning(options, batches_per_epoch, w
 
 def test_the_steps_are_those_that_will_be_made():
     schedule = StepSchedule(batches_per_epoch=4000, epochs=5000, accumulate=2, max_updates=500_000, start=20, made=10)
-    assert steps_line(schedule) == "the run has 500,000 steps, 2,000 to an epoch; 499,990 are left"
+    assert steps_line(schedule) == "the run has 500,000 steps, 2,000 per epoch; 499,990 are left"

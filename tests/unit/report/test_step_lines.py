@@ -59,7 +59,7 @@ def test_a_run_counts_steps_and_epochs_from_one_and_validates_in_one_line(tmp_pa
         run_here(tmp_path, log_style="steps", accumulate=2, warmup_epochs=None, warmup_steps=2, lr_schedule="constant")
     text = "\n".join(lines)
     assert not re.search(r"TRAIN|EVAL|Speed|Training|iteration", text)
-    assert "the run has 6 steps, 3 to an epoch; the learning rate peaks at 0.05 after a warm-up of 2 steps" in text
+    assert "the run has 6 steps, 3 per epoch; the learning rate peaks at 0.05 after a warm-up of 2 steps" in text
 
     progress = re.findall(r"step (\d)/6, epoch (\d)/2: loss (\S+), acc \S+, lr (\S+), \S+ samples/s, \d+s left", text)
     assert [(int(step), int(epoch), float(lr)) for step, epoch, _, lr in progress] == [
@@ -152,7 +152,7 @@ def test_the_schedule_is_stated_with_the_rates_that_the_run_reaches(flags, text)
 )
 def test_a_warm_up_of_over_half_the_run_is_mended_by_the_flag_that_its_warning_names(flags, remedy):
     warning = warmup_warning(*schedule_of(flags)[:2])
-    assert warning.partition("; give ")[2] == (remedy or "")
+    assert warning.partition("; use ")[2] == (remedy or "")
     if remedy:
         settings, steps, rate_at = schedule_of(f"{flags} {remedy}")
         assert not warmup_warning(settings, steps)
@@ -173,7 +173,7 @@ def test_a_resume_lists_what_matters_to_training_and_nothing_else():
         "--sync allreduce (was preduce)",
         "no --max-steps (was 9)",
         "--adam-betas 0.9,0.999 (was 0.9,0.98)",
-        "no --no-decay-norm-bias (was given)",
+        "no --no-decay-norm-bias (was set)",
         "--clip-grad-norm 1 (was not given)",
     ]
 
@@ -184,7 +184,7 @@ def test_a_resume_without_its_preset_warns_and_the_printed_command_exports(tmp_p
     with logged_lines() as lines:
         run_here(tmp_path, checkpoint=saved, resume="", export="direct.safetensors")
     (warning,) = [line for line in lines if "differ from the checkpoint" in line]
-    assert "--epochs 2 (was 1), --weight-decay 0.0005 (was 0.25)" in warning and "give --preset own.yml" in warning
+    assert "--epochs 2 (was 1), --weight-decay 0.0005 (was 0.25)" in warning and "pass --preset own.yml" in warning
     assert "heturun export" not in "".join(lines)
 
     with logged_lines() as lines:

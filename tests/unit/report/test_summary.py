@@ -247,7 +247,7 @@ def test_summary_reports_synchronisation_statistics() -> None:
     mixed = [dataclasses.replace(report, mixing=mixing, seconds=10.0, bytes_sent=3_000_000) for report in reports()]
     assert mixing_text(mixed) == (
         "the replicas' rounds: 90% in groups of 4, 10% without a partner; workers waited for their replicas 5.0% of "
-        "the time; synchronising took 8 MB of the 12 MB sent; lost meanwhile: pipeline 2"
+        "the time; synchronisation accounted for 8 MB of the 12 MB sent; lost during the run: pipeline 2"
     )
     del mixing["groups_of_1"]
     assert mixing_text(mixed).startswith("replicas synchronised in groups of 4; workers waited")

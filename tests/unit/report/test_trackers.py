@@ -106,7 +106,7 @@ def test_trackers_that_fail_or_hang_only_warn(tmp_path, monkeypatch, warnings):
 
     (tmp_path / "mlruns").write_text("a file in place of the directory")
     assert fit(report_to="mlflow").steps == 10
-    assert "mlflow has failed, and training goes on" in warnings.pop()
+    assert "mlflow has failed, and training continues" in warnings.pop()
     monkeypatch.setattr(trackers, "TRACKERS", {"mlflow": Hanging})
     monkeypatch.setattr(trackers, "CLOSE_S", 0.01)
     assert fit(report_to="mlflow").steps == 10

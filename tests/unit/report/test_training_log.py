@@ -264,4 +264,4 @@ def test_records_wait_while_the_disk_is_full_and_none_is_lost_or_broken(tmp_path
     board = EventAccumulator(str(tmp_path / "runs/run"))
     board.Reload()
     assert {point.step for point in board.Scalars("eval/score")} == set(range(1, 11))
-    assert sum("cannot be written for now (File too large)" in line for line in harness.said) == 2
+    assert sum("cannot be written at the moment (File too large)" in line for line in harness.said) == 2

@@ -79,7 +79,7 @@ def test_a_refusal_is_one_line_that_names_the_synchroniser(flags, expected, caps
 
 def test_replan_refuses_rounded_local_sgd_before_a_relaunch_would_make_its_batches_unequal():
     check_options(Settings(preduce=True, compressor="int8"))
-    with pytest.raises(UserError, match="--replan with --local-sgd and --compressor int8"):
+    with pytest.raises(UserError, match="--replan cannot be used with --local-sgd and --compressor int8"):
         check_options(Settings(local_sgd=True, compressor="int8"))
 
 

@@ -110,7 +110,7 @@ def test_unknown_host_error_lists_the_hosts_and_the_layouts_that_fit() -> None:
 
 
 def test_more_devices_than_workers_are_refused() -> None:
-    with pytest.raises(UserError, match="needs 2 workers on w1, which has 1; give it workers: 2"):
+    with pytest.raises(UserError, match="needs 2 workers on w1, which has 1; set its workers to 2"):
         check(layout([rcpu("w1", 0), rcpu("w1", 1)]), {"w1": HostLimits(1)})
 
 

@@ -224,5 +224,5 @@ def test_a_manifest_refuses_a_checkpoint_directory_that_a_pod_would_expand():
     from heturun.launch.backends.kubernetes import _check_written_out
 
     _, plan = planned(["-w", "1", "python3", SCRIPT, "--placement", "1x1", "--checkpoint", "~/saved"])
-    with pytest.raises(UserError, match="write the path out"):
+    with pytest.raises(UserError, match="write the full path"):
         _check_written_out(plan.options.written_checkpoint)

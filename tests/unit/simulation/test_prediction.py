@@ -154,7 +154,7 @@ def test_the_averages_before_a_restart_still_count():
 )
 def test_a_job_that_stops_for_lack_of_replicas_gets_no_speed(flags, stays_s):
     away = f"--hetero away:pipeline=1,stays={stays_s},lasts=1e6"
-    with pytest.raises(UserError, match=r"the simulated job stops: .*; let fewer pipelines leave"):
+    with pytest.raises(UserError, match=r"the simulated job stops: .*; make fewer pipelines leave"):
         predicted(f"{EMULATED} 20 --pipeline dp {flags} {away}", grid(1, 2))
 
 
@@ -388,19 +388,19 @@ def test_simulate_checks_the_layout_against_the_worker_count(capsys: pytest.Capt
     command = ["--", "train_resnet.py", *EMULATED.split(), "4", "--placement", "1x4", "--pipeline", "dp"]
     assert main(["simulate", "-w", "4", *command]) == 0
     assert main(["simulate", "-w", "2", *command]) == 2
-    assert "needs 4 workers on localhost, which has 2; give -w 4" in capsys.readouterr().err
+    assert "needs 4 workers on localhost, which has 2; use -w 4" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
     ("words", "violation"),
     [
         ("train_resnet.py --placement 2x2", "no block timings"),
-        ("train_resnet.py --placement 2x2 --profile FILE --replan --adpsgd", "or leave out --replan"),
+        ("train_resnet.py --placement 2x2 --profile FILE --replan --adpsgd", "or remove --replan"),
         (
             "train_resnet.py --placement 2x2 --profile FILE --replan --hetero turns:factor=3,lasts=9",
             "changes with time",
         ),
-        ("train_resnet.py --placement 2x2 --batch-size 8 --model resnet50 --profile FILE", "is of resnet18"),
+        ("train_resnet.py --placement 2x2 --batch-size 8 --model resnet50 --profile FILE", "is for resnet18"),
         ("other.py --placement 2x2", "there is no script other.py"),
         ("true", "nothing to simulate"),
     ],

@@ -103,9 +103,7 @@ class Odd(nn.BatchNorm2d):
     ids=lambda norm: type(norm).__name__,
 )
 def test_a_norm_that_cannot_be_deferred_is_refused_in_one_line(norm: Any) -> None:
-    with pytest.raises(
-        UserError, match=f"--batchnorm deferred .* {type(norm).__name__}; give .* microbatch"
-    ) as refusal:
+    with pytest.raises(UserError, match=f"--batchnorm deferred .* {type(norm).__name__}; use .* microbatch") as refusal:
         defer_batch_norm(nn.Sequential(nn.Linear(3, 3), norm))
     assert "\n" not in str(refusal.value)
 

@@ -227,4 +227,4 @@ def test_the_moving_average_follows_the_real_steps_and_no_trial(tmp_path):
     model, points, exported, lines = train_three_layers(tmp_path, (3,), accumulate=4, partition="1,1,1", **AVERAGE)
     expected = moving_average(plain_loop(model, points, accumulate=4), global_batch=4)
     torch.testing.assert_close(exported, expected, atol=1e-5, rtol=0)
-    assert lines == ["--predict-weights: every stage makes a trial step, except the last, which needs no prediction"]
+    assert lines == ["--predict-weights: every stage takes a trial step, except the last, which needs no prediction"]

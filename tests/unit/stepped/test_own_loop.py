@@ -147,7 +147,7 @@ def test_progress_runs_over_the_epochs_or_the_steps_or_else_the_pass(options, ex
 def test_a_load_inside_a_pass_is_refused_and_an_evaluation_changes_nothing():
     loop = Loop()
     for batch in loop.pipe.batches(ROWS[:16]):
-        with pytest.raises(UserError, match=r"pipe\.load was called inside a pass"):
+        with pytest.raises(UserError, match=r"pipe\.load was called while iterating over"):
             loop.pipe.load("out")
         loop.pipe.evaluate(HELD_OUT)
         loop.train([batch])
@@ -158,7 +158,7 @@ def test_next_begins_a_pass_that_a_loop_continues():
     loop = Loop()
     batches = loop.pipe.batches(ROWS)
     loop.train([next(batches), next(batches)])
-    with pytest.raises(UserError, match="inside a pass"):
+    with pytest.raises(UserError, match="while iterating over"):
         loop.pipe.load("out")
     assert_close(loop.train(batches).batches, list(Loop().pipe.batches(ROWS)))
 
@@ -194,7 +194,7 @@ def test_a_loaded_loop_continues_bit_for_bit_with_dropout(stop):
 def test_another_seed_inside_an_epoch_gets_a_warning(stop, seed, warns, capsys):
     Loop(max_steps=stop, seed=1).train().pipe.save("saved")
     Loop(seed=seed).pipe.load("saved")
-    assert ("give seed=1" in "".join(capsys.readouterr())) == warns
+    assert ("use seed=1" in "".join(capsys.readouterr())) == warns
 
 
 def test_a_rate_that_is_set_after_a_load_holds():
@@ -234,7 +234,7 @@ def test_checkpoints_that_do_not_fit_are_refused():
         ({"sync": "powersgd"}, "--sync powersgd does not work in a custom training loop"),
         ({"checkpoint": "saved"}, r"call pipe.save\(directory\)"),
         ({"argv": ["--accumulate", "2"]}, "multiply --batch-size"),
-        ({"learning_rate": 0.1}, "beside an optimiser object"),
+        ({"learning_rate": 0.1}, "used with an optimiser object"),
     ],
 )
 def test_options_of_fits_loop_are_refused(options, message):
@@ -244,7 +244,7 @@ def test_options_of_fits_loop_are_refused(options, message):
 
 def test_mistakes_in_the_loop_are_named():
     loop = Loop(microbatches=4).train([pad(ROWS[:8])])
-    with pytest.raises(UserError, match="give max_steps="):
+    with pytest.raises(UserError, match="pass max_steps="):
         _ = loop.pipe.progress
     with pytest.raises(UserError, match="have 4 and 8 rows"):
         loop.pipe.step(pad(ROWS[:8]) | {"labels": pad(ROWS[:4])["labels"]})

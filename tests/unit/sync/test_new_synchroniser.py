@@ -139,7 +139,11 @@ def in_trainer():
         (lambda: check_unequal(Settings(sync="half_way"), of_depths([1, 2])), "unequal pipelines", {"sectioned": True}),
         (lambda: Settings(sync="half_way", batch_sizes=(128, 4)), "a single value for all", {"weighted": True}),
         (lambda: Settings(sync="half_way", max_group=4), "needs --preduce", {"options": ("max_group",)}),
-        (lambda: relaunched(Settings(sync="half_way"), 3), "--replan with --sync half_way", {"replans": True}),
+        (
+            lambda: relaunched(Settings(sync="half_way"), 3),
+            "--replan cannot be used with --sync half_way",
+            {"replans": True},
+        ),
         (in_own_loop, "a custom training loop", {"stepped": True}),
         (in_trainer, "heturun.Trainer", {"stepped": True, "weighted": True}),
     ],

@@ -177,7 +177,7 @@ def test_defaults_fill_only_unset_options_and_are_logged(options: str, momentum:
 )
 def test_a_compressors_lower_momentum_names_the_rate_for_equal_steps(options: str, advised_rate: str) -> None:
     *_, (line,) = resolved(parse_resnet(["--sync", *options.split()]))
-    assert line.partition("tuned for momentum 0.9, give --learning-rate ")[2] == advised_rate
+    assert line.partition("tuned for momentum 0.9, use --learning-rate ")[2] == advised_rate
 
 
 @pytest.mark.parametrize(
@@ -207,7 +207,7 @@ def test_a_short_diloco_job_advises_other_outer_options_once(tmp_path: Path) -> 
     with logged_lines() as lines:
         train_here(tmp_path, pipelines=2, task={"train_size": 96}, **options)
     (warning,) = [line for line in lines if "few rounds" in line]
-    assert "this one has 3; give --outer-momentum 0.5 --outer-learning-rate 1 " in warning
+    assert "this one has 3; use --outer-momentum 0.5 --outer-learning-rate 1 " in warning
 
 
 def test_values_set_in_code_are_kept() -> None:

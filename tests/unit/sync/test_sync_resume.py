@@ -97,5 +97,5 @@ def test_update_with_masked_labels_forms_only_one_group(tmp_path: Path) -> None:
 
 
 def test_min_replicas_above_the_pipeline_count_is_rejected(tmp_path: Path) -> None:
-    with pytest.raises(UserError, match="--min-replicas 3: expected 1 to 2, the pipelines of this job"):
+    with pytest.raises(UserError, match="--min-replicas 3: expected 1 to 2, the number of pipelines in this job"):
         train_here(tmp_path, pipelines=2, sync="preduce", task={}, min_replicas=3)

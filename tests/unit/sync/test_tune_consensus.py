@@ -41,7 +41,7 @@ def test_reports_when_no_step_size_converges(tmp_path: Path, capsys: pytest.Capt
         (["--stepsizes", "-1"], "--consensus-stepsize -1: expected a number above 0"),
         (
             ["--out", "/dev/null/x.png"],
-            "--out /dev/null/x.png: cannot be written (Not a directory); give a writable path",
+            "--out /dev/null/x.png: cannot be written (Not a directory); use a writable path",
         ),
         (["-n", "1"], "1 replicas, 100 rounds: expected at least -n 2 and --rounds 1"),
     ],

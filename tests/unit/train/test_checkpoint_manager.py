@@ -53,9 +53,9 @@ def test_fresh_run_rejects_a_directory_with_existing_checkpoints(tmp_path: Path)
     assert directory_conflict(tmp_path / "none", None, run="") is None
     folder = write_checkpoint(tmp_path / "a", "one").parent
     text = directory_conflict(folder, None, run="")
-    assert text is not None and "give --resume to continue that run, or another directory" in text
+    assert text is not None and "pass --resume to continue that run, or use another directory" in text
     assert "--checkpoint" in text and "step-00000005" in text
-    with pytest.raises(UserError, match="there are checkpoints of an earlier run in it"):
+    with pytest.raises(UserError, match="contains checkpoints of an earlier run"):
         run_here(tmp_path, checkpoint=str(folder))
     assert sorted(path.name for path in folder.iterdir()) == ["latest", "step-00000005"]
 
@@ -67,7 +67,7 @@ def test_resumed_run_may_write_to_its_own_or_a_new_directory_only(tmp_path: Path
         assert directory_conflict(mine.parent, str(resumed), run="one") is None
         assert directory_conflict(tmp_path / "none", str(resumed), run="one") is None
         text = directory_conflict(others, str(resumed), run="one")
-        assert text is not None and "of another run than that of --resume" in text
+        assert text is not None and "of a different run from --resume" in text
     write_checkpoint(tmp_path / "c", "one")
     assert directory_conflict(tmp_path / "c", str(mine), run="one") is None, "it was resumed there before"
 
@@ -82,7 +82,7 @@ def test_resumed_job_keeps_its_run_id_and_rotates_earlier_checkpoints(tmp_path: 
 
 
 def test_second_job_on_the_same_directory_fails_at_startup(tmp_path: Path) -> None:
-    with make_store(tmp_path).open(), pytest.raises(UserError, match="another job writes there"):
+    with make_store(tmp_path).open(), pytest.raises(UserError, match="another job is writing to it"):
         run_here(tmp_path, checkpoint=str(tmp_path / "ck"))
     run_here(tmp_path, checkpoint=str(tmp_path / "ck"), max_steps=1)
 
@@ -143,7 +143,7 @@ def test_a_checkpoint_that_cannot_be_replaced_after_its_validation_is_no_failure
     with store.open():
         store.save(1, values={"unvalidated": True}, **common)
         store.save(1, values={}, **common)
-        assert "step 1 stays without its validation" in capsys.readouterr().err
+        assert "step 1 lacks its validation" in capsys.readouterr().err
         store.raise_if_failed()
         store.save(2, values={}, **common)
     assert steps_in(small_disk / "ck") == [1]
@@ -281,11 +281,11 @@ def test_non_finite_weights_do_not_overwrite_a_checkpoint_or_export(tmp_path: Pa
     store = make_store(tmp_path)
     with store.open():
         good = save(store, 1)
-        assert save(store, 2, number=float("nan")) is None and "not finite" in store.failure
+        assert save(store, 2, number=float("nan")) is None and "non-finite values" in store.failure
         assert dcp.latest(tmp_path / "ck") == good
     weights = tmp_path / "w.safetensors"
     weights.write_bytes(b"good ones")
-    with pytest.raises(UserError, match=r"--export .*: model\..* has values that are not finite"):
+    with pytest.raises(UserError, match=r"--export .*: model\..* has non-finite values"):
         run_here(tmp_path, export=str(weights), learning_rate=1e30, warmup_epochs=0.0, max_steps=4)
     assert weights.read_bytes() == b"good ones" and (tmp_path / "out" / "summary.json").exists()
     assert not Path(f"{weights}.parts").exists()

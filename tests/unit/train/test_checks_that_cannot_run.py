@@ -94,4 +94,4 @@ def test_an_identity_without_its_samples_comes_with_a_warning():
 
     with logged_lines() as lines:
         assert summarise_samples(4, read) == []
-    assert sum("other data may go unnoticed" in line for line in lines) == 1
+    assert sum("a difference in the data may go unnoticed" in line for line in lines) == 1

@@ -80,7 +80,7 @@ def test_a_restart_says_so_if_the_trial_forward_has_failed(start, monkeypatch):
     forward = Layer.forward
 
     def needs_its_own_weights(layer, x):
-        assert not layer.bias.any(), "made-up weights"
+        assert not layer.bias.any(), "dummy weights"
         return forward(layer, x)
 
     monkeypatch.setattr(Layer, "reset_parameters", lambda layer: [nn.init.zeros_(each) for each in layer.parameters()])

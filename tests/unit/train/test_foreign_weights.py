@@ -147,7 +147,7 @@ def test_transformers_resnet_reproduces_its_logits(tmp_path):
 
 def test_transformers_resnet_with_another_activation_is_rejected(tmp_path):
     transformers_resnet(hidden_act="gelu").save_pretrained(tmp_path)
-    with pytest.raises(UserError, match="has hidden_act gelu, this model relu"):
+    with pytest.raises(UserError, match="has hidden_act gelu, but this model has relu"):
         start(ours(), (10,), tmp_path)
 
 
@@ -164,7 +164,7 @@ def test_init_partial_replaces_the_head_of_a_custom_model(tmp_path, theirs, fres
     state = plain(perceptron(*theirs)).state_dict()
     model = layered(perceptron(8, 7, 3))
     torch.save(state, tmp_path / "w")
-    with pytest.raises(UserError, match=r"--init-partial leaves heads out$"):
+    with pytest.raises(UserError, match=r"--init-partial skips heads$"):
         start(model, (6,), tmp_path / "w")
     (stage,), line = start(model, (6,), tmp_path / "w", partial=True)
     assert line.endswith(f"of a fresh head: {', '.join(fresh)}")
@@ -180,7 +180,7 @@ def test_init_partial_replaces_the_head_of_a_custom_model(tmp_path, theirs, fres
         ((8, 7, 3), ("2.weight", "2.bias"), "missing: 2.weight, 2.bias$"),
         ((8, 7, 10), ("2.bias",), "missing: 2.bias"),
         ((8, 7, 10), ("0.weight", "0.bias"), "missing: 0.weight, 0.bias"),
-        ((4, 5, 3), (), "of another size: 0.weight"),
+        ((4, 5, 3), (), "of a different size: 0.weight"),
     ],
 )
 def test_init_partial_rejects_a_custom_model_whose_body_does_not_match(tmp_path, theirs, absent, complaint):

@@ -79,8 +79,8 @@ def test_other_paths_layouts_and_random_weights_are_admitted_and_measured(compar
         (fit(changed(lambda model: model.layers[1].requires_grad_())), "the model differs"),
         (fit(changed(lambda model: setattr(model.embed, "padding_idx", 0))), "the model differs"),
         (fit(data=rows()[:8]), "it has 8 training samples, the job has 16"),
-        (fit(data=rows()[::-1]), "its training samples are not the job's"),
-        (fit(val=rows(1)), "its validation samples are not the job's"),
+        (fit(data=rows()[::-1]), "its training samples differ from the job's"),
+        (fit(val=rows(1)), "its validation samples differ from the job's"),
         (fit(learning_rate=0.5), "--learning-rate is 0.5 in its command, and 0.001 in the job"),
         (fit(batch_size=4), "--batch-size is 4"),
         (fit(preduce=True), "--sync is preduce"),
@@ -116,7 +116,9 @@ def test_one_other_label_among_thousands_is_refused(compare: Compare) -> None:
     def training_on(labels: torch.Tensor) -> Callable[[], object]:
         return lambda: heturun.fit(nn.Linear(2, 2), (inputs, labels))
 
-    assert "its training samples are not the job's" in compare(training_on(labels), training_on(corrected))["problem"]
+    assert (
+        "its training samples differ from the job's" in compare(training_on(labels), training_on(corrected))["problem"]
+    )
 
 
 def test_a_script_with_an_unseeded_split_is_told_to_seed_it(compare: Compare) -> None:
@@ -127,7 +129,7 @@ def test_a_script_with_an_unseeded_split_is_told_to_seed_it(compare: Compare) ->
         return lambda: heturun.fit(nn.Linear(2, 2), train)
 
     problem = compare(splitting_by(1), splitting_by(2))["problem"]
-    assert "random_split, seed that" in problem and "--start-afresh" in problem
+    assert "random_split, set a seed" in problem and "--start-afresh" in problem
 
 
 @thorough

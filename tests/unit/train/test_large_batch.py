@@ -115,7 +115,7 @@ def test_macrobatch_size_sets_accumulation_with_at_least_one_batch_per_pipeline(
             adjusted = Decisions(settings, by_startup=macrobatch_accumulation(settings, pipelines=2)).settings
             assert adjusted.accumulate == batches_per_update(settings, pipelines=2) == scale
             assert macrobatch_accumulation(adjusted, pipelines=2) == {}
-        assert lines == ["--macrobatch-size 10 is raised to 64, a batch of every pipeline"]
+        assert lines == ["--macrobatch-size 10 is raised to 64, one batch per pipeline"]
 
 
 def test_short_last_update_of_an_epoch_scales_the_lr_by_its_own_batch_count() -> None:
@@ -144,7 +144,7 @@ def test_lbsgd_run_matches_sgd_with_accumulation_and_a_manual_lr_schedule(
     common: dict[str, Any] = {"epochs": 5, "validate_every": 0}
     large: dict[str, Any] = {"optimizer": "lbsgd", "macrobatch_size": 44, "lr_schedule": "constant", "warmup_epochs": 2}
     run_here(tmp_path / "large", learning_rate=0.02, **large, **common)
-    assert "lbsgd: 6 batches an update, linear warm-up over 2 updates" in capsys.readouterr().out
+    assert "lbsgd: 6 batches per update, linear warm-up over 2 updates" in capsys.readouterr().out
     manual_schedule: dict[str, Any] = {
         "lr_schedule": "step",
         "lr_milestones": (1,),

@@ -111,7 +111,7 @@ def test_a_buffer_that_diverges_is_not_checkpointed_but_the_final_weights_are_re
     if saved:
         fit(Spoiling(), epochs=2, checkpoint="ck", checkpoint_errors=errors)
     else:
-        with pytest.raises(UserError, match=f"{name} has values that are not finite") as failed:
+        with pytest.raises(UserError, match=f"{name} has non-finite values") as failed:
             fit(Spoiling(), epochs=2, checkpoint="ck", checkpoint_errors=errors)
         rescued = load_file(re.search(r"are in (\S+) on", failed.value.args[0])[1])
         assert_equal(rescued["body.0.weight"], fit(Masked(), epochs=2)["body.0.weight"])
@@ -130,7 +130,7 @@ def test_a_requeued_job_continues_in_its_new_directory(old, capsys):
     if old == "deleted":
         shutil.rmtree("old")
     resumed = fit(epochs=4, **command)
-    assert "goes on from ck/step-00000012" in printed(capsys) and steps() == [8, 12, 16]
+    assert "resumes from ck/step-00000012" in printed(capsys) and steps() == [8, 12, 16]
     assert_equal(resumed, fit(epochs=4))
 
 
@@ -182,7 +182,7 @@ def test_nothing_is_set_aside_without_an_intact_checkpoint_for_a_named_directory
         fit(checkpoint="ck", resume="ck")
     fit(checkpoint="ck", resume="", dry_run=True)
     DAMAGES["tensors cut"](Path("ck/step-00000004"))
-    with pytest.raises(UserError, match="is damaged, and there is no other checkpoint"):
+    with pytest.raises(UserError, match="is damaged, and that directory has no other intact checkpoint"):
         fit(checkpoint="ck", resume="")
     assert steps() == [4, 8]
 
@@ -196,7 +196,7 @@ def test_a_read_error_or_a_newer_format_is_no_damage(monkeypatch):
     monkeypatch.setattr(selection, "file_checksum", stale)
     assert selection.find_damage(Path("ck/step-00000008")) is None
     Path("ck/step-00000008/checkpoint.json").write_text('{"format": 4}')
-    with pytest.raises(UserError, match="is of format 4"):
+    with pytest.raises(UserError, match="has format 4"):
         fit(checkpoint="ck", resume="")
     assert steps() == [4, 8]
 
@@ -231,13 +231,13 @@ def test_replicas_keep_their_part_of_a_spared_checkpoint_and_survive_its_damage(
 def test_a_later_fit_resumes_only_on_the_same_data_and_a_new_process_warns(other, monkeypatch, capsys):
     command = {"checkpoint": "ck", "resume": ""}
     fit(epochs=1, **command)
-    with pytest.raises(UserError, match="an earlier run of this script, on other training data"):
+    with pytest.raises(UserError, match="an earlier run of this script, on different training data"):
         fit(data=other, epochs=1, **command)
     fit(data=(X.clone(), Y.clone()), epochs=2, **command)
     assert "data differ" not in printed(capsys) and steps() == [4, 8]
     monkeypatch.setattr(data_check, "_trained", {})
     fit(epochs=2, **command)  # the first fold of a requeued script has nothing left to save
-    with pytest.raises(UserError, match="on other training data"):
+    with pytest.raises(UserError, match="on different training data"):
         fit(data=other, **command)
     monkeypatch.setattr(data_check, "_trained", {})
     fit(data=other, **command)
@@ -352,7 +352,7 @@ def test_a_scheduler_of_a_fixed_size_keeps_its_steps_per_epoch(name):
 def test_the_run_says_where_a_scheduler_cannot_follow(capsys):
     rates_of("cosine", 8, epochs=1)
     rates_of("cosine", 8, epochs=2)
-    assert "after T_max=8 the scheduler raises the rate again" in printed(capsys)
+    assert "after T_max=8 the scheduler raises the learning rate again" in printed(capsys)
     shutil.rmtree("ck")
     rates_of("lambda", 12, max_steps=4, accumulate=2)
     assert rates_of("lambda", 12, max_steps=12) == plain_rates("lambda", 12)[4:]
@@ -369,7 +369,7 @@ def test_a_loop_is_told_that_loading_replaces_the_size_of_its_scheduler(capsys):
     for size in (8, 16):
         model, optimizer, scheduler, _ = scheduled("cosine", size)
         heturun.Pipeline(model, optimizer, batch_size=8, device="cpu").load("ck", scheduler=scheduler)
-        assert ("has other arguments" in printed(capsys)) == (size == 16)
+        assert ("has different arguments" in printed(capsys)) == (size == 16)
 
 
 # --- streams
@@ -452,5 +452,5 @@ def test_a_hugging_face_stream_resumes_bit_for_bit(shuffled, monkeypatch, capsys
     fit(data=stream(), loss=loss, max_steps=12, checkpoint="ck")
     assert dcp.read_values(dcp.latest("ck"))["stream"]["bookmark"] is not None
     resumed = fit(data=stream(), loss=loss, max_steps=25, checkpoint="ck", resume="")
-    assert ("so it is read again" in printed(capsys)) == shuffled
+    assert ("so it is re-read from the start" in printed(capsys)) == shuffled
     assert_equal(resumed, fit(data=stream(), loss=loss, max_steps=25))

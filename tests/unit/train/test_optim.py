@@ -112,7 +112,7 @@ def test_lr_is_a_pure_function_of_the_update_and_ignores_max_steps() -> None:
 
 
 def test_epoch_without_updates_raises_user_error() -> None:
-    with pytest.raises(UserError, match=r"--batch-size 128 .* give a smaller batch"):
+    with pytest.raises(UserError, match=r"--batch-size 128 .* use a smaller batch"):
         make_learning_rate(Settings(), updates_per_epoch=0)
 
 

@@ -50,7 +50,7 @@ def test_each_rank_checks_only_the_outputs_it_writes(tmp_path: Path) -> None:
 def test_unwritable_path_is_reported_with_rank_and_host(tmp_path: Path, kind: str, place: str, why: str) -> None:
     (tmp_path / "file").write_text("")
     (tmp_path / "folder").mkdir()
-    with pytest.raises(UserError, match=rf"^--out .*{place}: cannot be written \({why}\), as rank 3 on w1 found"):
+    with pytest.raises(UserError, match=rf"^--out .*{place}: cannot be written \({why}\), on rank 3 on w1"):
         check_outputs_writable([Output("out", tmp_path / place, kind)], rank=3, host="w1")
 
 
@@ -82,7 +82,7 @@ def test_only_the_checkpoint_directory_must_be_able_to_publish(
 ) -> None:
     lacking(monkeypatch, operation, errno.ENOTSUP)
     check_outputs_writable([Output("out", tmp_path, "folder"), Output("export", tmp_path / "m", "whole file")])
-    with pytest.raises(UserError, match=rf"^--checkpoint {tmp_path}: no checkpoint .* cannot {named}.*; give a"):
+    with pytest.raises(UserError, match=rf"^--checkpoint {tmp_path}: no checkpoint .* cannot {named}.*; use a"):
         check_outputs_writable([Output("checkpoint", tmp_path, "folder")])
     assert not list(tmp_path.iterdir())
 
@@ -132,7 +132,7 @@ def test_unwritable_profile_path_fails_before_profiling(tmp_path: Path) -> None:
     [
         ({"batch_size": 5000, "partition_data": "fixed"}, "fewer than one batch of 5000"),
         ({"out": "/proc/x"}, "--out /proc/x: cannot be written"),
-        ({"checkpoint": "{folder}/used"}, "there are checkpoints of an earlier run in it"),
+        ({"checkpoint": "{folder}/used"}, "contains checkpoints of an earlier run "),
     ],
 )
 def test_configuration_errors_are_raised_before_profiling(

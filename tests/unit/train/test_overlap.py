@@ -136,7 +136,7 @@ def test_a_job_says_how_its_rounds_run_and_keeps_blocking_when_it_resumes(tmp_pa
     saved = {"checkpoint": str(tmp_path / "saved"), "resume": ""}
     assert trained(tmp_path, overlap_sync=False, **saved) is False
     assert trained(tmp_path, epochs=2, **saved) is False
-    assert "waits for its round, as in the run that is resumed" in capsys.readouterr().out
+    assert "waits for its round, as in the resumed run" in capsys.readouterr().out
     assert timing(parse_resnet(["--preduce", "--resume", saved["checkpoint"]])) == "blocking"
     assert trained(tmp_path, epochs=3, overlap_sync=True, **saved) is True
 

@@ -99,8 +99,8 @@ def remedies_in(lines):
     ("train", "dtype", "options", "remedies"),
     [
         (fit, torch.float32, {}, []),
-        (fit, torch.float32, {"amp": "bf16"}, ['leave out amp="bf16"']),
-        (fit, torch.float32, {"argv": ["--amp", "bf16"]}, ["leave out --amp bf16"]),
+        (fit, torch.float32, {"amp": "bf16"}, ['remove amp="bf16"']),
+        (fit, torch.float32, {"argv": ["--amp", "bf16"]}, ["remove --amp bf16"]),
         (fit, torch.bfloat16, {"dry_run": True}, ["load the model with dtype=torch.float32"]),
         (trainer, torch.bfloat16, {"bf16": True}, ["load the model with dtype=torch.float32 and set bf16=False"]),
     ],

@@ -105,7 +105,7 @@ def test_the_launchers_layout_replaces_the_scripts():
     assert (later.microbatch_counts, later.batch_sizes) == ((2, 1, 1), (128, 64, 64))
     assert relaunched(first, 3).partition is None and relaunched(first, 1).microbatches == 4
     assert with_attempt(first, FIRST, depths=(2, 2)) == replace(first, attempt=1)
-    with pytest.raises(UserError, match="does not fit the pipelines"):
+    with pytest.raises(UserError, match="does not match the pipelines"):
         relaunched(first, 3, microbatches=(2, 2))
 
 
@@ -120,14 +120,14 @@ def test_partial_reduce_keeps_its_batches_and_counts_them_as_at_first():
     "options", [{"sync": "d_psgd"}, {"pipeline": "hetpipe"}, {"preduce": True, "team": 2}, {"partition_data": "fixed"}]
 )
 def test_what_a_relaunch_cannot_keep_is_refused_in_the_first_attempt(options):
-    with pytest.raises(UserError, match=r"^--replan with --"):
+    with pytest.raises(UserError, match=r"^--replan cannot be used with --"):
         with_attempt(Settings(**options), FIRST, depths=(1, 1))
 
 
 def test_a_loop_of_ones_own_is_refused(monkeypatch):
     monkeypatch.setenv(VARIABLE, FIRST.to_json())
     model = torch.nn.Linear(2, 2)
-    with pytest.raises(UserError, match=r"--replan with heturun\.Pipeline"):
+    with pytest.raises(UserError, match=r"--replan cannot be used with heturun\.Pipeline"):
         heturun.Pipeline(model, torch.optim.SGD(model.parameters(), 0.1))
 
 
@@ -148,7 +148,7 @@ def test_a_second_training_and_a_text_that_is_read_in_order_are_refused():
     settings = with_attempt(Settings(), FIRST, depths=(1,))
     task = tiny_task()
     check_task(settings, task, SimpleNamespace(earlier_runs=0))
-    with pytest.raises(UserError, match="trains once"):
+    with pytest.raises(UserError, match="can train only once"):
         check_task(settings, task, SimpleNamespace(earlier_runs=1))
     with pytest.raises(UserError, match="reads its own part of it in order"):
         check_task(settings, replace(task, order=list), SimpleNamespace(earlier_runs=0))

@@ -196,5 +196,5 @@ def test_loss_scale_is_loaded_only_under_fp16_and_the_report_says_so() -> None:
 
 def test_the_state_of_another_stage_is_refused() -> None:
     first, second = (states_of(stage_of((2, 2), position)) for position in range(2))
-    with pytest.raises(ValueError, match="the state of another stage was given: it has no model"):
+    with pytest.raises(ValueError, match="the state belongs to another stage: it has no model"):
         first.copy_from(copies(second), {})

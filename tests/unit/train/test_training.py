@@ -108,10 +108,12 @@ def test_resume_with_a_different_thread_count_warns_about_rounding(
         run_here(tmp_path / "resumed", max_steps=3, resume="", **options)
     finally:
         torch.set_num_threads(before)
-    assert re.search(f"written with {before} threads? a process, this run has {before + 1}", capsys.readouterr().out)
+    assert re.search(
+        f"written with {before} threads? per process, but this run has {before + 1}", capsys.readouterr().out
+    )
     run_here(tmp_path / "again", max_steps=2, **options | {"checkpoint": str(tmp_path / "other")})
     run_here(tmp_path / "same", max_steps=3, resume="", **options | {"checkpoint": str(tmp_path / "other")})
-    assert "a process, this run has" not in capsys.readouterr().out
+    assert "per process, but this run has" not in capsys.readouterr().out
 
 
 def test_log_lines_match_the_sdpipe_and_mxnet_formats(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -241,9 +243,9 @@ def test_training_learns(tmp_path: Path) -> None:
 def test_resume_with_another_seed_or_other_data_or_a_missing_directory_is_rejected(tmp_path: Path) -> None:
     kept = str(tmp_path / "kept")
     run_here(tmp_path, checkpoint=kept, max_steps=2)
-    with pytest.raises(UserError, match=r"written with --seed \d+, this run has 4"):
+    with pytest.raises(UserError, match=r"written with --seed \d+, but this run has 4"):
         run_here(tmp_path, resume=kept, seed=4)
-    with pytest.raises(UserError, match="over 44 training samples, this run has 45"):
+    with pytest.raises(UserError, match="with 44 training samples, but this run has 45"):
         run_here(tmp_path, resume=kept, task={"train_size": 45})
     with pytest.raises(UserError, match="nowhere"):
         run_here(tmp_path, resume=str(tmp_path / "nowhere"))

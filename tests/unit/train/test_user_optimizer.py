@@ -278,12 +278,12 @@ REFUSED = {
     "NeedsClosure needs a closure": (lambda model: (NeedsClosure(model.parameters()), None), {}),
     "another optimiser in `inner`": (lookahead, {}),
     "not a parameter of the model": (lambda model: one_cycle(copy.deepcopy(model)), {}),
-    "built on another optimiser": (lambda model: (one_cycle(model)[0], one_cycle(model)[1]), {}),
-    "give total_steps=7": (one_cycle, {"epochs": 7}),
+    "built on a different optimiser": (lambda model: (one_cycle(model)[0], one_cycle(model)[1]), {}),
+    "set total_steps=7": (one_cycle, {"epochs": 7}),
     "follows the validation loss": (plateau, {"val": None}),
-    "--optimizer was given beside": (one_cycle, {"argv": ["--optimizer", "adamw"]}),
-    "--learning-rate was given beside": (one_cycle, {"learning_rate": 0.1}),
-    "--lr-schedule was given beside": (one_cycle, {"lr_schedule": "cosine"}),
+    "--optimizer cannot be used with": (one_cycle, {"argv": ["--optimizer", "adamw"]}),
+    "--learning-rate cannot be used with": (one_cycle, {"learning_rate": 0.1}),
+    "--lr-schedule cannot be used with": (one_cycle, {"lr_schedule": "cosine"}),
     "dist_async cannot use the AdamW object": (one_cycle, {"sync": "dist_async"}),
     "dgc cannot use the SGD object": (plateau, {"sync": "dgc"}),
 }
@@ -302,7 +302,7 @@ def test_a_checkpoint_of_another_optimiser_is_refused(tmp_path):
     model = Net()
     fit(tmp_path, model, *one_cycle(model), max_steps=1, checkpoint=tmp_path / "saved")
     for objects in (plateau(model), ()):
-        with pytest.raises(UserError, match=r"written with AdamW \(2 groups\) and OneCycleLR, this run has"):
+        with pytest.raises(UserError, match=r"written with AdamW \(2 groups\) and OneCycleLR, but this run has"):
             fit(tmp_path, model, *objects, resume=tmp_path / "saved")
 
 
