@@ -13,6 +13,7 @@ from torch import nn
 
 import heturun
 from pipeline.checkpointing import dcp
+from pipeline.checkpointing.emergency import SAVED_BY
 from pipeline.cluster import signals
 from pipeline.errors import Preempted
 from pipeline.selfcheck.asynchronous import BusyPartialReduce
@@ -86,4 +87,6 @@ def test_the_queued_passes_count_towards_the_half_of_the_grace_period_that_is_fo
     """As on a CPU, the last pass may begin just before that half ends. Three more would be queued behind it."""
     worked_s = cuda_stand_in.run_ranks(2, stop_within_a_long_update, tmp_path, flags)
     assert max(worked_s) < GRACE_S / 2 + 1.5 * FORWARD_S
-    assert dcp.read_values(dcp.latest(tmp_path / "saved"))["updates"] == 1
+    stored = dcp.read_values(dcp.latest(tmp_path / "saved"))
+    assert stored["updates"] == 1
+    assert SAVED_BY not in stored, "the replicas had time to average"

@@ -249,6 +249,9 @@ class FitLoop(Worker):
         else:
             self.cuda_timer.end_step(records_next=self._needs_timeline(microbatch))
         if self._hand_back is not None and self._hand_back.skips_update(microbatch):
+            # The next round would wait for the GPU's queue, and so seem too slow to average within --grace.
+            if self.cuda_timer is not None and self.collectives.is_elastic:
+                self.cuda_timer.settle()
             return
         assignment = self.assignment
         batch = microbatch // self.plan.microbatches
