@@ -313,7 +313,7 @@ def _decide_plan(
     elif collectives is None and settings.resume_directory is not None:
         with suppress(UserError):  # the checkpoint may be on another host
             _, resumed_settings = checkpoint_partition(settings.resume_directory)
-    decisions = decisions.add(**choose_prediction(settings, memory, stored=resumed_settings))
+    decisions = decisions.add(**choose_prediction(settings, memory, collectives, stored=resumed_settings))
     settings = decisions.settings
 
     if trains:

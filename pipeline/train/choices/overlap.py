@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 from pipeline.checkpointing.resume import ResumeState, checkpoint_partition
 from pipeline.core.log import get_logger
+from pipeline.core.plugins import is_plugin
 from pipeline.errors import UserError
 from pipeline.planning.balance import MAX_LOAD
 from pipeline.replicas.collectives import Collectives
@@ -131,11 +132,26 @@ def describe_rounds(why_block: str) -> str:
     return "partial reduce: rounds overlap training; with --no-overlap-sync, each update would wait for its round"
 
 
-def choose_prediction(settings: Settings, memory: MemoryModel, *, stored: Mapping[str, Any]) -> Decided:
-    """Return and log `predict_weights` if it differs from the settings; needs no other rank."""
+def _any_rank_has_post_hook(settings: Settings, memory: MemoryModel, collectives: Collectives | None) -> bool:
+    """Agree on the hook, since a script may register it on some ranks only. A late joiner gets the job's value."""
+    has_hook = memory.optimizer_has_post_hook(settings)
+    is_built_in = memory.task.optimizer is None and not is_plugin(settings.optimizer)
+    if collectives is None or is_built_in:
+        return has_hook
+    collectives.connect()
+    if not collectives.joined_late:
+        has_hook = any(collectives.gather_to_zero(has_hook) or [has_hook])
+    return bool(collectives.broadcast_from_zero(has_hook))
+
+
+def choose_prediction(
+    settings: Settings, memory: MemoryModel, collectives: Collectives | None, *, stored: Mapping[str, Any]
+) -> Decided:
+    """Return and log a changed `predict_weights`. All ranks call it; a dry run has no `collectives`."""
     if not settings.predict_weights and not stored.get("predict_weights"):
         return Decided()
-    decided = decide_extrapolation(settings, stored, has_post_hook=memory.optimizer_has_post_hook(settings))
+    has_post_hook = _any_rank_has_post_hook(settings, memory, collectives)
+    decided = decide_extrapolation(settings, stored, has_post_hook=has_post_hook)
     if not decided.prediction_line:
         return Decided()
     logger.info(decided.prediction_line)
@@ -158,7 +174,7 @@ def choose_overlap(
         settings,
         stored,
         is_own_loop=memory.task.train is None,
-        has_post_hook=memory.optimizer_has_post_hook(settings),
+        has_post_hook=_any_rank_has_post_hook(settings, memory, collectives),
     )
     if memory.world.num_pipelines == 1:  # one pipeline has no rounds, but a resumed run with replicas keeps this choice
         return Decided(overlap_sync=not decide().why_block)

@@ -185,13 +185,16 @@ def test_a_step_hook_keeps_all_stages_on_the_last_step(tmp_path):
     assert line.endswith("replaces the trial step on stages 0, 1, since the optimiser has a step hook")
 
 
-def test_under_a_hook_after_the_step_a_job_trains_as_without_prediction(tmp_path):
+@pytest.mark.parametrize("is_hooked", ["True", "not _is_rank_zero.get()"], ids=["all_ranks", "later_ranks"])
+def test_under_a_hook_after_the_step_a_job_trains_as_without_prediction(tmp_path, is_hooked):
     plugin = tmp_path / "clamped.py"
     plugin.write_text(
         "import torch\n"
+        "from pipeline.core.log import _is_rank_zero\n"
         "def sgd(parameters, lr, momentum):\n"
         "    optimizer = torch.optim.SGD(parameters, lr, momentum)\n"
-        "    optimizer.register_step_post_hook(lambda *_: None)\n"
+        f"    if {is_hooked}:\n"
+        "        optimizer.register_step_post_hook(lambda *_: None)\n"
         "    return optimizer\n"
     )
     options = {"accumulate": 1, "partition": "1,1,1", "optimizer": f"{plugin}:sgd"}
