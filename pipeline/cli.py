@@ -72,7 +72,7 @@ _MOST_LISTED_NAMES = 12  # most names listed in a cell of the manual's table
 _COMMON_MODELS = {"resnet": "resnet50, resnet20, torchvision:NAME", "bert": "bert-base, bert-large, lstm-2-200"}
 _SHORT_HELP = {
     "sync": "synchroniser: allreduce (default), preduce, adpsgd, local_sgd or hetpipe; --help-all lists more",
-    "compressor": "compress what replicas send over a slow link: int8 or bf16; --help-all lists more",
+    "compressor": "compress what replicas send, for slow links: int8 or bf16; --help-all lists more",
 }
 LAYOUT_GROUPS = (  # groups of the flags that the launcher takes from the command line of a Trainer script
     *("placement and partition", "pipeline schedule", "replica synchronisation", "model averaging"),

@@ -44,9 +44,7 @@ def _write_new(path: Path, content: bytes) -> bool:
         path.parent.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         reason = (
-            "a file with that name exists"
-            if isinstance(error, FileExistsError | NotADirectoryError)
-            else error.strerror
+            "part of that path is a file" if isinstance(error, FileExistsError | NotADirectoryError) else error.strerror
         )
         raise UserError(
             f"cannot create directory {path.parent}: {reason}; run heturun init in another directory"

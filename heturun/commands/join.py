@@ -61,7 +61,7 @@ def parser() -> Parser:
     add(
         "--interface",
         metavar="NAME",
-        help="address at which the other hosts reach this one (default: the one that the launcher sees)",
+        help="network interface on which the other hosts reach this one (default: the one that leads to the launcher)",
     )
     add(
         "--wait-for-launcher",

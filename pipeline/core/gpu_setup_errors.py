@@ -35,7 +35,7 @@ def starting_nccl() -> Iterator[None]:
         if failure is None:
             raise
         raise UserError(
-            f"NCCL cannot start ({text[failure.start() :]:.200}); in a container, pass --shm-size 1g or set "
+            f"NCCL cannot start ({text[failure.start() :]:.200}); in a container, use docker run --shm-size 1g or set "
             "NCCL_SHM_DISABLE=1; under WSL2, set NCCL_P2P_DISABLE=1 too; NCCL_DEBUG=INFO shows the cause, and "
             "--backend gloo runs the stages without NCCL"
         ) from error

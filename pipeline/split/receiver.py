@@ -112,7 +112,7 @@ class Receiver(ModelSource):
                 raise UserError("there is no GPU")
             self.device = torch.device("cuda", torch.cuda.current_device())
         elif not program_has_gpu and torch.cuda.is_available():
-            raise UserError("this host has a GPU, but the program's host does not")
+            raise UserError("the stage's host has a GPU, but the program's host does not")
         import_dynamo()  # otherwise the first optimiser imports it, for seconds in the middle of an update
         for name in modules:
             import_module(name)

@@ -198,4 +198,4 @@ def test_a_rank_whose_sampler_has_another_seed_is_named_without_a_hook():
         except UserError as error:
             message = str(error)
         (message,) = filter(None, from_all_ranks(message))
-    assert "with seed 0 on rank 0 but" in message
+    assert "with seed 0 on rank 0 but" in message and " on rank 3;" in message

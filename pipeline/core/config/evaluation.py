@@ -39,7 +39,7 @@ class EvaluationConfig(Config):
     early_stopping_patience: int | None = flag(None, "stop after N validations in a row without an improvement", ge=1)
     early_stopping_threshold: float = flag(
         0.0,
-        "minimum change that counts as an improvement, for early stopping",
+        "for early stopping, a change counts as an improvement only if it exceeds this",
         ge=0,
         needs=(
             Need.given(

@@ -479,10 +479,7 @@ def _describe_os_error(error: OSError, output: Path) -> str:
     if error.errno != errno.ENOSPC:
         return str(error)
     free = shutil.disk_usage(output).free if output.exists() else 0
-    return (
-        f"--output {output}: the disk is full ({free / 1000000.0:.1f} MB free); "
-        "free some space, or use another directory"
-    )
+    return f"--output {output}: the disk is full ({free / 1e6:.1f} MB free); free some space, or use another directory"
 
 
 def losses(written: Sequence[Written], *, trained: bool) -> list[str]:

@@ -244,7 +244,8 @@ def test_the_wrong_number_of_processes_is_one_line_with_the_layouts_that_fit(tmp
     for status, errors in map(finish, jobs):
         assert status == 2
         assert errors.startswith(
-            "error: layout pipe_4_4 needs 16 processes (4 stages x 4 pipelines), 2 processes were started; start 16, "
+            "error: layout pipe_4_4 needs 16 processes (4 stages x 4 pipelines), but 2 processes were started; "
+            "start 16, "
         )
         assert "local_2x1" in errors and errors.count("\n") == 1
 

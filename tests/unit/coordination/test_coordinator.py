@@ -345,7 +345,7 @@ def send_raw_and_ping(address: str, frames: Sequence[bytes]) -> None:
 def test_invalid_address_fails_immediately(address: str) -> None:
     with job(address) as work:
         client = work.client(0)
-        with pytest.raises(CoordinatorLost, match=r"cannot connect to the coordinator at .* "):
+        with pytest.raises(CoordinatorLost, match=r"cannot connect to the coordinator at .*: "):
             client.hello()
         with pytest.raises(CoordinatorLost):
             client.ready(1).result()

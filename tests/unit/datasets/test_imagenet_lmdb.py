@@ -93,7 +93,7 @@ def write_truncated(path: Path) -> None:
         (lambda path: None, "no train.lmdb in"),
         (lambda path: path.write_text("text" * 5000), "cannot be read as an LMDB"),
         (lambda path: path.mkdir(), "cannot be read as an LMDB"),
-        (lambda path: write(path, []), "no images"),
+        (lambda path: write(path, []), "contains no images"),
         (write_truncated, "truncated after 100000 of"),
         (lambda path: write(path, [pickle.dumps([b"", 0])]), "key 00000000: expected an image and its class"),
         (lambda path: write(path, [msgpack.packb([{b"type": "|O", b"data": bytes(8)}, 0])]), "expected an image"),

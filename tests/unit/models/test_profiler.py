@@ -245,7 +245,7 @@ def test_run_that_exceeds_local_memory_is_rejected_but_remote_hosts_are_not_judg
             run_here(tmp_path, profile=str(file), dry_run=dry_run)
     monkeypatch.setenv("HETURUN_ELSEWHERE", "1")
     run_here(tmp_path, profile=str(file), dry_run=True)
-    assert "has that much memory" in capsys.readouterr().out
+    assert "is not known here whether" in capsys.readouterr().out
 
 
 def run_with_memory(folder: Path, monkeypatch: pytest.MonkeyPatch, nbytes: int, **values: Any) -> None:
