@@ -26,6 +26,7 @@ from heturun.launch.process_plan import ProcessPlan, shown
 from heturun.replan.host.assignment import JobShape
 from heturun.replan.host.probe import lone_worker_environment
 from heturun.replan.host.state import saved_states
+from heturun.replan.host.stored_job import record_beside
 from heturun.replan.saved_work import StartRefused, options_of
 from heturun.replan.services import host_config, own_node
 from pipeline.core.attempt import VARIABLE, Attempt
@@ -42,11 +43,13 @@ FLAGS = frozenset({"--checkpoint", "--resume"})
 SETS_DIRECTORY = re.compile(r"""\b(checkpoint|resume)\s*=|["']--(checkpoint|resume)\b""")
 
 
-def ask_for_directory(plan: ProcessPlan, note: Callable[[str], object], *, afresh: bool) -> NamedDirectory | None:
+def ask_for_directory(
+    plan: ProcessPlan, note: Callable[[str], object], *, afresh: bool, key_file: Path | None = None
+) -> NamedDirectory | None:
     """Return what a worker names; None if the command's text decides, as it must if this host has no worker.
 
     Raises:
-        StartRefused: the command has failed, and going on without its directory might pass over saved work; or
+        StartRefused: the command has failed, and continuing without its directory might pass over saved work; or
             it does not use heturun.
     """
     own = own_node(plan)
@@ -67,10 +70,13 @@ def ask_for_directory(plan: ProcessPlan, note: Callable[[str], object], *, afres
         return None
 
     failure = f"the script exited with status {status} before it named its checkpoint directory"
-    if not afresh and any(state.job and state.job.directory and state.job.saved for state in saved_states()):
+    has_local_job = any(state.job and state.job.directory and state.job.saved for state in saved_states())
+    # A command without a directory would continue the key file's job, which may be another experiment's.
+    has_keyed_job = key_file is not None and record_beside(key_file).exists()
+    if not afresh and (has_local_job or has_keyed_job):
         sys.stderr.writelines(f"{line}\n" for line in output)
         raise StartRefused(
-            f"{failure}, which may be that of an unfinished job on this host; "
+            f"{failure}, which may be that of an unfinished job; "
             "fix the error above, or pass --start-afresh to train without any snapshots"
         )
     note(f"warning: {failure}, so only a key file can continue this job")  # the workers report the error, or restart

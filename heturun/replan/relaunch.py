@@ -731,7 +731,7 @@ def relaunch_job(plan: ProcessPlan, options: Namespace, *, guessed: bool) -> int
             plan,
             journal,
             console.note,
-            named=ask_for_directory(plan, console.note, afresh=options.start_afresh),
+            named=ask_for_directory(plan, console.note, afresh=options.start_afresh, key_file=options.key_file),
             afresh=options.start_afresh,
             key_file=options.key_file,
             key_option="--key-file" if options.invite is None else "--invite",

@@ -11,7 +11,7 @@ from heturun.commands.run import planned
 from heturun.replan import naming
 from heturun.replan.host import state as host_state
 from heturun.replan.host.state import StateDirectory
-from heturun.replan.host.stored_job import StoredJob
+from heturun.replan.host.stored_job import StoredJob, record_beside, write_record
 from heturun.replan.naming import ask_for_directory, shows_directory
 from heturun.replan.saved_work import StartRefused
 from pipeline.core.named_directory import NamedDirectory
@@ -113,3 +113,13 @@ def test_a_script_that_fails_is_left_to_the_workers_unless_saved_work_may_depend
         ask_for_directory(plan, notes.append, afresh=False)
     assert "the data is not mounted" in capsys.readouterr().err
     assert ask_for_directory(plan, notes.append, afresh=True) is None
+
+
+@pytest.mark.integration
+def test_a_script_that_fails_does_not_continue_the_key_files_job_from_another_host(tmp_path):
+    plan = plan_of("raise OSError('the data is not mounted')")
+    key_file = tmp_path / "job.key"
+    assert ask_for_directory(plan, print, afresh=False, key_file=key_file) is None
+    write_record(record_beside(key_file), StoredJob(run="aaaa", directory="/runs/a", host="other"), "0" * 64)
+    with pytest.raises(StartRefused, match="an unfinished job; fix the error above"):
+        ask_for_directory(plan, print, afresh=False, key_file=key_file)
