@@ -99,7 +99,7 @@ def test_a_model_of_the_same_shapes_is_refused_by_the_first_module_that_differs(
 def test_another_loss_is_refused(identity, script, change):
     job = identity(script, llama(), cross_entropy)
     assert GRADIENT in job["computation"]["values"]
-    assert "the loss is" in problem(job, identity(script, llama(), partial(cross_entropy, **change)))
+    assert "the loss differs" in problem(job, identity(script, llama(), partial(cross_entropy, **change)))
 
 
 @pytest.mark.parametrize("script", [fit, trainer])
@@ -200,7 +200,7 @@ def test_what_a_trainer_s_subclass_sets_after_the_constructor_counts(identity):
 
     job, same, other = (identity(trainer, llama(), kind=Weighted, weight=weight) for weight in (0.1, 0.1, 0.3))
     assert problem(job, same) is None
-    assert "the loss is" in problem(job, other)
+    assert "the loss differs" in problem(job, other)
 
 
 def test_a_trainer_s_collator_is_compared_and_its_stream_is_not_consumed(identity):
