@@ -426,7 +426,7 @@ class FitLoop(Worker):
         if untrained.gaps:
             batches = self._leave_out(untrained.gaps, segment)
         self._advance_to(batches)
-        self.log.info("the updates under way cannot finish within --grace; a resumed run trains their samples")
+        self.log.info("the updates in flight cannot finish within --grace; a resumed run trains on their samples")
         pipelines, _ = self.replicas.size_and_index()
         vote = self.session.vote(Vote())
         vote = vote._replace(signal=vote.signal or SIGTERM, whole_job=True)
@@ -593,7 +593,7 @@ class FitLoop(Worker):
             self.monitor.loaded(step)
             self.log.info(f"loaded the weights of {source}")
         if best is None or best[1] != self.monitor.best.step:
-            self.log.warning("warning: no checkpoint has the weights of the best validation, so they are not loaded")
+            self.log.warning("warning: no checkpoint has the weights of the best validation, so they cannot be loaded")
 
     def _predict(self) -> None:
         test = self.task.evaluation.test
