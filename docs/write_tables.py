@@ -13,6 +13,7 @@ import csv
 import os
 import re
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 
 from heturun.commands.run import parser as launcher_parser
@@ -35,6 +36,7 @@ from pipeline.zoo.registry import MODELS
 
 DOCS = Path(__file__).resolve().parent
 EFFICIENCIES = DOCS.parent / "pipeline/planning/sample_efficiency.csv"
+BATCH_EFFICIENCIES = DOCS.parent / "bench/batch_efficiency.csv"
 TABLES_OF_CHOICES = {"model": "models", "sync": "synchronisers", "compressor": "compressors", "topology": "topologies"}
 MEASURED_SYNCHRONISERS = {  # in the order of the table's rows
     "allreduce": "all-reduce",
@@ -225,29 +227,42 @@ def measured_synchroniser(row: Mapping[str, str]) -> str:
     return ", ".join(words)
 
 
-def efficiencies_as_markdown() -> str:
-    """Return the table of sample efficiencies."""
+def efficiencies_as_markdown(table: Path, column_of: Callable[[Mapping[str, str]], str]) -> str:
+    """Return a table of sample efficiencies, in which `column_of` gives each measurement's heading."""
 
     def position(row: Mapping[str, str]) -> list[int]:
         sizes = [int(row[column]) for column in ("replicas", "updates_per_round", "slowdown")]
         return [-int(row["stages"]), list(MEASURED_SYNCHRONISERS).index(row["sync"]), *sizes]
 
+    measurements = list(csv.DictReader(table.read_text().splitlines()))
+    columns = list(dict.fromkeys(map(column_of, measurements)))
     cells: dict[str, dict[str, str]] = {}
-    for row in sorted(csv.DictReader(EFFICIENCIES.read_text().splitlines()), key=position):
+    for row in sorted(measurements, key=position):
         cell = row["efficiency"] or "under 0.13"
         if row["seeds"] != "1":
             cell += f" ({row['lowest']} to {row['highest']})"
-        cells.setdefault(f"{measured_synchroniser(row)} | {measured_layout(row)}", {})[row["model"]] = cell
-    rows = [f"| {setting} | {cell['transformer']} | {cell['resnet']} |" for setting, cell in cells.items()]
-    return "\n".join(["| synchroniser | stages x replicas | transformer | ResNet |", "|---|---|---:|---:|", *rows])
+        cells.setdefault(f"{measured_synchroniser(row)} | {measured_layout(row)}", {})[column_of(row)] = cell
+    lines = [f"| synchroniser | stages x replicas | {' | '.join(columns)} |", "|---|---|" + "---:|" * len(columns)]
+    for setting, by_column in cells.items():
+        lines.append(f"| {setting} | {' | '.join(by_column[column] for column in columns)} |")
+    return "\n".join(lines)
+
+
+def measured_model(row: Mapping[str, str]) -> str:
+    return {"transformer": "transformer", "resnet": "ResNet"}[row["model"]]
+
+
+def measured_model_and_batch(row: Mapping[str, str]) -> str:
+    return f"{measured_model(row)}, batch {row['global_batch']}"
 
 
 TABLES: Mapping[str, Callable[[], str]] = {
+    "batch_efficiency": partial(efficiencies_as_markdown, BATCH_EFFICIENCIES, measured_model_and_batch),
     "chocosgd": networks_as_markdown,
     "combinations": combinations_as_markdown,
     "compressors": compressors_as_markdown,
     "datasets": datasets_as_markdown,
-    "efficiency": efficiencies_as_markdown,
+    "efficiency": partial(efficiencies_as_markdown, EFFICIENCIES, measured_model),
     "launcher": launcher_as_markdown,
     "memory": memory_as_markdown,
     "models": models_as_markdown,
