@@ -68,10 +68,12 @@ def main(argv: Sequence[str]) -> int:
     )
     where = ["-c", str(options.config)] if options.config else ["-w", str(options.workers)]
     where += [word for variable in variables for word in ("--env", variable)]
-    if options.trainer:  # show the program as it was typed
-        arguments_at = require_training_script(command, to="plan").position + 1
-        inserted = len(command) - len(typed)
-        best = ["--trainer", *typed[: arguments_at - inserted], *best[arguments_at:]]
+    if options.trainer:
+        where.append("--trainer")
+    # Show the program as it was typed, without the interpreter or the entry point that heturun inserts.
+    arguments_at = require_training_script(command, to="plan").position + 1
+    inserted = len(command) - len(typed)
+    best = [*typed[: arguments_at - inserted], *best[arguments_at:]]
     print(f"{report}\n\n    {shlex.join(['heturun', *where, *best])}")
     return 0
 
