@@ -177,7 +177,11 @@ def test_a_rank_that_compiles_is_named_with_the_option_and_its_device_is_not_at_
     hang = diagnose({0: compiling, 1: compiling._replace(activity=other)}, timed_out=1)
     assert hang.ranks == ranks
     for suspect in hang.suspects:
-        assert "compiles" in suspect.finding and "--timeout" in suspect.finding and not suspect.is_device_at_fault
+        assert (
+            "is still compiling" in suspect.finding
+            and "--timeout" in suspect.finding
+            and not suspect.is_device_at_fault
+        )
 
 
 def test_a_rank_that_is_killed_or_raises_during_a_standstill_is_still_the_cause() -> None:
