@@ -166,7 +166,10 @@ def recipe_task(settings: Settings, splits: datasets.Splits, criterion: Criterio
         UserError: the model or the loss cannot be loaded, or do not fit the data.
     """
     if settings.label_smoothing and getattr(criterion, "label_smoothing", None) != settings.label_smoothing:
-        raise UserError("--label-smoothing: this script's criterion ignores it; pass it as train_resnet.py does")
+        raise UserError(
+            "--label-smoothing is set, but this script's criterion does not use that value; create the criterion with "
+            "label_smoothing=settings.label_smoothing, as train_resnet.py does"
+        )
     (example,) = readable_samples(splits.train.inputs, 1)
     try:
         model = make_model(settings.model, example=example, init_seed=settings.seed, **model_options)

@@ -115,8 +115,8 @@ def restore(stage: Stage, origins: Mapping[str, Origin]) -> None:
         present = {VALUE: value} | scales_of(layer)
         if present.keys() != origin.shapes.keys() or list(value.shape) != origin.shapes[VALUE]:
             raise UserError(
-                f"the frozen {name} was trained with a different shape or quantisation than it has now; "
-                "build the same model, with the same BitsAndBytesConfig"
+                f"the frozen weight {name} had a different shape or quantisation in the saved run; "
+                "build the model as that run did, with the same BitsAndBytesConfig"
             )
         if in_memory is not None and in_memory.origin.is_same_value(origin):
             if in_memory.bits == checksum(present):

@@ -177,6 +177,9 @@ def _inside(directory: Path, name: str, folder: Path) -> Path:
     """Return `directory / name` with its parents created. The name comes from checkpoint `folder`, so it is checked."""
     path = directory / name
     if not path.resolve().is_relative_to(directory.resolve()):
-        raise UserError(f"{folder} names a file outside the export, {name!r:.60}; use an intact checkpoint")
+        raise UserError(
+            f"checkpoint {folder} contains the file name {name!r:.60}, which points outside the export directory; "
+            "use an undamaged checkpoint"
+        )
     path.parent.mkdir(parents=True, exist_ok=True)
     return path

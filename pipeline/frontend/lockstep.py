@@ -121,8 +121,9 @@ class Lockstep(TorchFunctionMode):
             raise PeerLost(f"generate failed on stage {failed_stage} with {errors[failed_stage]}")
         if len(set(checksums)) > 1:
             raise UserError(
-                f"the stages disagree in generate, at {name}; pass use_cache=False if the model has a custom cache "
-                "class, and avoid anything that depends on the rank or the clock, such as max_time="
+                f"generate must make the same calls with the same inputs on all stages, but they differ at {name}; "
+                "pass use_cache=False if the model has a custom cache class, and avoid anything that depends on the "
+                "rank or on elapsed time, such as max_time="
             )
         self._all_know_of_failure = False
         return [row[1:] for row in rows]

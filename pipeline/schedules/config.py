@@ -145,9 +145,9 @@ class ScheduleConfig(TrainingConfig):
     )
     norm_rule: str | None = flag(
         None,
-        "whether --clip-grad-norm and --amp fp16 wait for all stages' gradient norms, or use the other stages' norms "
-        "from N updates earlier, where N is the pipeline's number of workers (default: lagged under asynchronous "
-        "schedules, unless the resumed run was exact)",
+        "how --clip-grad-norm and --amp fp16 get the other stages' gradient norms: exact waits for the current norms; "
+        "lagged uses those from N updates earlier, in a pipeline of N workers (default: lagged under asynchronous "
+        "schedules, but a resumed run that used exact keeps it)",
         choices=("exact", "lagged"),
         needs=(_NO_FLUSH,),
     )

@@ -706,8 +706,9 @@ class SyncConfig(ServerConfig, CompressionConfig, GossipConfig, AveragingConfig)
         name = self.compressor or "none"
         if not is_plugin(name) and name.partition(":")[0] not in (*SPARSELOCO_QUANTISERS, "top-k"):
             raise UserError(
-                f"--compressor {name} is not supported with --outer sparseloco; choose top-k:FRACTION, or one of "
-                f"{', '.join(SPARSELOCO_QUANTISERS)} for the values that it sends; or use --outer diloco",
+                f"--compressor {name} is not supported with --outer sparseloco; choose top-k:FRACTION to set how "
+                f"many values are sent, or one of {', '.join(SPARSELOCO_QUANTISERS)} to set their precision; "
+                "alternatively, use --outer diloco",
                 options=("compressor", "outer"),
             )
 

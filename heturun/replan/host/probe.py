@@ -85,7 +85,8 @@ def _run(config: HostConfig, env: Mapping[str, str], log: Path) -> int:
             done = subprocess.run(tied(config.command), cwd=config.directory, env=env, timeout=PROBE_S, **streams)
         except subprocess.TimeoutExpired:
             raise UserError(
-                f"its command did not start training within {PROBE_S:g} s; run it alone to see why"
+                f"the training command did not finish starting up within {PROBE_S:g} s; run it directly on the host to "
+                "see where it stalls"
             ) from None
         except OSError as error:
             raise UserError(explain_spawn_error(error, config.command, config.directory)) from None

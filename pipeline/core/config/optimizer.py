@@ -193,7 +193,8 @@ class LearningRateConfig(OptimizerConfig):
     rate_batch: int | None = None
     lr_schedule: str = flag(
         "reference",
-        "learning-rate schedule after the warm-up; reference: SDPipe's",
+        "learning-rate schedule after the warm-up; reference, as in SDPipe, is constant for BERT and a step decay "
+        "otherwise",
         group="learning-rate schedule",
         choices=("reference", "constant", "linear", "step", "poly", "cosine", "pieces", "plateau"),
     )

@@ -251,8 +251,8 @@ class PlacementConfig(Config):
     backend: str = flag("auto", "communication backend", choices=("auto", "mpi", "gloo", "nccl"))
     nccl_duplex: bool = flag(
         False,
-        "give each direction between two GPU stages its own NCCL communicator, whose receives start early; it can "
-        "hang, so try it with heturun doctor --train first",
+        "use one NCCL communicator per direction between two GPU stages, so that receives can start early; this can "
+        "hang the job, so test it first with heturun doctor --train",
     )
     no_shared_memory: bool = flag(False, "use sockets, not shared memory, between the replicas and servers of one host")
     no_encryption: bool = flag(False, "do not encrypt what elastic replicas and servers send to other hosts")

@@ -409,8 +409,8 @@ def check_resumed_data(
             "weights"
         )
     logger.warning(
-        f"warning: the training data differ from those that {directory} was written with; the run continues at the "
-        "same position in the new data; --init loads the weights only"
+        f"warning: the training data differ from the data used for checkpoint {directory}; training resumes at the "
+        "saved position, but in the new data; to load only the weights, use --init instead"
     )
 
 
