@@ -49,9 +49,16 @@ def why_whole(loader: Any, *, is_elastic: bool) -> str | None:
     is_plain = type(loader) is DataLoader or is_prepared(loader)
     if not is_plain or loader.batch_sampler is None or isinstance(loader.sampler, BatchSampler):
         return "the loader is not a plain DataLoader with a batch_size or a batch_sampler"
-    if not all(is_code_of("torch", each) for each in loader_fetch_functions(is_stream=has_stream(loader))):
+    if not all(map(_is_torchs, loader_fetch_functions(is_stream=has_stream(loader)))):
         return "the program has replaced torch's fetcher of batches"  # which would get or return a `Request`
     return None
+
+
+def _is_torchs(function: Any) -> bool:
+    """Whether a function is torch's own, perhaps inside heturun's wrapper for streams (`core/hidden_rank.py`)."""
+    if is_code_of("pipeline", function):
+        function = getattr(function, "__wrapped__", None)
+    return is_code_of("torch", function)
 
 
 def is_code_of(package: str, function: Any) -> bool:
