@@ -498,7 +498,7 @@ def test_a_killed_coordinator_fails_everything_at_once() -> None:
         first, _ = work.start()
         waiting = first.ready(1)
         process.kill()
-        with pytest.raises(CoordinatorLost, match="has ended"):  # missing heartbeats would give "silent for"
+        with pytest.raises(CoordinatorLost, match="has exited"):  # missing heartbeats would give "silent for"
             waiting.result(SOON_S)
         with pytest.raises(CoordinatorLost):
             first.ready(2).result(SOON_S)
