@@ -191,7 +191,7 @@ def test_the_first_bucket_warms_nccl_up_and_a_slow_gpu_is_named_without_a_wait_o
     # The warm-up has two sizes, exact and as int8. Then come the matrix, the bias and DDP's map of used parameters.
     assert launches == (4 + 3, 4 + 3)
     assert waits == (0, 0)
-    (warning,) = [line for line in lines[0] + lines[1] if "computes" in line]
+    (warning,) = [line for line in lines[0] + lines[1] if "times as long to compute" in line]
     assert re.match(r"warning: rank 1 \(host .+, GPU 1, .+\) takes .* instead of \[32, 32\]", warning)
 
 

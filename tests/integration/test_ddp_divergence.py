@@ -331,7 +331,7 @@ def outcome_of(habit, wrap):
         weights = from_all_ranks(parameters_to_vector(habit(wrap).parameters()).detach())
         ddp_report.Report.current().poll()  # all ranks have published their samples by now
     are_equal = all(torch.equal(each, weights[0]) for each in weights)
-    return are_equal, [line for line in lines if line.startswith("warning") and "computes" not in line]
+    return are_equal, [line for line in lines if line.startswith("warning") and "as long to compute" not in line]
 
 
 @scenario("2x2")
