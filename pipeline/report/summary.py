@@ -175,8 +175,8 @@ def mixing_text(reports: Sequence[RankReport]) -> str:
     lost = sorted({pipeline for mixing in mixed for pipeline in mixing["lost"]})
     parts.append(f"workers waited for their replicas {min(1.0, waited):.1%} of the time")
     # Only background rounds have a staleness. It is a round's length, unless the round has parts.
-    spans = [mixing.get("updates_per_round", mixing["staleness"]) for mixing in mixed if mixing.get("staleness")]
-    if spans:
+    if any(mixing.get("staleness") for mixing in mixed):
+        spans = [mixing.get("updates_per_round", mixing.get("staleness", 0.0)) for mixing in mixed]
         parts.append(f"a round spans {sum(spans) / len(spans):.1f} updates, up to {max(spans):.1f} on one worker")
     sent = sum(mixing.get("mixed_bytes", 0) for mixing in mixed)
     all_sent = sum(report.bytes_sent for report in reports)
