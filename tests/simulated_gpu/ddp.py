@@ -58,6 +58,7 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
         self._use_python_reducer = False
         self.require_forward_param_sync = False
         self.dim = 0
+        self.parameters_to_ignore = set()
         self.process_group = dist.group.WORLD
         self._module_parameters = list(module.parameters())
         self.device = self._module_parameters[0].device
