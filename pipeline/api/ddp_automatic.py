@@ -128,6 +128,6 @@ def _before_forward(wrapper: DistributedDataParallel, args: Any, kwargs: Any) ->
     if wrapper not in _states and wrapper.training:
         _states[wrapper] = None
         if any(parameter.requires_grad for parameter in wrapper.parameters()):
-            _leave(wrapper, wrapper.module, "is a copy of a wrapper; copy the inner model, and wrap that")
+            _leave(wrapper, wrapper.module, "is a copy of a DDP wrapper; copy the inner model and wrap the copy")
     if state := _states.get(wrapper):
         state.speeds.before_forward(wrapper, (args, kwargs))

@@ -74,7 +74,7 @@ class _Layout:
         for parameter in parameters:
             if parameter not in names:
                 raise UserError(
-                    "DDP trains a parameter that the hook's model lacks; pass the model that DDP wraps to HookState"
+                    "DDP trains a parameter that is not in HookState's model; pass HookState the model that DDP wraps"
                 )
             if is_quantised(parameter.shape, parameter.dtype, limit):
                 self.matrices.append(Matrix(names[parameter], offset, parameter.numel()))

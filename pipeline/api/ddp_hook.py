@@ -198,14 +198,14 @@ class HookState:
         for name, module in self._model.named_modules():
             if isinstance(module, nn.SyncBatchNorm) and module.training:
                 raise UserError(
-                    f"HookState's sampler= weights the gradients after the SyncBatchNorm {name} has mixed those of "
-                    f"all ranks; {_WEIGH}"
+                    f"HookState's sampler= would weight the gradients too late, after the SyncBatchNorm {name} has "
+                    f"already mixed them across ranks; {_WEIGH}"
                 )
         self._has_checked_shares = True
         if dist.get_rank() == 0:
             logger.warning(
-                "warning: HookState's sampler= assumes that the loss is a mean over the rank's samples, and is wrong "
-                f'for a sum or a global count; {_WEIGH}, or in those cases pass reduction="sum" to ShareSampler'
+                "warning: HookState's sampler= assumes that the loss is a mean over the rank's samples, not a sum "
+                f'or a global mean; {_WEIGH}, or in those cases pass reduction="sum" to ShareSampler'
             )
 
     def _weight(self) -> float:

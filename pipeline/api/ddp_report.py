@@ -209,9 +209,9 @@ class Report:
         self._say_gain(_verdict("differed", sample))
         logger.warning(
             f"warning: the replicas have diverged: the weights of {sample.model_name} differ between rank 0 and rank "
-            f"{rank} after {plural(sample.exchanges, 'exchange')} of gradients. Look for what the ranks do "
-            "differently: a learning rate, a loaded checkpoint, a forward pass that changes weights, as "
-            "Embedding(max_norm=) does, or environment variables or a script that differ between hosts"
+            f"{rank} after {plural(sample.exchanges, 'exchange')} of gradients. Check whether the ranks use different "
+            "learning rates, checkpoints, environment variables or scripts, or whether the forward pass changes "
+            "weights, as Embedding(max_norm=) does"
         )
 
     def _say_gain(self, verdict: str) -> None:

@@ -313,8 +313,8 @@ class ShareSampler(DistributedSampler[int]):
     def _check_batches(self, batcher: BatchSampler) -> None:
         if batcher.batch_size != self.batch_size:
             raise UserError(
-                f"the loader of rank {self.rank} has batch_size={batcher.batch_size}, but its share is "
-                f"{self.batch_size}; set batch_size=sampler.batch_size"
+                f"the loader of rank {self.rank} has batch_size={batcher.batch_size}, but ShareSampler assigns that "
+                f"rank {self.batch_size}; set batch_size=sampler.batch_size"
             )
         has_full_batch = {max(1, last) == size for last, size in zip(self._last_sizes, self.batch_sizes, strict=False)}
         if batcher.drop_last and len(has_full_batch) > 1:
@@ -358,24 +358,24 @@ class ShareSampler(DistributedSampler[int]):
                 )
         if is_resumed and self.shuffle and not self._has_epochs and self.rank == 0:
             logger.warning(
-                "warning: the optimiser has been resumed, but ShareSampler still uses the first epoch's order; "
-                "call sampler.set_epoch(epoch) before every epoch, or a resume within a later epoch will miss samples"
+                "warning: the optimiser's state was restored, but ShareSampler still uses the first epoch's order; "
+                "call sampler.set_epoch(epoch) before every epoch, or resuming within a later epoch will skip samples"
             )
         if 0 in self._last_sizes and not self._weights_taken and self.rank == 0:
             logger.warning(
                 f"warning: an epoch's last batch has {plural(sum(self._last_sizes), 'sample')} for {self.num_replicas} "
-                "ranks, so a repeated sample also counts towards the loss; pass the loss through sampler.weigh, or "
-                "pass drop_last=True to ShareSampler"
+                "ranks, so it is padded with a repeated sample, which counts towards the loss; pass the loss through "
+                "sampler.weigh, or pass drop_last=True to ShareSampler"
             )
 
     def _missing_weights(self) -> str:
-        problem = f"the loss is not weighted for the unequal shares {list(self.batch_sizes)}"
-        return f"{problem}, since the hook that has the sampler is not registered" if self._has_hook else problem
+        problem = f"the loss is not weighted for the unequal batch sizes {list(self.batch_sizes)}"
+        return f"{problem}, since the hook that uses the sampler is not registered" if self._has_hook else problem
 
     def _warn_of_weights(self) -> None:
         if not self._has_warned:
             self._has_warned = True
-            logger.warning(f"warning: {self._missing_weights()}; if you train on them, {_REMEDY}")
+            logger.warning(f"warning: {self._missing_weights()}; if you train on these batches, {_REMEDY}")
 
 
 def divide_batch(samples: int, batch_sizes: Sequence[float]) -> tuple[int, ...]:

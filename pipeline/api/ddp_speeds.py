@@ -82,7 +82,7 @@ class Slowdowns:
 
         rank = max(lasting, key=lambda each: summaries[each].median_s)
         factor = summaries[rank].median_s / fastest.median_s
-        others = f", the slowest of {len(lasting)} slow ranks" if len(lasting) > 1 else ""
+        others = f" and is the slowest of {len(lasting)} slow ranks" if len(lasting) > 1 else ""
         return (
             f"warning: rank {rank} ({summaries[rank].place}) takes {factor:.1f} times as long to compute as rank "
             f"{summaries.index(fastest)}{others}; {_suitable_shares(summaries)} would balance them, using "

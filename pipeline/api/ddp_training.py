@@ -29,7 +29,7 @@ from pipeline.torch_internals import private
 logger = get_logger(__name__)
 
 IDLE_STEPS = 8
-_DIVERGE = "so the replicas diverge unless the program averages them itself"
+_DIVERGE = "so the replicas diverge unless the program averages the gradients itself"
 _HOOKED_STEP = Optimizer.profile_hook_step(print).__code__  # the code that runs an optimiser's hooks and its step
 
 watches: weakref.WeakKeyDictionary[DistributedDataParallel, TrainingWatch] = weakref.WeakKeyDictionary()

@@ -302,8 +302,8 @@ class _FitHooks(RunHooks):
     @override
     def left_out(self, worker: FitLoop) -> None:
         if not self._one_process:  # else the threads that have finished fill the model
-            text = f"the job finished without rank {worker.world.rank}, which lacks the trained weights"
-            get_logger(__name__).warning(f"{text}; its script ends here")
+            text = f"the job finished without rank {worker.world.rank}, so that rank has no trained weights"
+            get_logger(__name__).warning(f"{text}; the script exits on that rank")
             raise SystemExit(0)
 
     @override

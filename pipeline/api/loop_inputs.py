@@ -170,9 +170,9 @@ class LoopInputs:
         if possible_parts > 1:
             self._has_warned_unsplit = True
             logger.warning(
-                "a batch runs as one micro-batch, since it is not clear which of its values belong to each sample; "
-                "make every tensor have one row per sample, or use heturun.fit, which collates each micro-batch "
-                "separately"
+                "a batch runs as one micro-batch, since heturun cannot determine which of its values belong to which "
+                "sample; make every tensor have one row per sample, or use heturun.fit, which collates each "
+                "micro-batch separately"
             )
         return parts
 

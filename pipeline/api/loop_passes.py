@@ -168,7 +168,7 @@ class Passes:
             why = ", where pipelines may be at different steps" if is_elastic else ""
             raise UserError(
                 f"pipe.{action} was called while iterating over pipe.batches{why}; "
-                "call it after that loop, or delete its iterator"
+                "call it after that loop, or delete the loop's iterator first"
             )
 
     def make_way_for(self, action: str) -> None:

@@ -25,7 +25,7 @@ from pipeline.unchanged.accelerate_state import may_have_prepared_loader
 
 CHECKED_STEPS = 3  # a run's first steps are checked; each check makes the host wait for the device, and for all ranks
 _BY_PIPELINE = (
-    "if it divides the data by rank, only the first stage's share is trained; divide them by pipe.pipeline and "
+    "if the loader shards the data by rank, only the first stage's shard is trained on; shard by pipe.pipeline and "
     "pipe.num_pipelines, or use pipe.batches"
 )
 
@@ -71,7 +71,7 @@ class OwnBatchCheck:
         if max(batches.pipelines_by_checksum.values()) > 1:
             self._job.peers.warn_once(
                 "several pipelines received identical batches from your loader, so they repeat each other's work; "
-                "shard it by pipe.pipeline and pipe.num_pipelines, which Accelerate's prepare has not done, or use "
+                "shard it by pipe.pipeline and pipe.num_pipelines (Accelerate's prepare has not sharded it), or use "
                 "pipe.batches"
             )
         if self._has_batch_size and len(self._checked) == 1:  # a later batch may be the short last batch of an epoch
@@ -80,7 +80,7 @@ class OwnBatchCheck:
             self._is_division_judged = True
             self._job.peers.warn_once(
                 f"the stages of a pipeline get different batches from your loader, and the program has read "
-                f"{batches.read_at_all}; {_BY_PIPELINE}; if it only shuffles them, seed it"
+                f"{batches.read_at_all}; {_BY_PIPELINE}; if the loader only shuffles the data, seed it"
             )
 
     def _check_later_epoch(self) -> None:
@@ -90,7 +90,7 @@ class OwnBatchCheck:
         if rank_reads.size_read_by_data() == rank_reads.GROUP_SIZE:
             self._is_division_judged = True
             self._job.peers.warn_once(
-                f"your loader has read {rank_reads.GROUP_SIZE}, which counts the stages too; {_BY_PIPELINE}"
+                f"your loader has read {rank_reads.GROUP_SIZE}, which counts stages as well as replicas; {_BY_PIPELINE}"
             )
 
     def _describe(self, batch: Any) -> _Batches:
@@ -119,7 +119,7 @@ class OwnBatchCheck:
             expected = settings.batch_size_of(pipeline)
             if size != expected:
                 self._job.peers.warn_once(
-                    f"{settings.shares_option} gives pipeline {pipeline} batches of {expected}, but your loader "
+                    f"{settings.shares_option} assigns pipeline {pipeline} a batch size of {expected}, but your loader "
                     f"yielded {size} samples, and the step trains on those; set the loader to that batch size, or use "
                     "pipe.batches"
                 )

@@ -39,7 +39,9 @@ def quantize(model: Model, config: Any = None) -> Model:
     quantizer.preprocess_model(model, device_map=None)
     for prefix, layer in quantised_layers(model):
         if not original_layers[prefix].weight.is_meta:
-            raise UserError(f"heturun.quantize: {prefix}weight already has values; list it in llm_int8_skip_modules")
+            raise UserError(
+                f"heturun.quantize: {prefix}weight is already loaded; add its layer to llm_int8_skip_modules"
+            )
         quantise_on_meta(layer, original_layers[prefix].weight.dtype)
         layer.bias = original_layers[prefix].bias
     model.hf_quantizer = quantizer
@@ -70,7 +72,7 @@ def _checked_config(config: Any) -> Any:
     if isinstance(config, dict) and config.get("quant_method", "bitsandbytes") == "bitsandbytes":
         config = BitsAndBytesConfig.from_dict(config)  # type: ignore[no-untyped-call]
     if not isinstance(config, BitsAndBytesConfig) or not (config.load_in_4bit or config.load_in_8bit):
-        described = "no config" if config is None else f"a {type(config).__name__} without bitsandbytes' 4 or 8 bits"
+        described = "no config" if config is None else f"a {type(config).__name__} without 4-bit or 8-bit loading"
         raise UserError(
             f"heturun.quantize was given {described}; expected "
             "BitsAndBytesConfig(load_in_4bit=True) or BitsAndBytesConfig(load_in_8bit=True)"

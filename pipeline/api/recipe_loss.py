@@ -35,7 +35,7 @@ BERT_INPUTS = ("input_ids", "token_type_ids", "attention_mask")  # transformers'
 def task_with_module(module: nn.Module, splits: Splits, criterion: Criterion, given_loss: str | None) -> Task:
     """Cut `module`. Its loss is --loss, a mean over samples, or else `criterion`, a mean over the counted labels."""
     if splits.train.places:
-        raise UserError("text streams need an LSTM as blocks, which carry its state; use --dataset wiki")
+        raise UserError("streamed text needs a stateful LSTM written as blocks; use --dataset wiki")
     loss: Loss
     if given_loss is None:
         loss = partial(_criterion_loss, criterion)
@@ -203,8 +203,8 @@ class _Computed:
 
 def _only_the_outputs(what: str) -> str:
     return (
-        f"--loss {what}, but a built-in model, a list or a plain nn.Sequential offers only model(input); "
-        "use --model torchvision:NAME or an nn.Module with a custom forward method, or use heturun.fit"
+        f"--loss {what}, but a built-in model, a list or a plain nn.Sequential supports only a single model(input) "
+        "call; use --model torchvision:NAME or an nn.Module with a custom forward method, or use heturun.fit"
     )
 
 

@@ -162,7 +162,7 @@ def _task_of_blocks(
 ) -> Task:
     if loss is not None and not hasattr(loss, "count"):
         raise UserError(
-            "loss= of hand-written blocks must be a Criterion, since no stage has the whole model; "
+            "with hand-written blocks, loss= must be a Criterion, since no stage has the whole model; "
             "for a function (model, batch) -> loss, pass an nn.Module"
         )
     train = open_pairs(data, seed=seed, split=TRAIN, options=options)

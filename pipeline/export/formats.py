@@ -332,7 +332,7 @@ def _save(config: Any, name: str, directory: str, **options: Any) -> None:
         raise
     except Exception as error:
         was_written = _save_unchecked(config, name, directory)
-        outcome = "was written unchecked" if was_written else "was omitted"
+        outcome = "was written without validation" if was_written else "was omitted"
         logger.warning(f"warning: the model's {name} is invalid ({type_and_message(error)}); {_FILES[name]} {outcome}")
 
 

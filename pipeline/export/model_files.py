@@ -97,15 +97,14 @@ class ModelFiles:
                 _describe_export(model, directory)
             except Exception as error:  # a checkpoint matters more than what is exported from it
                 logger.warning(
-                    f"warning: heturun export will write only this model's weights ({type_and_message(error)})"
+                    "warning: this model's config was not saved, so heturun export will write only its weights "
+                    f"({type_and_message(error)})"
                 )
         if adapter_configs(model):
             try:
                 _write_merge_configs(model, directory / MERGE_FOLDER)
             except Exception as error:
-                logger.warning(
-                    f"warning: heturun export will not merge this model's adapter ({type_and_message(error)})"
-                )
+                logger.warning(f"warning: heturun export cannot merge this model's adapter ({type_and_message(error)})")
         if self.processing_class not in (None, False):
             save_processing_class(self.processing_class, directory)
 

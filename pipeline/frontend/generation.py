@@ -155,7 +155,7 @@ class Generation:
             except PeerLost as error:
                 raise UserError(
                     f"generate was not called on every stage ({error}); {_ALL_RANKS}; "
-                    f"if they just take longer than {self._patience_s:g} s to get there, raise --timeout"
+                    f"if some ranks simply need more than {self._patience_s:g} s to reach the call, raise --timeout"
                 ) from None
             calls, fingerprints = zip(*rows, strict=True)
             if Call.FETCH in calls:
@@ -166,7 +166,7 @@ class Generation:
                 break
         if Call.OTHER in calls:
             raise CalledAlone(
-                f"generate was called on stage {link.rank}, not on {calls.index(Call.OTHER)}; {_ALL_RANKS}"
+                f"generate was called on stage {link.rank}, but not on stage {calls.index(Call.OTHER)}; {_ALL_RANKS}"
             )
         if len(set(fingerprints)) > 1:
             raise UserError(

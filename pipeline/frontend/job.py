@@ -168,7 +168,7 @@ def _check_placement(options: Options, me: RankInfo, directory: Path) -> None:
     started = f"1x{me.size}" if me.placement is None else me.placement.name
     if me.launcher == "heturun" and layout.name != started:
         raise UserError(
-            f"placement={wanted!r}, but heturun, which cannot see keyword arguments, has started layout {started}; "
+            f"placement={wanted!r}, but the launcher cannot see keyword arguments and started the job as {started}; "
             f"pass --placement {wanted} {_WHERE}, or remove the keyword"
         )
 
@@ -193,12 +193,12 @@ def _check_started_for(options: Options, started: Mapping[str, Any]) -> None:
             if name == "sync" and keywords.get(value) is True:  # as in preduce=True
                 switch = f"{option(value)}, or "
             raise UserError(
-                f"a keyword argument asks for {option(name)} {value}, but heturun, which cannot see keyword arguments, "
-                f"has started the job for {option(name)} {started[name]}; pass {switch}{option(name)} {value} "
+                f"a keyword argument asks for {option(name)} {value}, but the launcher cannot see keyword arguments "
+                f"and started the job with {option(name)} {started[name]}; pass {switch}{option(name)} {value} "
                 f"{_WHERE}, or remove the keyword"
             )
         if actual != started[name]:
             raise UserError(
-                f"heturun has started the job for {option(name)} {started[name]}, but argv= results in {option(name)} "
+                f"heturun started the job with {option(name)} {started[name]}, but argv= selects {option(name)} "
                 f"{actual}; pass the script's arguments on as argv=, or set the flag in {USER_ARGS}"
             )

@@ -24,7 +24,7 @@ from pipeline.precedence import Layer, Merged, merge
 from pipeline.report.progress import in_notebook
 from pipeline.settings import FIT_FLAGS, FLAGS, Settings, fit_settings
 
-_OWN_FLAGS = "if the script has its own flags, pass argv=[] or the rest of parse_known_args as argv="
+_OWN_FLAGS = "if the script has its own flags, pass argv=[], or set argv= to the leftovers of parse_known_args"
 
 
 class Options(NamedTuple):

@@ -52,22 +52,24 @@ def _check_ranks(world: World, wrapper: DistributedDataParallel | None) -> None:
     if world.size == 1 or world.identity.threads:
         if group_size > 1 and wrapper is not None:
             raise UserError(
-                f"the model is under DDP with {group_size} ranks, but no launcher has started this process, so each "
-                "would train alone; start the script with heturun --ddp or torchrun, without multiprocessing.spawn"
+                f"the model is wrapped in DDP with {group_size} ranks, but no launcher has started this process, so "
+                "each rank would train alone; start the script with heturun --ddp or torchrun, without "
+                "multiprocessing.spawn"
             )
         if group_size > 1:
             get_logger(__name__).warning(
                 f"warning: the script's process group has {group_size} ranks, but no launcher has started this "
-                "process, so each trains alone; to train together, use heturun --ddp or torchrun"
+                "process, so each rank trains alone; to train together, use heturun --ddp or torchrun"
             )
     elif stages > 1:
         raise UserError(
-            "the script has created a process group, whose ranks a sampler would mistake for replicas, but layout "
-            f"{world.placement.name} has {stages} stages, so data would be lost; use --placement 1x{world.size}, or "
+            f"the script has created a process group, but layout {world.placement.name} has {stages} stages, so a "
+            f"sampler would mistake stages for replicas and data would be lost; use --placement 1x{world.size}, or "
             "remove init_process_group, DistributedDataParallel and DistributedSampler"
         )
     elif (dist.get_rank(), group_size) != (world.rank, world.size):
         raise UserError(
             f"this process is rank {dist.get_rank()} of {group_size} in the script's process group, but rank "
-            f"{world.rank} of {world.size} for {world.launcher}; do not pass rank= or world_size= to init_process_group"
+            f"{world.rank} of {world.size} under {world.launcher}; do not pass rank= or world_size= to "
+            "init_process_group"
         )

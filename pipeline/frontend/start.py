@@ -34,7 +34,7 @@ def describe_batch(
     if settings.unequal_batches:
         parts = f"{settings.batch_size_text} on {world.num_pipelines} pipelines"
     elif counted != world.num_pipelines:
-        parts = f"{settings.batch_size} per pipeline x {plural(counted, 'pipeline')} at first"
+        parts = f"{settings.batch_size} per pipeline x {plural(counted, 'pipeline')} initially"
     else:
         parts = f"{settings.batch_size} per pipeline x {plural(world.num_pipelines, 'pipeline')}"
     accumulated = f" x {accumulate} accumulated" if accumulate > 1 else ""

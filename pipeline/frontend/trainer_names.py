@@ -39,7 +39,7 @@ _OURS: Mapping[str, str] = {  # Trainer's or DataLoader's names -> what to give 
     "save_steps save_strategy": "checkpoint_every=, with checkpoint=",
     "save_total_limit": "keep=",
     "save_only_model": "export=",
-    "enable_jit_checkpoint": "checkpoint=, which SIGTERM saves to",
+    "enable_jit_checkpoint": "checkpoint=, which also saves a checkpoint on SIGTERM",
     "resume_from_checkpoint": "resume=",
     "data_seed full_determinism": "seed=",
     "use_cpu no_cuda": "device='cpu'",

@@ -30,7 +30,7 @@ from pipeline.models.replay.rows import Rows
 from pipeline.unchanged.trainer_program import SPLIT_REMEDY
 
 SAMPLES = "heturun_samples"  # the key of `_Samples` in a batch
-ROWS_REMEDY = "give each pipeline a row, as Axolotl's packing does with multipack_real_batches: true"
+ROWS_REMEDY = "provide at least one row per pipeline (for Axolotl's packing, set multipack_real_batches: true)"
 
 
 @dataclass(frozen=True)

@@ -83,8 +83,8 @@ _NEEDS_OFF = {  # argument -> why it must not be set
     "deepspeed_plugin": _SHARDS,
     "fsdp": _SHARDS,
     "parallelism_config": _SHARDS,
-    "fp16_full_eval": "a stage's weights keep their precision",
-    "bf16_full_eval": "a stage's weights keep their precision",
+    "fp16_full_eval": "stages do not cast their weights for evaluation",
+    "bf16_full_eval": "stages do not cast their weights for evaluation",
     "save_on_each_node": "the stages write one checkpoint together, to a shared file system",
     "torch_compile_mode": "stages are compiled with the defaults of torch.compile",
     "debug": "its hooks read the weights of all layers",
@@ -214,7 +214,7 @@ def check_overrides(kind: type, names: Iterable[str]) -> None:
             how = "uses the gradients"
         else:
             continue
-        raise UserError(f"{base.__name__}.{name} {how}, and the pipeline runs the whole step at once; {remedy}")
+        raise UserError(f"{base.__name__}.{name} {how}, but the pipeline runs the whole step at once; {remedy}")
 
 
 def is_overridden(trainer: Any, name: str) -> bool:

@@ -46,12 +46,12 @@ SEED_REMEDY = (
     "call transformers.set_seed before the data are created, split or shuffled, and do not divide them by RANK"
 )
 STREAM_REMEDY = (
-    "seed whatever shuffles the stream, with its own seed= or WebDataset's detshuffle, or else with "
-    "transformers.set_seed, and do not divide it by RANK"
+    "seed the stream's shuffle (with its seed=, WebDataset's detshuffle or transformers.set_seed), and do not divide "
+    "the stream by RANK"
 )
 # Reasons that follow the word "since" in a message.
 DATA_DIFFER = "the ranks' batches differ"
-COPIES = "different indices have given them the same sample, as when the data set draws from its own generator"
+COPIES = "different indices returned the same sample, as happens when a data set uses its own random generator"
 
 
 class FirstSamples(NamedTuple):
@@ -173,13 +173,13 @@ def judge(
     if have_same_samples:
         finding = "form different batches from their training samples"
     elif are_complete and not have_common_samples:
-        finding = "have no identical training sample, because their data differ or a transform is random"
+        finding = "have no training sample in common, because their data differ or a transform is random"
     elif are_complete:
         finding = "have different training samples"
     else:
         finding = "have different training samples, or have them in different orders"
     if is_shared:
-        effect = f"only those of rank {source} are trained on"
+        effect = f"only rank {source}'s batches are used for training"
     else:
         effect = "each pipeline takes its rows from its first stage's batches, and an epoch may miss or repeat samples"
     remedy = STREAM_REMEDY if ranks[0]["is_stream"] else SEED_REMEDY
@@ -200,7 +200,7 @@ def _unequal_steps(ranks: Sequence[Mapping[str, Any]]) -> str | None:
     if len(first_epochs) == 1:
         return None
     return (
-        f"the ranks have different training data: an epoch ends with step {min(first_epochs)} on one and with step "
+        f"the ranks have different training data: an epoch ends at step {min(first_epochs)} on one rank and at step "
         f"{max(first_epochs)} on another, but all must run the same steps; {SEED_REMEDY}"
     )
 

@@ -117,7 +117,7 @@ class Evaluations:
             with self._handover.taking_model():
                 return self._loop_in_stages(dataloader, *more)
         methods = self._jobs.running.methods
-        methods.notify("the model has changed or its job has ended, so each rank evaluates it alone")
+        methods.notify("the model has changed or its job has ended, so each rank evaluates the whole model by itself")
         self._evaluation_loops += 1
         with methods.in_training_precision(self._trainer.model):
             return self._stock.evaluation_loop(dataloader, *more)

@@ -309,11 +309,11 @@ class EvaluationSteps:
             self._refused.add(purpose)
             if isinstance(refusal, StoresObjects):
                 job.passes.storing_objects.add(purpose)
-            job.peers.inform_once(f"in an evaluation, every stage gets the outputs of whole batches, since {refusal}")
+            job.peers.inform_once(f"evaluation sends the outputs of whole batches to every stage, since {refusal}")
             return None
         if microbatched.differs_in_parts:
             job.peers.inform_once(
-                "an evaluation runs each batch as one micro-batch, since its parts give a different result"
+                "evaluation runs each batch as one micro-batch, since splitting the batch changes the result"
             )
         return output
 
@@ -335,7 +335,7 @@ class EvaluationSteps:
         if is_training:
             raise NotInStages("the model is in training mode")
         if any(plan.attributes.values()) or plan.carried:
-            raise NotInStages("the forward pass leaves values in the model's attributes")
+            raise NotInStages("the forward pass stores values in the model's attributes")
 
 
 def owners_of_attributes(trainer: Any, job: TrainerJob) -> dict[str, object]:
@@ -363,4 +363,4 @@ def _if_countable(count: Count | None, batch: Mapping[str, Any]) -> Count | None
 
 
 def _refuse_log(*_: Any, **__: Any) -> NoReturn:
-    raise NotInStages("its code calls self.log")
+    raise NotInStages("the evaluation code calls self.log")

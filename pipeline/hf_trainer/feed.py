@@ -311,7 +311,7 @@ class Feed:
             reason = self._jobs.running.why_one_ranks_batches
         if reason is not None and pipelines > 1:
             self._jobs.running.peers.inform_once(
-                f"each of the {pipelines} pipelines reads the whole global batch, and not only its rows, since {reason}"
+                f"each of the {pipelines} pipelines reads the whole global batch, not just its own rows, since {reason}"
             )
         if self._why_whole is not None:
             self._warn_of_idle_pipelines()

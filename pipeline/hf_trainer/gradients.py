@@ -26,11 +26,12 @@ Gradients = Sequence[tuple[nn.Parameter, Tensor | None]]
 
 WITHIN_UPDATE = "but the pipeline runs the whole update at once; with one stage, on_optimizer_step can read them"
 IN_STAGES = (
-    "but each rank has only those of its stage; use one stage, the logged grad_norm, or "
-    "optimizer.register_step_pre_hook for a stage's own"
+    "but each rank has only its own stage's gradients; use one stage, use the logged grad_norm, or read each stage's "
+    "gradients in optimizer.register_step_pre_hook"
 )
 NOT_AVERAGED = (
-    "which --local-sgd does not average; use all-reduce, or optimizer.register_step_pre_hook for a pipeline's own"
+    "which --local-sgd does not average; use all-reduce, or read each pipeline's gradients in "
+    "optimizer.register_step_pre_hook"
 )
 _HOUSEKEEPING = ("zero_grad", "_apply")  # torch's methods that only clear or move a gradient
 

@@ -90,8 +90,8 @@ class TrainerJob:
     def __init__(self, model: nn.Module, optimizer: Optimizer, loss: TrainerLoss, world: World, args: Any) -> None:
         if any(isinstance(parameter, Released) for parameter in model.parameters()):
             raise UserError(
-                "an earlier Trainer has split this model into stages; keep using that one, or call its save_model and "
-                "load the model from there"
+                "an earlier Trainer has split this model into stages; keep using that Trainer, or call its save_model "
+                "and load the saved model"
             )
         self.model = model
         self.optimizer = optimizer
@@ -185,7 +185,7 @@ class TrainerJob:
         if self.is_closed:
             raise UserError(
                 "this Trainer's job has ended, because end() was called or another job started; "
-                "use the Trainer before that"
+                "finish using the Trainer before its job ends"
             )
         self.state.stop_being_awaited()
         with self.methods.originals(), self._loop.call(runs_model=runs_model):
@@ -277,8 +277,9 @@ class TrainerJob:
         if self.peers.on_any_rank(self.world.is_last_stage and shares_layers and local >= WHOLE_MODEL_SHARE * total):
             self.peers.warn_once(
                 "the last stage holds the whole model, since the loss calls the model more than once or reads its "
-                "weights; the result is correct, but the stages save no memory unless you join the inputs into one "
-                "call; for several calls, heturun --split instead of --trainer leaves each stage only its share"
+                "weights; the result is correct, but the stages save no memory unless you combine the inputs into one "
+                "call; if you need several calls, use heturun --split instead of --trainer, so that each stage holds "
+                "only its own layers"
             )
 
     def _data_of(self, batch: Batch, count: Count | None, count_items: Callable[[Any], Any]) -> UserData:
@@ -410,12 +411,12 @@ class TrainerJob:
         if changes.is_as_cut is None or None in changes.parameters.values():
             raise UserError(
                 "the model's weights or adapters were changed on some ranks only, so the stages would run a mix of old "
-                "and new weights; change or merge them on all ranks, or do that on a copy"
+                "and new weights; change or merge them on all ranks, or modify a copy of the model"
             )
         if None in changes.values.values():  # a GPU and a CPU may only have rounded differently
             self.peers.warn_once(
                 "the ranks changed the model's weights in different ways; "
-                "each stage keeps its values for its own layers"
+                "each layer keeps the values from the stage that runs it"
             )
         return changes.is_as_cut
 
@@ -432,7 +433,7 @@ class TrainerJob:
             self.state.make_whole()
         else:
             self.peers.warn_once(
-                f"the model stays split, since {problem}; evaluate, generate on all ranks and save_model still work"
+                f"the model stays split, since {problem}; evaluate, save_model and generate (on all ranks) still work"
             )
 
     # --- evaluation
@@ -450,9 +451,9 @@ class TrainerJob:
             if self.peers.are_alike(own_checksum):
                 return
         source = self.peers.batch_group.source
-        effect = f"all ranks get the metrics of rank {source}'s samples alone, and the predictions in its order"
+        effect = f"metrics cover only rank {source}'s samples, and predictions are in that rank's order"
         if self.peers.is_elastic:
-            effect += " or in that of their own pipeline's first stage"
+            effect += " or in the order of each pipeline's first stage"
         self.peers.warn_once(
             f"the ranks have different {name} samples, or have them in different orders, so {effect}; {SEED_REMEDY}"
         )

@@ -70,12 +70,12 @@ class Mean(Enum):
 
     LABELS = "a mean over the labels"
     SAMPLES = "a mean over the samples"
-    CLASS_WEIGHTS = "a mean over the labels' class weights"
-    COUNTED = "a mean over what loss_is_mean_over counts"
-    UNTESTED = "assumed to be a mean over the labels, which could not be tested"
+    CLASS_WEIGHTS = "a class-weighted mean over the labels"
+    COUNTED = "a mean over the items that loss_is_mean_over counts"
+    UNTESTED = "assumed to be a mean over the labels (this could not be verified)"
     EVEN_BATCHES = "a mean only if all samples have the same number of labels"
     ROUTER = "not a mean over its labels or samples, since it has a router's auxiliary loss"
-    CHOSEN = "chosen by a name in it, and may not be a mean for other names"
+    CHOSEN = "selected by a name in the batch, and may not be a mean for other names"
     NONE = "not a mean over its labels or samples"
 
     @property
@@ -215,9 +215,9 @@ class MeanTest:
         self.labels = choose_count(self._model, example, loss=None, count=None, conditions=self._conditions)
         if stated is Mean.LABELS and self.labels is None:
             raise UserError(
-                f"loss_is_mean_over is 'labels', but a batch of {', '.join(example)} has no class numbers to count; "
-                "set it to 'samples', or to a function that returns the number of items that a batch's loss is "
-                "averaged over"
+                f"loss_is_mean_over is 'labels', but a batch with the keys {', '.join(example)} has no class indices "
+                "to count; set it to 'samples', or to a function that returns the number of items that a batch's loss "
+                "is averaged over"
             )
         if stated is not None and not _has_batch_norm(self._model):
             return stated
@@ -355,7 +355,7 @@ class MeanTest:
         tolerance = self._watch.tolerance
         if tolerance < smallest <= MAX_TOLERANCE:
             tolerance = max(tolerance, ROUNDING_FACTOR * self._effect_of_rounding(batch, whole_losses))
-        logger.debug("the loss in parts differs by %s; the tolerance is %.1e", errors, tolerance)
+        logger.debug("the loss changes when the batch is split, by %s; the tolerance is %.1e", errors, tolerance)
         limit = min(tolerance, TIE_FACTOR * max(smallest, EXACT))
         return next((mean for mean, error in errors.items() if error <= limit), Mean.NONE)
 

@@ -134,7 +134,7 @@ class ModelMethods:
         except CalledAlone as error:
             refusal = error
         with self._state.whole_for_lone_call(refusal), _as_in_the_stages(self._loop.model):
-            self.notify(f"rank {self._world.rank} calls the model alone, so it fetches the other stages' weights")
+            self.notify(f"rank {self._world.rank} calls the model by itself, so it fetches the other stages' weights")
             return self._alone(method, args, kwargs)
 
     def _run_whole(self, name: str, method: Method, args: Any, kwargs: Any) -> Any:
@@ -147,7 +147,7 @@ class ModelMethods:
             self.notify(f"rank {self._world.rank} runs the whole model, since the stages run it only for inference")
             return self._alone(method, args, kwargs)
         if not state.is_as_cut:
-            self.notify(f"rank {self._world.rank} runs the whole model, which has different parameters from the stages")
+            self.notify(f"rank {self._world.rank} runs the whole model, whose parameters no longer match the stages")
             return self._alone(method, args, kwargs)
         if not state.all_stages_call(f"{name} {fingerprint(model, args, kwargs)}"):
             self.notify(

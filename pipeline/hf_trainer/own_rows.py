@@ -310,8 +310,8 @@ class StreamRows(OwnRows):
             self._skip_to(first)
         if self._checksum != expected:
             logger.warning(
-                "warning: the stream was restarted to redivide its batches, and yielded different samples than before, "
-                "so this epoch may miss or repeat some; seed whatever shuffles the stream"
+                "warning: the stream was restarted to redistribute its batches, but yielded different samples than "
+                "before, so this epoch may miss or repeat some; seed the stream's shuffle"
             )
 
     def _skip_to(self, first: _Place) -> None:

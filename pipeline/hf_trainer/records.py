@@ -55,7 +55,7 @@ def log_from_last_stages(trainer: Any, peers: Peers, is_last_stage: bool, logs: 
         except _WITHOUT_RECORDS as error:
             if is_last_stage:
                 raise
-            logger.debug("the subclass's log() needs the records of the last stage: %r", error)
+            logger.debug("the subclass's log() needs values that only the last stage records: %r", error)
             entries = entries or [logs]
     recorded = [sendable(entry) for entry in entries] if is_last_stage else None
     for position, shared in enumerate(peers.decide_on_lowest(recorded, _mean_over_pipelines)):
@@ -90,7 +90,7 @@ def log_alone(trainer: Any, logs: Logs, *more: Any, **named: Any) -> None:
     except _WITHOUT_RECORDS as error:
         if len(trainer.state.log_history) > entries:
             raise
-        logger.debug("the subclass's log() needs the records of training: %r", error)
+        logger.debug("the subclass's log() needs values that are recorded during training: %r", error)
         library_log(trainer, logs, *more, **named)
 
 

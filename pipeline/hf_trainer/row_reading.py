@@ -45,12 +45,12 @@ _LOADER_OPTIONS = (
 def why_whole(loader: Any, *, is_elastic: bool) -> str | None:
     """Return why every pipeline has to read all of a loader's batches; the text completes "since"."""
     if is_elastic:
-        return "under --local-sgd any pipeline may be lost"
+        return "--local-sgd must be able to continue if any pipeline fails"
     is_plain = type(loader) is DataLoader or is_prepared(loader)
     if not is_plain or loader.batch_sampler is None or isinstance(loader.sampler, BatchSampler):
         return "the loader is not a plain DataLoader with a batch_size or a batch_sampler"
     if not all(map(_is_torchs, loader_fetch_functions(is_stream=has_stream(loader)))):
-        return "the program has replaced torch's fetcher of batches"  # which would get or return a `Request`
+        return "the program has replaced the DataLoader's batch fetcher"  # which would get or return a `Request`
     return None
 
 

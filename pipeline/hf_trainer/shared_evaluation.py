@@ -57,7 +57,7 @@ from pipeline.models.replay.trial import checking_collectives
 from pipeline.train.evaluation.last_stages import as_bytes, from_bytes
 
 BATCHES_PER_ROUND = 4  # batches per round for a pipeline with an average share
-_WAITS = "its code waits for other ranks"
+_WAITS = "the evaluation code waits for other ranks"
 _PURPOSE = "shared evaluation"  # this evaluation's entry in `ForwardPasses.storing_objects`
 
 
@@ -199,7 +199,7 @@ class SharedEvaluation(DataLoaderStateMixin):  # type: ignore[misc]
             yield from self._without_sharing(left)
 
     def _known_problem(self) -> str | None:
-        return "its code stores objects" if _PURPOSE in self._job.passes.storing_objects else None
+        return "the evaluation code stores Python objects" if _PURPOSE in self._job.passes.storing_objects else None
 
     @property
     def _round_length(self) -> int:
@@ -328,7 +328,7 @@ class SharedEvaluation(DataLoaderStateMixin):  # type: ignore[misc]
             data = as_bytes(send_to_device(own_results, "cpu"))
         except UserError:
             data = as_bytes([])
-            problems.append("its results hold objects that cannot be sent")
+            problems.append("the results contain objects that cannot be sent between ranks")
 
         problem = next(iter(problems), None) or effects.describe()
         stores_objects = problem is not None and effects.has_stored_an_object()
@@ -371,7 +371,7 @@ class SharedEvaluation(DataLoaderStateMixin):  # type: ignore[misc]
                 patches.ACCELERATOR.applied(trainer.accelerator, wait_for_everyone=partial(note, _WAITS))
             )
             stack.enter_context(
-                patches.TRAINING_LOG.applied(trainer, log=lambda *_, **__: note("its code calls self.log"))
+                patches.TRAINING_LOG.applied(trainer, log=lambda *_, **__: note("the evaluation code calls self.log"))
             )
             yield
 
@@ -408,5 +408,5 @@ class SharedEvaluation(DataLoaderStateMixin):  # type: ignore[misc]
 
 def inform_of_unshared(job: TrainerJob, reason: str) -> None:
     job.peers.inform_once(
-        f"each of the {job.num_pipelines} pipelines reads and evaluates all batches of an evaluation, since {reason}"
+        f"each of the {job.num_pipelines} pipelines reads and evaluates the entire evaluation set, since {reason}"
     )

@@ -78,11 +78,11 @@ class SideEffects:
         changed += [name for name, array, before in self._arrays if array.tobytes() != before.tobytes()]
         changed += [name for name, values, length in self._lengths if len(values) != length]
         if changed:
-            return f"its code changes {changed[0]}"
+            return f"the evaluation code changes {changed[0]}"
         if _activations_in(self._reach_hooks()).keys() - self._kept_by_hooks.keys():
             return "a forward hook keeps activations"
         if self._generators.changes():
-            return "it draws random numbers"
+            return "the evaluation code draws random numbers"
         return None
 
     def has_stored_an_object(self) -> bool:

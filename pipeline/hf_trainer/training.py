@@ -334,9 +334,9 @@ class Training:
             self._jobs.start(self._feed.batch_to_start_on())
         if not trainer.accelerator.sync_gradients:  # the loop of transformers 5.15 makes no step at the end of a stream
             job.peers.warn_once(
-                f"the stream ends within an update: transformers {transformers.__version__} would carry these "
-                "gradients into the next epoch, but heturun applies them now without counting a step, so the weights "
-                "differ; upgrade transformers"
+                f"the stream ends in the middle of gradient accumulation: transformers {transformers.__version__} "
+                "would carry these gradients into the next epoch, but heturun applies them now without counting a "
+                "step, so the weights differ; upgrade transformers"
             )
         if not job.loss.has_labels:
             raise UserError(

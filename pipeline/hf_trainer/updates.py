@@ -184,8 +184,9 @@ class Updates:
         if parts and min(parts) < whole:
             samples = max(min(parts), self._loop.least_samples)
             self._peers.warn_once(
-                f"training couples the samples of a batch, as BatchNorm does, but a micro-batch has only {samples} of "
-                f"{whole}, so the result differs from the stock class's; use --microbatches 1 if memory allows"
+                "samples in a batch affect each other in training (as with BatchNorm), but a micro-batch has only "
+                f"{samples} of {whole} samples, so the result differs from the stock Trainer's; use --microbatches 1 "
+                "if memory allows"
             )
 
     def _parts_of(self, step: Step, totals: Sequence[Total], pipeline: int, *, splits: bool) -> list[Part]:
@@ -278,22 +279,23 @@ class Updates:
         recorded_in = self._loss.recorded_in
         if self._loss.keeps_records:
             self._peers.inform_once(
-                f"what compute_loss records in training ({_listed(recorded_in)}) is logged from the last stage, where "
-                "it runs once per micro-batch; the loss must not depend on it"
+                f"the values that compute_loss records in training ({_listed(recorded_in)}) are logged from the last "
+                "stage, where it runs once per micro-batch; the loss must not depend on them"
             )
             return
         in_state = self._recorded_in_state
         undone = recorded_in - in_state
         if in_state:
             self._peers.warn_once(
-                f"compute_loss stores {_listed(in_state)} once per micro-batch, so the loss must not depend on it; "
-                "numbers and dicts of them reach all stages, and other values are complete on the last stage only"
+                f"compute_loss stores {_listed(in_state)} once per micro-batch, so the loss must not depend on the "
+                "stored values; numbers and dicts of numbers are sent to all stages, but other values are complete on "
+                "the last stage only"
             )
         if undone and self._loss.has_own_log:
             self._peers.warn_once(
-                f"the loss depends on what compute_loss records during training ({_listed(undone)}), which is "
-                "discarded and not logged, since it runs per micro-batch and finishes only on the last stage; use "
-                "self.state.global_step for a schedule"
+                f"the loss depends on values that compute_loss records during training ({_listed(undone)}), but they "
+                "are discarded and not logged, since compute_loss runs per micro-batch and finishes only on the last "
+                "stage; use self.state.global_step for a schedule"
             )
         elif undone:
             self._peers.warn_once(
@@ -364,21 +366,19 @@ class Updates:
 def _not_a_mean(mean: Mean, world: World, *, is_split: bool) -> str:
     clauses = [f"the loss of a batch is {mean.value}"]
     if is_split:
-        clauses.append("it is averaged over --microbatches nevertheless")
+        clauses.append("it is still averaged over the --microbatches")
     else:
         batch = "any other batch" if mean is Mean.EVEN_BATCHES else "a batch"
-        clauses.append(f"so each pipeline runs its share of {batch} as one micro-batch, unless you set --microbatches")
+        clauses.append(f"so each pipeline runs its part of {batch} as one micro-batch, unless you set --microbatches")
     if world.num_pipelines > 1:
-        clauses.append("the losses of the pipelines' rows are averaged, which is not the loss of the global batch")
+        clauses.append("the pipelines' losses are averaged, and that average differs from the loss of the global batch")
     if world.num_pipelines > 1 and mean in (Mean.NONE, Mean.CHOSEN):
-        blind = (
-            "neither torch.distributed nor Accelerate shows it" if is_trainer_program() else "Accelerate shows it no"
-        )
+        blind = "torch.distributed and Accelerate" if is_trainer_program() else "Accelerate"
         clauses.append(
-            f"{blind} other ranks, so a loss that gathers its negatives that way has fewer than it would have with "
-            "DDP, unless you use one pipeline"
+            f"the loss cannot see other ranks through {blind}, so it gathers fewer negatives that way than it would "
+            "with DDP, unless you use one pipeline"
         )
-    clauses.append("trainer.loss_is_mean_over states what it is a mean of")
+    clauses.append("if the loss is a mean, set trainer.loss_is_mean_over")
     return "; ".join(clauses)
 
 

@@ -25,7 +25,7 @@ from pipeline.torch_internals import is_fake
 IGNORE_INDEX = -100  # the default of F.cross_entropy
 PREDICTED = 2  # the bit of BERT's input mask that marks a position with a label; 1 marks attention
 ROUNDING = 1e-2  # a probability may be outside [0, 1] by this much: bfloat16 has three digits
-NO_REGRESSION = "the loss is cross entropy, which cannot fit a regression"
+NO_REGRESSION = "the loss is cross entropy, which is not suitable for regression"
 
 _thread = threading.local()  # `late_checks`: the `LateChecks` that is collecting this thread's checks
 
@@ -143,8 +143,8 @@ def _wrong_shape(labels: Tensor, scores: Tensor, expected: tuple[int, ...]) -> s
             "or, if the data set or stream yields whole batches, make it yield single samples"
         )
     return (
-        f"labels of shape {tuple(labels.shape)} ({dtype_name(labels.dtype)}) do not fit scores of shape "
-        f"{tuple(scores.shape)}; expected class numbers of shape {expected}, or floating-point probabilities with the "
+        f"labels of shape {tuple(labels.shape)} ({dtype_name(labels.dtype)}) do not match scores of shape "
+        f"{tuple(scores.shape)}; expected class indices of shape {expected}, or floating-point probabilities with the "
         f"scores' shape; {remedy}"
     )
 
@@ -169,7 +169,7 @@ def _check_probabilities(labels: Tensor) -> None:
     if not valid.all():
         raise UserError(
             f"a label has the value {labels[~valid][0].item():g}; floating-point labels with the scores' shape are "
-            f"probabilities, from 0 to 1; use probabilities, or class numbers; {NO_REGRESSION}"
+            f"probabilities, from 0 to 1; use probabilities or class indices; {NO_REGRESSION}"
         )
 
 
@@ -179,7 +179,7 @@ def _check_classes(labels: Tensor, classes: Tensor, count: int, ignore_index: in
         if not whole.all():
             raise UserError(
                 f"the label {labels[~whole][0].item():g} is not a whole number; "
-                f"use class numbers from 0 to {count - 1}, or {count} probabilities per sample; {NO_REGRESSION}"
+                f"use class indices from 0 to {count - 1}, or {count} probabilities per sample; {NO_REGRESSION}"
             )
     outside = _is_outside(classes, count, ignore_index)
     if outside.any():

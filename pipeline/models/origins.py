@@ -82,7 +82,7 @@ class Origin:
             values = json.loads(text)
             return cls(**values | {"quantisation": values["quantisation"] and Quantisation(*values["quantisation"])})
         except (ValueError, TypeError, KeyError) as error:
-            raise UserError(f"the record of a frozen weight is damaged ({error}); use an intact checkpoint") from None
+            raise UserError(f"a frozen weight's metadata is damaged ({error}); use an intact checkpoint") from None
 
 
 class Loaded(NamedTuple):

@@ -24,11 +24,9 @@ def check_enough_blocks(num_blocks: int, num_stages: int, *, stages_per_worker: 
     if num_blocks < num_stages:
         remedy = f"a layout of at most {num_blocks} stages"
         if stages_per_worker > 1:
-            remedy = f"fewer than {stages_per_worker} --stages-per-worker, a layout of fewer rows"
+            remedy = f"--stages-per-worker below {stages_per_worker}, fewer workers per pipeline"
         if num_blocks == 1:
-            raise UserError(
-                f"the model is a single block, which cannot fill {num_stages} stages{why}; train it on one stage"
-            )
+            raise UserError(f"the model is a single block, too few for {num_stages} stages{why}; train it on one stage")
         raise UserError(f"{num_blocks} blocks cannot fill {num_stages} stages{why}; use {remedy} or a deeper model")
 
 

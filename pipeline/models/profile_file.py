@@ -389,7 +389,7 @@ def read_profile_file(path: Path) -> Profile:
     try:
         text = read_text(path, option="profile")
     except UnreadableFile as error:
-        remedy = f"measure one: heturun profile --out {path} -- python3 train_resnet.py ..."
+        remedy = f"create it with: heturun profile --out {path} -- python3 train_resnet.py ..."
         raise UserError(f"cannot read profile {path}: {error.reason}; {remedy}") from error
     try:
         return parse_profile_values(parse_json(text, unique_keys=True))

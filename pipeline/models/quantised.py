@@ -306,8 +306,9 @@ def warn_if_mostly_unquantised(model: nn.Module) -> None:
 @cache
 def _warn_of_unquantised(largest: str, percent: int) -> None:
     logger.warning(
-        f"warning: {percent} % of the layers' frozen bytes are not quantised, such as {largest}: bitsandbytes replaces "
-        "only linear layers, and not fused experts; allow for the extra memory, which --dry-run estimates"
+        f"warning: {percent} % of the layers' frozen weights (by size) are not quantised, such as {largest}: "
+        "bitsandbytes replaces only linear layers, and not fused experts; allow for the extra memory, which --dry-run "
+        "estimates"
     )
 
 

@@ -228,7 +228,7 @@ class Attributes:
             key_node = _described(key, not_sendable, not_sendable, "", is_entry=True)
             if key_node == ["unavailable", ""]:
                 shown = HolderKey.parse(holder_name).name
-                raise refusal(f"{shown} changes, but has a {type(key).__name__} as a key; use strings")
+                raise refusal(f"{shown} is modified, but its {type(key).__name__} key cannot be sent; use string keys")
             if isinstance(holder, dict) and key not in holder:
                 entries.append([name, holder_name, key_node, None])
                 continue
@@ -268,7 +268,7 @@ class Attributes:
                 function, args, kwargs = decode(node[1], on_leaf)
                 return partial(function, *args, **kwargs)
             if node[0] == "function":
-                return self._functions.get(node[1]) or Unavailable(f"only one stage has the function {node[1]}")
+                return self._functions.get(node[1]) or Unavailable(f"the function {node[1]} exists on only one stage")
             return Unavailable(node[1]) if node[0] == "unavailable" else on_tensor(node)
 
         values = [decode(node, on_leaf) for node in nodes]

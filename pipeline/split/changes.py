@@ -45,11 +45,11 @@ def trained_flags(tensors: Iterable[Tensor]) -> list[bool]:
 
 
 def gradient_hook_refusal(name: str) -> UserError:
-    return refusal(f"{name} has a gradient hook, but is on another stage; change its .grad after the backward pass")
+    return refusal(f"{name} has a gradient hook, but is on another stage; modify its .grad after the backward pass")
 
 
 def _shared_by_backwards(name: str) -> UserError:
-    return refusal(f"the backward passes of several stages change {name}; give each layer its own value")
+    return refusal(f"{name} is modified by backward passes on several stages; use a separate attribute per layer")
 
 
 class Agreement:
@@ -265,7 +265,7 @@ class Agreement:
                     continue
                 value = self.attributes.value(*changed_here[name])
                 if type(value) in SCALARS and value != values[index]:
-                    raise refusal(f"the layers of several stages change {name}; give each layer its own value")
+                    raise refusal(f"{name} is modified by layers on several stages; use one attribute per layer")
             on_tensor = partial(self._received, stage, parcel)
             changed = {**changed, **self.attributes.unpack(effects["attributes"], on_tensor, skip=changed_here)}
             written += [(index, parcel.take(node)) for index, node in effects["inputs"]]

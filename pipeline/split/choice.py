@@ -138,10 +138,10 @@ def describe_memory(divisions: Sequence[Division], device: torch.device) -> str:
 
     totals[last] += whole_bytes(weight for module in modules for weight in module.parameters(recurse=False))
     devices = "GPUs" if device.type == "cuda" else "CPUs"
-    line = f"--split: over all models, the stages' {devices} hold {', '.join(map(human_bytes, totals))} of weights"
+    line = f"--split: across all models, the stages' {devices} hold {', '.join(map(human_bytes, totals))} of weights"
     whole = []
     for model in outermost_models(modules, [division.model for division in divisions]):
         size = whole_bytes(model.parameters())
         if size >= least_named:
             whole.append(f"{type(model).__name__} ({human_bytes(size)})")
-    return f"{line}; not split, on the last device: {', '.join(whole)}" if whole else line
+    return f"{line}; kept unsplit on the last device: {', '.join(whole)}" if whole else line

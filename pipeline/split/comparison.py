@@ -80,7 +80,7 @@ def compare(ours: Results, theirs: Results, tolerances: Tolerances, here: TryHer
     if ours.leaves != theirs.leaves:
         return Verdict(difference="the set of tensors that get gradients")
     for name, failure in ours.failed_backwards.items():
-        return Verdict(obstacle=f"the backward pass of {name} fails in a trial ({failure})")
+        return Verdict(obstacle=f"the backward pass of {name} fails in a trial run ({failure})")
     return Verdict()
 
 

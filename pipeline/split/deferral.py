@@ -38,11 +38,11 @@ def why_not_deferred(model: nn.Module, written: Collection[str]) -> str | None:
     """Return why a backward of this model must run at once, given the state that its forward changes."""
     changing = [name for name in written if not name.endswith(_STATISTICS)]
     if changing:
-        return f"its forward pass changes {changing[0]}"
+        return f"the model's forward pass changes {changing[0]}"
     if written and may_recompute(model):
-        return "gradient checkpointing updates its BatchNorm statistics in the backward pass"
+        return "gradient checkpointing updates BatchNorm statistics in the backward pass"
     if may_watch_gradients(model) or any(map(has_users_hooks, model.modules())):
-        return "the program has registered hooks on it"
+        return "the program has registered hooks on the model"
     return None
 
 

@@ -192,15 +192,15 @@ class Driver:
         raise_failure()
         check_transforms()
         if self._is_overlapping:  # this call would get the activations of the call that has begun
-            raise refusal("the backward pass of the model calls the model again; call it before the backward pass")
+            raise refusal("the model is called during its own backward pass; make that call before the backward pass")
         if any(isinstance(tensor, Remote) for tensor in tensors_in(call)):
             call = tree_map_only(Remote, _brought_here, call)
         if self._first_weight.device.type != self._device.type:
-            return self._call_locally(call, f"the program has moved it to {self._first_weight.device}")
+            return self._call_locally(call, f"the model was moved to {self._first_weight.device}")
         modes = Modes.current(self._device)
         may_be_local = self._is_further or not modes.grad
         if not modes.grad and call[1].get("use_cache") is True:
-            return self._call_locally(call, "it is asked for a key-value cache")
+            return self._call_locally(call, "the call requests a key-value cache")
         with self._at_work(), modes.applied(self._device):
             self._operations.before_call(trains=modes.grad)
             try:
@@ -387,8 +387,8 @@ class Driver:
             has_two_parts = not targets and is_paused and any(map(self._is_of_model, nodes))
             if has_two_parts and self._has_inner_hook:
                 raise refusal(
-                    "register_hook and retain_grad would see a gradient in two parts, since the loss also reads the "
-                    "model's weights or attributes; remove these calls"
+                    "register_hook and retain_grad would each see only part of the gradient at a time, since the loss "
+                    "also reads the model's weights or attributes; remove these calls"
                 )
             self._is_bypassed |= has_two_parts or self._has_inner_hook
             keeps_for_both = keeps_graph or (self._is_bypassed and any(map(is_pause, nodes or nodes_below(outputs))))
@@ -445,8 +445,8 @@ class Driver:
             is_cut_off = is_paused and node is not None and node not in nodes
             if id(target) in self._weights or is_one_of_several or is_cut_off:
                 raise refusal(
-                    "torch.autograd.grad and backward(inputs=) cannot reach into the model, whose graph is spread "
-                    "over the stages; call backward() and read .grad"
+                    "torch.autograd.grad and backward(inputs=) cannot target tensors inside the model, whose graph is "
+                    "spread over the stages; call backward() and read .grad"
                 )
 
     @contextmanager
@@ -638,7 +638,7 @@ def _write_back(call: Call, forward: _LastForward, written: Sequence[tuple[int, 
     originals = tensors_in(call)
     for index, value in written:
         if originals[index].requires_grad:
-            raise refusal("the model modifies in place an input that requires a gradient; pass it a clone")
+            raise refusal("an input that requires a gradient is modified in place by the model; pass a clone of it")
         with torch.inference_mode(originals[index].is_inference()), torch.no_grad():
             originals[index].copy_(value)
     for original, copy, before in forward.containers:

@@ -69,7 +69,7 @@ class Undo:
             if tensor._version != version:
                 raise refusal(
                     f"the stages cannot reproduce a call that has already changed {name.strip()}; "
-                    "make it call the same layers as the model's first call"
+                    "make every call of the model run the same layers as the first call"
                 )
         for tensor, value in self._values:
             tensor.data.copy_(value)

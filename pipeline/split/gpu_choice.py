@@ -69,7 +69,7 @@ def keep_to_own_gpu(me: RankInfo) -> None:
         put(gpu_for_script(me, wanted, given))
         if 0 < len(visible_devices({VISIBLE_GPUS: wanted}) or ()) < me.local_size:
             outcome = (
-                f"they use {given}, as set for heturun"
+                f"the stages instead use {given}, the value that heturun was started with"
                 if given
                 else "they share a GPU; list more GPUs in the script, or set the variable when you start heturun"
             )

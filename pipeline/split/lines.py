@@ -68,7 +68,7 @@ class Line:
 
 def _line_key(job_key: bytes) -> bytes:
     if not job_key:
-        raise PermissionError("a model can only be sent with a launcher's key")
+        raise PermissionError("sending a model requires the job key that heturun's launcher provides")
     return hmac.digest(job_key, b"split model", "sha256")  # no other server of the job can pose as the program
 
 
@@ -93,7 +93,7 @@ def accept_stages(listener: socket.socket, job_key: bytes, count: int, *, timeou
                 stage, line = arrivals.get(timeout=timeout_s)
             except Empty:
                 raise PeerLost(
-                    f"--split: stage {min(missing)} did not connect to the program within {timeout_s:g} s; "
+                    f"--split: stage {min(missing)} did not connect to the last stage within {timeout_s:g} s; "
                     "check the firewall between the hosts"
                 ) from None
             lines[stage] = line

@@ -147,7 +147,7 @@ def _known_class(base: type, name: str) -> Any:
     kind = find_subclass(base, name)
     if kind is None:
         raise refusal(
-            f"only one stage has the class {name}; "
+            f"the class {name} exists on only one stage; "
             "pass an instance to the model in its first call, or use plain tensors"
         )
     return kind

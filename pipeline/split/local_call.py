@@ -34,8 +34,8 @@ class LocalCalls:
         if not self._has_warned:
             self._has_warned = True
             logger.info(
-                f"--split: a call of {type(model).__name__} runs in the program and fetches the weights layer by "
-                f"layer, which is slow, because {reason}"
+                f"--split: a call of {type(model).__name__} runs in the script's process and fetches the weights "
+                f"layer by layer, which is slow, because {reason}"
             )
         if torch.is_grad_enabled():  # the graph must end at the remote weights, so each operator fetches its own
             return call_model(model, call)

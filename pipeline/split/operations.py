@@ -220,7 +220,7 @@ class Operations:
             try:
                 nodes = {name: encode(value, operand) for name, value in arguments.items()}
             except NotSendable as error:
-                raise refusal(f"{operator} is given a {error}, which cannot be sent to stage {stage}") from None
+                raise refusal(f"{operator} was called with a {error}, which cannot be sent to stage {stage}") from None
             if traits.returned is not None:
                 servers.post(stage, "operate", traits.full_name, nodes, [], at_once=traits.takes_lists)
                 return None

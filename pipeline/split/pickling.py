@@ -220,7 +220,7 @@ def _submodules_named(code: Any, values: Collection[Any]) -> list[ModuleType]:
 
 
 def _only_in_program(name: str) -> str:
-    return f"the forward pass uses {name}, which only the program has; refer to it by name in the forward code"
+    return f"the forward pass uses {name}, which only the last stage has; refer to it by name in the forward code"
 
 
 # --- on a stage
@@ -263,7 +263,7 @@ def _blank_tensor(kind: Any, requires_grad: bool, *layout: Any) -> Any:
 
 def _without_its_graph(*layout: Any) -> Tensor:
     tensor = placeholder(*layout)
-    make_absent(tensor, "a tensor that it has computed from weights before the first call")
+    make_absent(tensor, "a tensor that was computed from the weights before the model's first call")
     return tensor
 
 

@@ -172,7 +172,7 @@ class _Worker:
         try:
             line = dial_program(address, self._key, self._me.rank, self.host, timeout_s=self._timeout_s)
         except OSError as error:
-            raise PeerLost(f"--split: stage {self._me.rank} cannot reach the program at {address}: {error}") from error
+            raise PeerLost(f"--split: stage {self._me.rank} cannot reach the script at {address}: {error}") from error
         keep_to_own_gpu(self._me)
         with (
             suppress(PeerLost),  # the program's stage reports the error
@@ -397,7 +397,7 @@ def _refuse_other_parallelism() -> None:
         )
 
     def adapt_distributed(module: Any) -> None:
-        patches.ONE_DEVICE.set(module, init_process_group=partial(refuse, "a process group, as DDP needs", for_ddp))
+        patches.ONE_DEVICE.set(module, init_process_group=partial(refuse, "a torch.distributed process group", for_ddp))
 
     def adapt_ddp(module: Any) -> None:
         patches.ONE_DEVICE.set(module.DistributedDataParallel, __init__=partial(refuse, "DDP", for_ddp))

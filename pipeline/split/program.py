@@ -206,8 +206,8 @@ class Program:
         """Context in which no call cuts a model."""
         if not self.has_run_whole:
             logger.info(
-                f"--split: a call of {type(model).__name__} runs in the program before the model is split, because "
-                f"{reason}"
+                f"--split: a call of {type(model).__name__} runs in the script's process before the model is split, "
+                f"because {reason}"
             )
         self.has_run_whole = True
         before = self._runs_whole
@@ -372,7 +372,7 @@ class Program:
         if self.model is None:
             raise refusal(
                 "the program runs a backward pass, but has not called any module whose parameters a torch.optim "
-                "optimiser trains; wrap the model in a single nn.Module, and call that"
+                "optimiser trains; wrap the model in a single nn.Module, and call that module"
             )
         return engine(*args, **kwargs)
 
@@ -401,7 +401,7 @@ class Program:
         def generate_without_cache(model: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
             is_encoder_decoder = getattr(getattr(model, "config", None), "is_encoder_decoder", False)
             if is_encoder_decoder and model in self._possible and self._partition is None:
-                with self._running_whole(model, "it calls its encoder and its decoder separately"):
+                with self._running_whole(model, "generate calls the encoder and the decoder separately"):
                     return generate(model, *args, **kwargs)
             cut_models = {id(driver.division.model) for driver in self.drivers}
             if any(id(part) in cut_models or part in self._possible for part in model.modules()):

@@ -104,15 +104,15 @@ class Receiver(ModelSource):
 
     def check_python(self, programs: str) -> None:
         if sys.implementation.cache_tag != programs:
-            raise UserError(f"Python is {sys.implementation.cache_tag}, not {programs}")
+            raise UserError(f"the stage runs {sys.implementation.cache_tag}, but the script runs {programs}")
 
     def prepare(self, device_type: str, program_has_gpu: bool, switches: list[Any], modules: list[str]) -> None:
         if device_type == "cuda":
             if not torch.cuda.is_available():
-                raise UserError("there is no GPU")
+                raise UserError("the stage's host has no GPU")
             self.device = torch.device("cuda", torch.cuda.current_device())
         elif not program_has_gpu and torch.cuda.is_available():
-            raise UserError("the stage's host has a GPU, but the program's host does not")
+            raise UserError("the stage's host has a GPU, but the last stage's host does not")
         import_dynamo()  # otherwise the first optimiser imports it, for seconds in the middle of an update
         for name in modules:
             import_module(name)

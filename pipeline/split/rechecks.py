@@ -113,7 +113,7 @@ class Rechecks:
                 stage, "of_model", self._division.number, "try_call", nodes, modes, sends_all, guide
             )
         if isinstance(answer, str):
-            raise _NoTrial(f"a trial fails on stage {stage} ({answer})")
+            raise _NoTrial(f"a trial run fails on stage {stage} ({answer})")
         return Results(*answer)
 
     def _try_here(
@@ -126,35 +126,35 @@ class Rechecks:
             raise
         except Exception as error:
             raise_failure()
-            raise _NoTrial(f"a trial fails in the program ({describe_failure(error)})") from error
+            raise _NoTrial(f"a trial run fails in the script's process ({describe_failure(error)})") from error
 
     def _tell(self, obstacle: str) -> None:
         if not self._has_told:
             self._has_told = True
             logger.warning(
-                f"warning: --split: the stages cannot always be compared with the program's own "
-                f"{type(self._division.model).__name__}, because {obstacle}; a setting that does not reach them may "
-                "go unnoticed"
+                "warning: --split: heturun cannot always check the stages against the script's original "
+                f"{type(self._division.model).__name__}, because {obstacle}; if a changed setting is not propagated to "
+                "the stages, this may go unnoticed"
             )
 
     def _doubt(self, what: str, *, call: int) -> None:
         if not self._has_doubted:
             self._has_doubted = True
             logger.warning(
-                f"warning: --split: {what} differs from that of the program's own model at call {call}; training "
-                "continues, since the devices' rounding may explain that, but so would a setting that has not reached "
-                "the stage"
+                f"warning: --split: {what} differs from that of the script's original model at call {call}; training "
+                "continues, since the cause may be rounding differences between devices, but it may also be a setting "
+                "that was not propagated to the stage"
             )
 
     def _refusal(self, stage: int, difference: str) -> UserError:
-        what = f"{difference} on stage {stage} differs from that of the program's own model"
+        what = f"{difference} on stage {stage} differs from that of the script's original model"
         if not self._last_equal:
             return refusal(
                 f"{what} after the stages re-ran the program's start-up code, probably because a file was edited in "
                 "the meantime or differs between the hosts; restart with the same files everywhere"
             )
         return refusal(
-            f"{what} at call {self._counts.total()}, and was last equal at call {self._last_equal}, probably because "
-            "of settings that changed after the first call in a place that heturun does not track; keep them in "
+            f"{what} at call {self._counts.total()}, but still matched at call {self._last_equal}, probably because of "
+            "settings that changed after the first call in a place that heturun does not track; store such settings in "
             "attributes of the model"
         )

@@ -121,7 +121,7 @@ class Sender:
         for stage, digests in enumerate(self._ask_all("digests", list(reached), list(search.names), "")):
             for address, ours, theirs in zip(reached, expected, digests, strict=True):
                 if ours != theirs:
-                    raise NotSent(f"{address} is not the same on stage {stage}")
+                    raise NotSent(f"{address} has a different value on stage {stage}")
         plain_values = attributes.pack(attributes.plain_values(), not_sendable, "")
         for stage, names in enumerate(self._ask_all("names_of_state", plain_values)):
             if unmatched := set(names) ^ set(attributes.names_of_state()):

@@ -62,7 +62,7 @@ class Kept:
     def as_remote(self, tensor: Any) -> Node:
         """Keep a tensor, and return its description."""
         if tensor.layout is not torch.strided:
-            raise refusal("the program gets a sparse gradient or result from another stage; set sparse=False")
+            raise refusal("a sparse gradient or result cannot be fetched from another stage; set sparse=False")
         number = next(self._numbers)
         self.objects[number] = tensor
         on_host = tensor.is_cpu and self._link.device != CPU
@@ -289,8 +289,8 @@ class ServedModel:
         changed = self._changes_of_backward().keys() - self._changed_by_forwards
         for name in (*changed, *map(self._copies.__getitem__, written)):
             raise refusal(
-                f"a backward pass changes {name} on stage {self._link.stage}, but the first one did not, so the "
-                "program no longer waits for such changes; change it in every backward pass"
+                f"a backward pass changes {name} on stage {self._link.stage}, but the first backward pass did not, so "
+                "heturun no longer synchronises such changes; change it in every backward pass"
             )
 
     def _stamps(self, *, by_value: bool) -> dict[int, int]:
@@ -350,7 +350,7 @@ def _drawing_only_with_torch() -> Iterator[None]:
     before = _other_generators()
     yield
     if _other_generators() != before:
-        raise refusal("the model's forward pass draws from Python's or NumPy's generator; use torch's generator")
+        raise refusal("the model's forward pass uses Python's or NumPy's random generator; use torch's generator")
 
 
 def _other_generators() -> tuple[Any, ...]:

@@ -21,7 +21,7 @@ from pipeline.torch_internals import is_in_backward
 BATCH = 48  # commands in a message; they fit one frame
 _ERRORS = {"lost": PeerLost, "error": RuntimeError}
 _OUTSIDE_PROGRAM = (
-    "a forked process or an exit handler uses a tensor of another stage; do that in the program itself, or in a thread"
+    "a forked process or an exit handler uses a tensor that is on another stage; use it only in the main process"
 )
 
 

@@ -193,10 +193,10 @@ class Startup:
     def _send(self, cut_model: CutModel, traced: Traced, call: Call) -> _Cut:
         sender = self._sender
         if not sender.lines:
-            raise NotSent("the stages have no key from a heturun launcher")
+            raise NotSent("the job was not started by heturun's launcher, which provides the required key")
         if has_saved_tensors_hooks() and checkpoint_region() is None:
             raise NotSent(
-                "it is called under saved_tensors_hooks, as for offloading, which the other stages would lack"
+                "it is called under saved_tensors_hooks (used for offloading), which the other stages cannot apply"
             )
         try:
             sender.send_structure(traced, call)
@@ -331,16 +331,16 @@ class Startup:
         if division.number:
             logger.info(f"{line}; with several models, the stages take turns")
             return
-        logger.info(f"{line}, and the program runs on the last (--partition {','.join(map(str, counts))})")
+        logger.info(f"{line}, and the script runs on the last stage (--partition {','.join(map(str, counts))})")
         has_trained_inputs = any(tensor.requires_grad for tensor in traced.batches.flatten(call))
-        logger.info(_overlap("its inputs need gradients" if has_trained_inputs else driver.why_not_deferred, cut.gain))
+        logger.info(_overlap("the inputs require grad" if has_trained_inputs else driver.why_not_deferred, cut.gain))
 
 
 def _overlap(why_not_deferred: str | None, gain: float | None) -> str:
     if why_not_deferred is not None:
-        return f"--split: the stages will overlap little, because {why_not_deferred}"
-    speed = "" if gain is None else f", up to {gain:.1f} times the speed of one device"
-    return f"--split: the stages overlap while gradients are accumulated{speed}; otherwise they take turns"
+        return f"--split: the stages will mostly run one at a time, because {why_not_deferred}"
+    speed = "" if gain is None else f", for up to {gain:.1f} times the speed of one device"
+    return f"--split: the stages overlap during gradient accumulation{speed}; otherwise they take turns"
 
 
 def _written_by_forward(cut_model: CutModel) -> list[str]:

@@ -254,7 +254,7 @@ def step_on_stage(tensors: dict[int, Tensor], library: str, name: str, settings:
 @cache
 def _blank_optimizer(library: str, name: str) -> Any:
     if name not in STEPPED_BY_STAGES.get(library, ()):
-        raise ValueError(f"the stages cannot step a {library}.{name}")
+        raise ValueError(f"the stages cannot run the optimiser {library}.{name}")
     return getattr(import_module(library), name)([torch.zeros(1)])
 
 

@@ -129,7 +129,7 @@ def can_split() -> bool:
     if saved_tensors_show_hooks():
         return True
     logger.warning(
-        f"warning: torch {torch.__version__} cannot split a backward pass, so the bubble remains; upgrade torch"
+        f"warning: torch {torch.__version__} cannot split a backward pass, so pipeline bubbles remain; upgrade torch"
     )
     return False
 

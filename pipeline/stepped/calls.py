@@ -48,4 +48,4 @@ class Wording(NamedTuple):
             clauses = [f"{ranks} {self.calls[JobCall[name]]}" for name, ranks in sorted(ranks_by_call.items())]
         else:
             return None
-        return f"of the ranks, {' while '.join(clauses)}; all must make the same calls, so {self.remedy}"
+        return f"the ranks are out of step: {' while '.join(clauses)}; all must make the same calls, so {self.remedy}"

@@ -88,8 +88,9 @@ class LoopCheckpoints:
             logger.warning(warning)
             if loaded.has_schedule:
                 logger.warning(
-                    "warning: pipe.load: the scheduler keeps its stored size and step count, although an epoch now has "
-                    "a different number of steps; to resize it, load without scheduler= and step it to the position"
+                    "warning: pipe.load: the scheduler keeps its stored schedule length and step count, although an "
+                    "epoch now has a different number of steps; to change the length, load without scheduler= and "
+                    "advance the scheduler to the current step"
                 )
 
     def note_data(self, worker: SteppedWorker, train: Split) -> None:
@@ -148,7 +149,7 @@ class LoopCheckpoints:
         if resume.position.samples and resume.settings["seed"] != self._settings.seed:
             seed = resume.settings["seed"]
             logger.warning(
-                f"warning: pipe.load: {resume.folder} was saved inside an epoch with seed={seed}, but this run has "
+                f"warning: pipe.load: {resume.folder} was saved mid-epoch with seed={seed}, but this run has "
                 f"{self._settings.seed}, so the rest of that epoch may repeat samples and miss others; use seed={seed}"
             )
         if scheduler is not None:

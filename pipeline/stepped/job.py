@@ -215,7 +215,7 @@ class SteppedJob:
         if self.is_closed:
             raise UserError(
                 "this Pipeline was closed by close(), its `with` block or the start of another job; "
-                "call its methods before that"
+                "call its methods before it is closed"
             )
         mode = training_mode(self.model) if runs_model else nullcontext()
         try:

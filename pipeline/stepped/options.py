@@ -22,8 +22,8 @@ REMEDIES = {  # field of Settings -> what to do in its place
     **dict.fromkeys(("partition_data", "team"), "remove it"),
     "resume": "call pipe.load(directory)",
     "export": "call pipe.export(path)",
-    "global_batch": "set each pipeline's share with --batch-size",
-    "accumulate": "multiply --batch-size and --microbatches by it",
+    "global_batch": "set the per-pipeline batch size with --batch-size",
+    "accumulate": "multiply --batch-size and --microbatches by its value instead",
 }
 
 

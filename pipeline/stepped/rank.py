@@ -178,14 +178,14 @@ class SteppedRank:
     def _check_may_change(self, name: str, is_new: bool) -> None:
         what = f"{name} was {'added or replaced' if is_new else 'unfrozen'} after the first batch"
         remedy = (
-            "do this before the first batch, and put the parameter in a group whose learning rate is 0 for as long as "
-            "it should stay frozen"
+            "make this change before the first batch, and put the parameter in a group whose learning rate is 0 for as "
+            "long as it should stay frozen"
         )
         ties = self.worker.plan.all_ties
         if self.worker.collectives.is_elastic:
             raise UserError(f"{what}, which --sync {self.worker.settings.synchroniser} does not support; {remedy}")
         if is_new and self.cut.recipe.plan.is_traced:
-            raise UserError(f"{what}, when the model was split into stages; {remedy}")
+            raise UserError(f"{what}, but the model is already split into stages; {remedy}")
         if any(self._model.get_parameter(name) is self._model.get_parameter(tie.owner_name) for tie in ties):
             raise UserError(f"{what}, and several stages use it; {remedy}")
 

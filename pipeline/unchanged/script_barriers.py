@@ -235,7 +235,9 @@ def _wait_for(keys: Sequence[str], who: str) -> None:
             if time.monotonic() > deadline:
                 waited = f"waited {wait_s:g} s for {who} at a barrier in the script"
                 if is_static and is_trainer_program():  # continuing could read what another rank is still writing
-                    raise UserError(f"{waited}; call it on all ranks, or allow more time with heturun --timeout S")
+                    raise UserError(
+                        f"{waited}; call the barrier on all ranks, or allow more time with heturun --timeout S"
+                    )
                 logger.warning(f"warning: {waited}; continuing")
                 return
             time.sleep(_POLL_S)

@@ -74,7 +74,7 @@ def _check_not_replaced(source: str, target: Path) -> None:
     if target.name in (WEIGHTS_FILE, DIFFUSERS_WEIGHTS_FILE, "transformer", "unet"):
         replaced.append(target.parent)
     if target.exists() and any(is_same_path(source, path) for path in replaced):
-        raise UserError(f"{target} holds weights that the merged model is made from; use another path")
+        raise UserError(f"{target} contains source weights of the merge, which would be overwritten; use another path")
 
 
 def _finite(tensors: NamedTensors) -> NamedTensors:

@@ -188,7 +188,7 @@ def _check_all_used(names: Iterable[str], model: nn.Module, where: str) -> None:
     unused = set(names) - {name for name, _ in named_state(model)}
     if unused:
         raise UserError(
-            f"{where} has {min(unused).removeprefix(PEFT_PREFIX)}, which the model built from its configs lacks; "
+            f"{where} has {min(unused).removeprefix(PEFT_PREFIX)}, which is not in the model built from its configs; "
             f"check --init, or {skeletons.IN_THE_SCRIPT}"
         )
 

@@ -153,7 +153,7 @@ class ModelState:
             raise refusal
         problem = self._foreign.fetch()
         if problem is not None:
-            raise UserError(f"{refusal}; it cannot run alone, since {problem}") from None
+            raise UserError(f"{refusal}; this rank cannot run the model by itself, since {problem}") from None
         with self._shown():
             yield
 
@@ -182,7 +182,7 @@ class ModelState:
         if problem is not None and not self._has_lent:
             logger.warning(f"warning: a callback cannot read the other stages' weights, since {problem}")
         elif not self._has_lent and self._loop.is_main:
-            logger.info("a callback reads the weights, so its ranks fetch the other stages' weights on every call")
+            logger.info("a callback reads the weights, so the other stages' weights are fetched on every call")
         self._has_lent = True
 
     @contextmanager

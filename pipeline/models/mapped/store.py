@@ -137,8 +137,8 @@ class Store:
         self._prepare_directory()
         free_bytes = shutil.disk_usage(self.directory).free
         if free_bytes < needed_bytes + SPARE_BYTES:
-            needed = f"{human_bytes(needed_bytes)} and {human_bytes(SPARE_BYTES)} to spare"
-            raise OSError(errno.ENOSPC, f"they need {needed}, but {human_bytes(free_bytes)} are free")
+            needed = f"{human_bytes(needed_bytes)} plus {human_bytes(SPARE_BYTES)} of headroom"
+            raise OSError(errno.ENOSPC, f"the weights need {needed}, but only {human_bytes(free_bytes)} are free")
 
     @contextmanager
     def if_space_for(self, needed_bytes: int) -> Iterator[None]:
@@ -164,10 +164,10 @@ class Store:
     def _prepare_directory(self) -> None:
         self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         if self._file_system in _IN_MEMORY:
-            self._warn_once("place", f"the mapped weights in {self.directory} use RAM ({self._file_system})")
+            self._warn_once("place", f"the memory-mapped weights in {self.directory} use RAM ({self._file_system})")
         elif self._file_system.startswith(_ON_NETWORK):
             self._warn_once(
-                "place", f"the mapped weights in {self.directory} are read over the network ({self._file_system})"
+                "place", f"memory-mapped weights in {self.directory} are read over the network ({self._file_system})"
             )
 
     def warn_of(self, error: OSError) -> None:

@@ -85,7 +85,7 @@ class Adapter(NamedTuple):
 
     @property
     def _failure(self) -> str:
-        return f"the adapter {self.name!r} of {self.path} cannot be initialised for the weights of init="
+        return f"the adapter {self.name!r} of {self.path} cannot be initialised for the weights loaded from init="
 
 
 class DerivedValues:

@@ -197,13 +197,13 @@ def default_loss(model: nn.Module, batch: Any) -> Tensor:
         if "no padding token is defined" not in str(error):  # an error of transformers' decoders that classify texts
             raise
         raise UserError(
-            "the model finds the end of each text by config.pad_token_id, which is None; set model.config.pad_token_id "
-            "to tokenizer.pad_token_id, or, if there is no pad token, to tokenizer.eos_token_id"
+            "the model finds the end of each text using config.pad_token_id, which is None; set "
+            "model.config.pad_token_id to tokenizer.pad_token_id (or eos_token_id if there is no pad token)"
         ) from error
     loss: Tensor | None = output.get("loss") if isinstance(output, Mapping) else getattr(output, "loss", None)
     if loss is None:
         raise NoLoss(
-            f"the model returns no `loss` for a batch of {', '.join(batch)}; "
+            f"the model returns no `loss` for a batch with the keys {', '.join(batch)}; "
             "add `labels` to the batch, or pass loss=, a function (model, batch) -> loss"
         )
     return loss

@@ -109,6 +109,6 @@ def dependencies(name: str, accesses: list[Access], *, is_put_back: bool = False
                     stop = END if access.unit is None else last
                     spans.append(Span(first, stop, f"a layer assigns {name}, and other code reads it"))
                 elif from_before and not is_put_back:
-                    spans.append(Span(first, last, f"the forward pass keeps {name} for the next one"))
+                    spans.append(Span(first, last, f"the forward pass carries {name} over to the next call"))
                     is_carried = True
     return spans, is_carried

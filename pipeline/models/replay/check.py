@@ -90,8 +90,8 @@ def _compare(recipe: Recipe, starts: Sequence[int], original: nn.Module | None, 
     mode = "training" if training else "evaluation"
 
     def run(model: nn.Module, starts: Sequence[int]) -> list[Outcome]:
-        what = "in stages" if len(starts) > 1 else "in a trial forward pass"
-        with explained(f"{name} cannot be cut: {what} it fails in {mode} mode", REMEDY, ALTERNATIVE):
+        what = "when run in stages" if len(starts) > 1 else "in a trial forward pass"
+        with explained(f"{name} cannot be cut: {what}, it fails in {mode} mode", REMEDY, ALTERNATIVE):
             return _run(recipe, model, starts, training=training)
 
     reference = recipe.module() if original is None else original
@@ -116,7 +116,7 @@ def _compare(recipe: Recipe, starts: Sequence[int], original: nn.Module | None, 
         )
     changed = sorted({**recipe.plan.changed, **recipe.plan.temporary})
     hint = f" (the forward pass changes {', '.join(changed[:3])}{', ...' * (len(changed) > 3)})" if changed else ""
-    raise CannotCut(f"{name} cannot be cut: in stages {what}{hint}", REMEDY, ALTERNATIVE)
+    raise CannotCut(f"{name} cannot be cut: when run in stages, {what}{hint}", REMEDY, ALTERNATIVE)
 
 
 def _tolerance(recipe: Recipe) -> float:

@@ -37,7 +37,7 @@ from pipeline.models.shared import with_all_ties
 logger = get_logger(__name__, rank_zero_only=True)
 
 MAX_CHECKED_STAGES = 16  # limit while the partition is unknown; the stages that train are checked again
-REMEDY = "if a plain loop runs it, train it on one stage"
+REMEDY = "if the model works in a plain PyTorch loop, train it on one stage"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -117,7 +117,7 @@ class CutModel(LayeredModel):
             return ""
         paths = list(plan.positions)
         (start, stop, reason) = plan.joined[0]
-        return f" ({paths[start]} to {paths[stop]} are one block, because {reason})"
+        return f" ({paths[start]} to {paths[stop]} cannot be split apart, because {reason})"
 
 
 def cut(
@@ -310,6 +310,6 @@ def _warn_of_second_calls(model: CutModel) -> None:
         if share > 0.25:
             logger.warning(
                 f"the forward pass calls {again[0]} and {len(again) - 1} more layers a second time, so the stage of "
-                f"{block.name} must also hold their {share:.0%} of the weights and run that call alone; concatenate "
-                "both inputs along the batch, and call the model once"
+                f"{block.name} must also hold those layers ({share:.0%} of the weights) and run the second call by "
+                "itself; concatenate both inputs along the batch, and call the model once"
             )

@@ -151,7 +151,7 @@ class _Placeholder(torch.autograd.Function):
     @override
     def backward(ctx: Any, *gradients: Any) -> Any:
         raise UserError(
-            "a custom autograd Function takes the logits, which it did not do for the first batch; "
+            "a custom autograd Function reads the logits in this batch, but did not in the first batch; "
             "pass --chunked-loss off"
         )
 

@@ -47,7 +47,7 @@ def fill_buffers(model: nn.Module, stored: Stored) -> None:
     done = {id(tensor) for name, tensor in tensors if name in stored}
     for name, tensor in (named for named in tensors if isinstance(named[1], Released)):  # released by an earlier run
         if isinstance(tensor, nn.Parameter) and id(tensor) not in done:
-            raise UserError(f"{name} was trained on another stage, and `init` does not have it; build the model again")
+            raise UserError(f"{name} was trained on another stage, and is missing from init=; build the model again")
         give_value(tensor, torch.empty(tensor.shape, dtype=tensor.dtype, device="meta"))
     done |= {id(parameter) for adapter in adapters_of(model) for parameter in adapter.parameters.values()}
     values = [
@@ -60,8 +60,8 @@ def fill_buffers(model: nn.Module, stored: Stored) -> None:
         if tensor.is_meta and id(tensor) not in done:
             if isinstance(tensor, nn.Parameter):
                 raise UserError(
-                    f"{name} is on the meta device, and `init` does not have it; use weights that match the model, or "
-                    "initialise a new layer first, with its to_empty(device='cpu') and reset_parameters()"
+                    f"{name} is on the meta device, and init= does not provide it; use weights that match the model, "
+                    "or initialise any new layer first, with to_empty(device='cpu') and reset_parameters()"
                 )
             rebuilt = _constructed_buffers(model) if rebuilt is None else rebuilt
             values.append((tensor, rebuilt[name] if name in rebuilt else _reset_buffer(model, name)))
@@ -117,7 +117,7 @@ def _reset_buffer(model: nn.Module, name: str) -> Tensor:
             results.append(getattr(module, attribute))
     if not results or any(result.is_meta for result in results) or not torch.equal(*results):
         raise UserError(
-            f"{name} is on the meta device, and `init` does not have it; create it with device='cpu', or compute it "
+            f"{name} is on the meta device, and init= does not provide it; create it with device='cpu', or compute it "
             "in its module's reset_parameters()"
         )
     return results[0]  # type: ignore[no-any-return]

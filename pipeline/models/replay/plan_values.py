@@ -53,7 +53,7 @@ class _PlanEncoder(Encoder):
             return ["Contents", self.encode(value.units), self.encode(value.tensors)]
         if isinstance(value, type) and _container_class(value.__module__, value.__qualname__) is value:
             return ["class", value.__module__, value.__qualname__]
-        raise ValueError(f"the trace holds {value!r:.80}")
+        raise ValueError(f"the trace contains a value that cannot be stored: {value!r:.80}")
 
 
 def plan_from_values(values: Any) -> Plan:

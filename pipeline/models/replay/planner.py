@@ -174,7 +174,7 @@ def _state_spans(tree: ModuleTree, calls: Positions, reads: Positions, changing:
     for name, home in tree.homes.items():
         if (home.is_buffer or name in changing) and (positions := uses.pop(home.identity, set())):
             what = f"the forward pass changes {name}" if name in changing else f"{name} is a buffer"
-            yield Span(min(positions), max(positions), f"{what}, and they all use it")
+            yield Span(min(positions), max(positions), f"{what}, and all these layers use it")
 
 
 def _assign_state(tree: ModuleTree, calls: Positions, reads: Positions) -> None:

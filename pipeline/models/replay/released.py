@@ -217,7 +217,7 @@ def _no_value(tensor: Released) -> UserError:
     if FORWARD_DEVICE.get() is not None:
         return UserError(
             f"{tensor._location}, but the forward pass reads its value outside its layer, as the update of a momentum "
-            "encoder does; do that in the training loop, between two calls of the model"
+            "encoder does; move that code to the training loop, between two calls of the model"
         )
     return UserError(
         f"{tensor._location}, so this rank cannot read or save its value; write all weights with export, or skip the "

@@ -42,7 +42,7 @@ class Known:
         if name not in self.classes and not self.learning:
             raise UserError(
                 f"batch{path} is a {type(value).__name__}, but the first batch did not contain one; "
-                "pass example=, a batch that has one, or make `collate` return a dict instead"
+                "pass a batch that contains one as example=, or make `collate` return a dict instead"
             )
         self.classes.setdefault(name, type(value))
         return name
@@ -153,6 +153,7 @@ class _BatchDecoder(ObjectDecoder):
     def find_class(self, name: str) -> Any:
         if name not in self._known.classes:
             raise UserError(
-                f"the first stage's batch holds a {name}, but this stage's first batch did not; pass example="
+                f"the first stage's batch contains a {name}, but this stage's first batch did not; pass a batch that "
+                "contains one as example="
             )
         return self._known.classes[name]

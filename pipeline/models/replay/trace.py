@@ -24,9 +24,7 @@ from pipeline.models.replay.trial import Trial
 from pipeline.models.tensor_access import GRAD_FLAGS, METADATA, function_name, tensors_in
 from pipeline.torch_internals import has_storage
 
-_ESCAPED = (
-    "a tensor leaves a layer other than as its result: through a hook, a list or an object that is not a dataclass"
-)
+_ESCAPED = "a layer passes a tensor on through a hook, a list or a non-dataclass object instead of returning it"
 _CUSTOM = "a custom autograd Function or a backward hook spans them"
 _NUMBERS = ("idx", "index", "_id", "number", "layer")  # endings of the attributes that only number a layer
 
@@ -103,7 +101,7 @@ class Tracer(Run):
             name = trial.probe.reachable.tensors[key][0]
             positions = self._foreign_uses[key]
             self.spans.add(
-                Span(min(positions), max(positions), f"the forward pass changes {name}, and they all use it")
+                Span(min(positions), max(positions), f"the forward pass changes {name}, and all these layers use it")
             )
         self._regions = {}
         self._state = {}
@@ -318,5 +316,6 @@ def _foreign_parameter(parameter: str, place: str) -> UserError:
     return UserError(
         f"the forward pass uses a trainable parameter {f'({parameter}) ' if parameter else ''}in {place} that is not "
         "registered in the model; use the `model` argument of the loss function, and freeze what is not part of it. "
-        "Closures and globals do not reach the copy that heturun.cut and --launcher threads train"
+        "heturun.cut and --launcher threads train a copy of the model, but closures and globals still refer to the "
+        "original"
     )

@@ -209,8 +209,8 @@ def _placed(key: str, value: Any, leaf: Tensor, group: dict[str, Any]) -> Any:
         return value
     if value.is_meta:
         raise UserError(
-            "the optimiser has state on the meta device, which has no values; choose one that creates its state in "
-            "its first step, such as AdamW"
+            "the optimiser has state on the meta device, which has no values; choose an optimiser that creates its "
+            "state in its first step, such as AdamW"
         )
     if key == STEP and not (group.get("fused") or group.get("capturable")):
         return value

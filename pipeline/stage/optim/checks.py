@@ -24,7 +24,7 @@ ROUNDING_STEPS = 16  # enough steps for a compensated sum to reach the last digi
 SMALL_GRADIENT = 1e-3  # a usual magnitude, whose share of Adam's second moment is 0 in float16
 OVERSHOOT_WIDTH = 256  # the largest dimension of a stand-in whose size decides what state it gets
 KNOWN_LIBRARIES = ("torch.optim.", "bitsandbytes.")  # these update each parameter alone, and round to nearest
-REMEDY = "choose one that updates each parameter independently, such as AdamW"
+REMEDY = "choose an optimiser that updates each parameter independently, such as AdamW"
 
 
 class ProbeFailed(Exception):

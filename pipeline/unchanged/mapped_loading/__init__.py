@@ -42,4 +42,4 @@ def _adapt(file: str, function: str, library: ModuleType) -> None:
     try:
         adapt(library)
     except UserError as error:  # these hooks only save memory, so a program may keep the version that it has pinned
-        logger.warning(f"warning: each rank may hold a whole model: {error.problem}")
+        logger.warning(f"warning: each rank may load the whole model into memory: {error.problem}")

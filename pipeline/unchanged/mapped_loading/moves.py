@@ -267,13 +267,13 @@ def _gpu_for(named: torch.device) -> torch.device:
 def _check_is_visible(device: torch.device) -> None:
     if _state.awaited is not None and device.type == "cuda" and 0 < torch.cuda.device_count() <= (device.index or 0):
         raise UserError(
-            f"--split: the program names {device}, but sees only its own stage's GPU; "
+            f"--split: the script requests {device}, but can see only its own stage's GPU; "
             'use "cuda", and choose the GPUs with CUDA_VISIBLE_DEVICES'
         )
 
 
 def _say_deferred(model: nn.Module, device: torch.device) -> None:
-    notice = f"{type(model).__name__} stays on the host until a Trainer splits it or it is called on {device}"
+    notice = f"{type(model).__name__} stays on the CPU until a Trainer splits it or it is called on {device}"
     if notice not in _state.notices and _state.awaited is None:
         _state.notices.add(notice)
         logger.info(notice)
