@@ -44,7 +44,7 @@ def scaling_curves(
             continue
         curves[name] = curve
         if curve[-1][0] < most:
-            add_note(f"simulating {name} only up to {curve[-1][0]} pipelines: more would take minutes to simulate")
+            add_note(f"simulating {name} only up to {curve[-1][0]} pipelines: larger jobs would take minutes")
     return curves
 
 

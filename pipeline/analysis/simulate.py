@@ -118,9 +118,9 @@ def simulate(
     if is_unequal and settings.synchroniser == "allreduce" and not settings.is_chosen("pipeline"):
         settings = replace(settings, pipeline="1f1b")  # as in training
     if plot is not None and is_unequal:
-        raise UserError("--plot varies the number of pipelines; use a layout and a --partition in which all are equal")
+        raise UserError("--plot varies the number of pipelines; use the same stages and --partition for every pipeline")
     if plot is not None and settings.microbatch_counts:
-        raise UserError(f"--plot varies the number of pipelines; use one count, not {settings.shares_option}")
+        raise UserError(f"--plot varies the number of pipelines; use one --microbatches, not {settings.shares_option}")
     if plot is not None and settings.batch_sizes:
         raise UserError(f"--plot varies the number of pipelines; use one --batch-size, not {settings.batch_size_text}")
     if plot is not None:
@@ -193,7 +193,7 @@ def _unbalanced_servers(job: TimedJob) -> list[str]:
     if all(job.balanced_shares(section) for section in range(len(job.hosts))):
         return []
     kind = job.server_balance
-    return [f"--server-balance {kind} needs {REQUIREMENTS[kind]}; without that, all servers hold equal shares"]
+    return [f"--server-balance {kind} needs {REQUIREMENTS[kind]}; otherwise all servers store equal shards"]
 
 
 def _memory_shortage(prediction: Prediction, limits: Sequence[float]) -> str:
@@ -201,7 +201,7 @@ def _memory_shortage(prediction: Prediction, limits: Sequence[float]) -> str:
     for worker, limit in zip(prediction.workers, limits, strict=True):
         if worker.memory_bytes > limit:
             return (
-                f"the job does not fit in memory: {worker.device} needs {human_bytes(worker.memory_bytes)} of "
+                f"the job does not fit in memory: {worker.device} needs {human_bytes(worker.memory_bytes)}, but has "
                 f"{human_bytes(limit)}"
             )
     return ""

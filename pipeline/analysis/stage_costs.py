@@ -257,7 +257,7 @@ def _outline_of(profile: Profile, tied: Sequence[TiedSize]) -> LayeredModel:
     for tie in tied:
         if not {tie.owner, tie.borrower} <= parameters.keys():
             raise UserError(
-                f"the profile ties {quoted(tie.name)} to a block that it does not have; run heturun profile again"
+                f"the profile ties {quoted(tie.name)} to a block that is not in the profile; run heturun profile again"
             )
         if tie.name not in shared:
             value = torch.empty(tie.nbytes // 2, dtype=torch.float16, device="meta")
@@ -306,7 +306,7 @@ def check_model(settings: Settings, profile: Profile) -> LayeredModel:
                 in_profile = "missing" if profiled is None else quoted(profiled)
                 expected = "missing" if actual is None else quoted(actual)
                 raise UserError(
-                    f"block {index} is {in_profile} in the profile, and {expected} in --model {settings.model}; "
+                    f"block {index} is {in_profile} in the profile, but {expected} in --model {settings.model}; "
                     "profile that model"
                 )
     return model

@@ -159,14 +159,14 @@ def _waiting(entries: Sequence[TimedAction]) -> float:
 def _explained(run: RecordedRun, resimulator: Resimulator) -> Iterator[str]:
     """Yield the lines on the causes of waiting and the possible gains."""
     all_s = sum(entries[-1].over - entries[0].start for entries in run.history.values())
-    agree = f"clocks agree to {1e3 * run.within_s:.2g} ms" if run.within_s < 1e3 else "clocks not aligned"
+    agree = f"clocks agree to within {1e3 * run.within_s:.2g} ms" if run.within_s < 1e3 else "clocks not aligned"
     yield ""
     yield f"{run.name}: {run.microbatches} micro-batches per pipeline; {agree}"
     yield "share of all workers' time spent waiting while"
     for cause, seconds in list(causes_of_waiting(run.history).items())[:CAUSES]:
         yield f"  {seconds / all_s:6.1%}  {_describe(cause, run)}"
     if run.is_unequal:
-        yield "no speed-ups are predicted for unequal pipelines; heturun simulate compares layouts and shares"
+        yield "no speed-ups are predicted for unequal pipelines; heturun simulate compares layouts and batch sizes"
         return
     yield "predicted speed-up with"
     for label, gain in gains(run.history, run.hosts, resimulator(run)).items():

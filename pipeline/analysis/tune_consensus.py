@@ -28,7 +28,7 @@ def tune_consensus(
         UserError: a name is unknown, the options conflict, or a number is out of range.
     """
     if replicas < 2 or rounds < 1:
-        raise UserError(f"{replicas} replicas, {rounds} rounds: expected at least -n 2 and --rounds 1")
+        raise UserError(f"-n {replicas} --rounds {rounds}: expected at least 2 replicas and 1 round")
     check_outputs_writable([Output("out", picture, "whole file")])
     settings = Settings(sync="parallel_choco", topology=topology, compressor=compressor)
     tried = {gamma: replace(settings, consensus_stepsize=gamma) for gamma in stepsizes or GRID}
@@ -63,5 +63,5 @@ def _table(by_stepsize: Mapping[float, Sequence[float]], title: str) -> Iterator
 
 def _advice(best: float | None) -> str:
     if best is None:
-        return "best: none; none of these step sizes converges; try smaller --stepsizes, or another --compressor"
+        return "best: none, since no step size converges; try smaller --stepsizes, or another --compressor"
     return f"best: --consensus-stepsize {best:g}"

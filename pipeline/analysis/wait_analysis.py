@@ -297,7 +297,7 @@ def _on_the_way(action: Action) -> str:
         return "gradients are summed over the replicas"
     if action.op is Op.PACE:
         return "the staleness bound holds a pipeline back, or weights are in transit"
-    return AVERAGING if action.op in (Op.WAIT, Op.MIX) else "stages agree on a norm"
+    return AVERAGING if action.op in (Op.WAIT, Op.MIX) else "stages compute a global norm"
 
 
 def _doing(action: Action) -> str:

@@ -134,7 +134,7 @@ def gains(history: History, hosts: Mapping[WorkerId, str], resimulate: Resimulat
 def _scenarios(history: History, hosts: Mapping[WorkerId, str]) -> Iterator[tuple[str, Scenario]]:
     if any(worker for _, worker in history):
         yield "evenly partitioned stages", Scenario(factors=balanced_factors(history))
-        yield "messages between stages arrive instantly", Scenario(at_once=True)
+        yield "instantaneous transfers between stages", Scenario(at_once=True)
     several = len({hosts[worker_id] for worker_id in history}) > 1
     groups = {worker_id: f"host {hosts[worker_id]}" if several else f"pipeline {worker_id[0]}" for worker_id in history}
     for name in dict.fromkeys(groups.values()):
@@ -142,7 +142,7 @@ def _scenarios(history: History, hosts: Mapping[WorkerId, str]) -> Iterator[tupl
         if factors:
             yield f"{name} as fast as the others", Scenario(factors=factors)
     if any(entry.action.op in REPLICA_OPS for entries in history.values() for entry in entries):
-        yield "no wait for averages", Scenario(without=REPLICA_OPS)
+        yield "no waiting for averaging", Scenario(without=REPLICA_OPS)
 
 
 def balanced_factors(history: History) -> dict[WorkerId, float]:

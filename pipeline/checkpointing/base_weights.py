@@ -52,8 +52,8 @@ class BaseReader:
         source = self._opened[self._init or origin.source]
         if isinstance(source, UserError):
             raise UserError(
-                f"the frozen weights are not stored, but read from {origin.source}, which failed ({source}); "
-                "restore them, or set init= to a copy"
+                f"the frozen weights are not in the checkpoint, and reading them from {origin.source} failed "
+                f"({source}); restore them, or set init= to a copy"
             )
         if origin.converted_for:
             key = source.where, origin.converted_for

@@ -46,7 +46,7 @@ def changed_options(stored: Mapping[str, Any], settings: Settings) -> list[str]:
         if name not in ignored and before[name] != now[name]:
             changes.append(_describe(name, before[name], now[name]))
     if settings.scale_lr == stored["scale_lr"] != "none" and settings.rate_batch != stored["rate_batch"]:
-        changes.append(f"--scale-lr from {_batch(settings.rate_batch)} (was from {_batch(stored['rate_batch'])})")
+        changes.append(f"--scale-lr relative to {_batch(settings.rate_batch)} (was {_batch(stored['rate_batch'])})")
     return changes
 
 

@@ -164,7 +164,7 @@ def check_can_publish(directory: Path, option: str) -> None:
     except OSError as error:
         if operation and error.errno not in (errno.ENOSPC, errno.EDQUOT):
             raise UserError(
-                f"{option} {directory}: no checkpoint could be saved there, since its file system cannot {operation} "
+                f"{option} {directory}: checkpoints cannot be saved there, since the file system cannot {operation} "
                 f"({error.strerror}); use a directory on a local disk or a network file system, and copy the "
                 "checkpoints from there"
             ) from None

@@ -133,8 +133,8 @@ class Disk:
 
     def _no_answer(self, task: DiskTask, *, is_optional: bool) -> UserError:
         if monotonic() + SLICE_S > self._grace_ends_at:
-            return UserError("--grace leaves no time for it")
+            return UserError("there is not enough time left within --grace")
         remedy = "raise --timeout"
         if is_optional and self.patience_s(is_optional=True) < self.patience_s(is_optional=False):
             remedy = "the next checkpoint waits longer for it"
-        return UserError(f"{self._name} has not answered for {task.age_s:.0f} s (if it is only slow, {remedy})")
+        return UserError(f"{self._name} has not responded for {task.age_s:.0f} s (if it is only slow, {remedy})")

@@ -56,7 +56,7 @@ def write_config_and_tokenizer(config: Mapping[str, Any], files: Mapping[str, by
     replaces_export = _is_described(weights, _existing_config(weights))
     write_config(config, weights)
     if not files:
-        return ", without a tokenizer, since the run kept none; put the shards' vocab.txt and tokenizer files beside it"
+        return ", without a tokenizer, as the run saved none; copy the data set's vocab.txt and tokenizer files there"
     paths = {weights.with_name(name): data for name, data in files.items()}
     for path, data in paths.items():
         if not replaces_export and _has_other_content(path, data):

@@ -137,8 +137,8 @@ def restore_frozen(
             target.detach().copy_(value)
     if differing:
         logger.warning(
-            f"this host differs from the job in {plural(len(differing), 'frozen weight')}, such as {differing[0]}; "
-            "it uses the job's values"
+            f"this host's model differs from the job's in {plural(len(differing), 'frozen weight')}, such as "
+            f"{differing[0]}; using the job's values"
         )
 
 
@@ -155,9 +155,9 @@ def _read(snapshot: Path, name: str, stored: FrozenTensor) -> Tensor:
         path = store.fetch_frozen(stored.file, Peers() if attempt is None else attempt.peers)
     except NotHeld:
         raise UserError(
-            f"the frozen {name.removeprefix('model.')} of this host differs from the job's, and no host has an intact "
-            "copy; run the script with the weights that the job started with, or add a host that has trained with "
-            "them; the snapshots are kept"
+            f"the frozen weight {name.removeprefix('model.')} on this host differs from the job's, and no host has an "
+            "intact copy; run the script with the weights that the job started with, or add a host that has "
+            "trained with them; the snapshots are kept"
         ) from None
     except ConnectionError as error:
         raise PeerLost(str(error)) from None

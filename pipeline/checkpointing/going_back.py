@@ -35,7 +35,7 @@ def advise_going_back(problem: str, directory: str | None, world: World) -> None
     Args:
         directory: --checkpoint; without it, the launcher knows where a Trainer or a loop has saved.
     """
-    warning = f"warning: {problem}; if the loss has jumped too, check its device and its data"
+    warning = f"warning: {problem}; if the loss has jumped too, check that replica's device and data"
     try:
         kept = Disk(DISK_S).call(lambda: _keep_newest(directory, world))
     except (OSError, UserError) as error:
@@ -47,7 +47,7 @@ def advise_going_back(problem: str, directory: str | None, world: World) -> None
     if kept is None:
         logger.warning(f"{warning}; there is no earlier checkpoint")
         return
-    warning += f", and resume from {kept}, which is kept"
+    warning += f", and resume from {kept}, which will not be deleted"
     logger.warning(warning)
     if world.control is None:
         atexit.register(logger.warning, warning)

@@ -72,8 +72,8 @@ def newest_checkpoint(directory: Path) -> Path | None:
 def unused_snapshots_warning(directory: Path, snapshots: str) -> str:
     """Return the warning for a command that reads a directory's checkpoint, although `snapshots` are newer."""
     return (
-        f"warning: {snapshots} are the newest state of {directory}, but only checkpoints are read here; to use them, "
-        "first continue that job with heturun --replan"
+        f"warning: {snapshots} are newer than any checkpoint in {directory}, but this command reads only checkpoints; "
+        "to use the snapshots, first continue that job with heturun --replan"
     )
 
 
@@ -84,7 +84,7 @@ def warning_from_link(directory: Path) -> str | None:
     if link is None or link.checkpoint != ("" if newest is None else newest.name):
         return None
     if not link.step:
-        return unused_snapshots_warning(directory, "the snapshots that heturun jobs lists")
+        return unused_snapshots_warning(directory, "the snapshots listed by heturun jobs")
     if newest is not None and head_of(newest).step >= link.step:
         return None
     return unused_snapshots_warning(directory, f"the snapshots of step {link.step} on {link.host}")

@@ -251,7 +251,7 @@ class DirectoryLock:
                 return owner
             has_changed = lock.state != first_seen.state  # touched or replaced, so its job is alive
             if verdict == "held" or has_changed or self._clock() > deadline:
-                holder = "its lock is new" if owner is None else owner.description
+                holder = "its lock file was just created" if owner is None else owner.description
                 raise UserError(
                     f"--checkpoint {self._directory}: another job is writing to it ({holder}); "
                     "use another directory, or stop that job first"

@@ -105,7 +105,7 @@ def from_text(text: str | bytes) -> Manifest:
     if not isinstance(fields, dict) or not isinstance(fields.get("format"), int):
         raise ValueError("is damaged")
     if fields["format"] > FORMAT:
-        raise NewerFormat(f"has format {fields['format']}, and this version reads formats up to {FORMAT}")
+        raise NewerFormat(f"has format {fields['format']}, but this version of heturun reads formats up to {FORMAT}")
     if fields["format"] > 1:
         stored_sum = fields.pop("sum", None)  # the sum covers all other fields
         if stored_sum != _sum(fields):

@@ -117,15 +117,15 @@ def check_initial_weights(
         elif evaluates and matched.other_size:  # a fresh head would be of no use
             phrases += [*first_shapes, SOME_CLASSES]
         elif len(model.blocks) == 1:  # the model's head cannot be told from its body
-            phrases += [*first_shapes, "if that is only a head, --init-partial skips heads"]
+            phrases += [*first_shapes, "if only the head differs, pass --init-partial to skip it"]
         else:
-            phrases.append("--init-partial skips heads")
+            phrases.append("pass --init-partial to skip the head")
         raise UserError(f"--init {source.where} does not fit {model.name}: {'; '.join(phrases)}")
     for copies in _stored_ties(state, matched).values():
         difference = _tie_difference(copies, model.name)
         if difference:
             raise UserError(f"--init {source.where}: {difference}; pass --untied, or untie them in a custom model")
-    return _without_wrappers(state, matched.found), _describe(matched, source, left_out="of a fresh head")
+    return _without_wrappers(state, matched.found), _describe(matched, source, left_out="newly initialised head")
 
 
 def find_initial_weights(model: nn.Module, source: Source, *, partial: bool) -> tuple[Stored, str]:
@@ -159,7 +159,7 @@ def find_initial_weights(model: nn.Module, source: Source, *, partial: bool) -> 
             if home.buffer is None or home.buffer.shape != value.shape:
                 home.write(value, torch.device("cpu"))
     stored = {name: stored[name] for name, _ in named_state(model) if name in stored}
-    return stored, _describe(matched, source, left_out="not in it")
+    return stored, _describe(matched, source, left_out="not in the file")
 
 
 def _describe(matched: Match, source: Source, *, left_out: str) -> str:
@@ -212,7 +212,7 @@ def _compared_when_read(copies: list[StoredTensor], model_name: str) -> StoredTe
     def read(name: str) -> Tensor:
         difference = _tie_difference(copies, model_name)
         if difference:
-            logger.warning(f"warning: in init=, {difference}, and uses the first; untie them to keep both")
+            logger.warning(f"warning: init=: {difference}, so the first is used; untie them to keep both")
         return copies[0].read(name)
 
     return StoredTensor(copies[0].origin, read)

@@ -227,7 +227,7 @@ def check_same(
     if scales_from_one_batch and stored_size != settings.nominal_batch_size:
         logger.warning(
             f"warning: --scale-lr treats --learning-rate as the rate for one batch, which had {stored_size} samples in "
-            f"{folder} and has {settings.nominal_batch_size} now; set the rate for the new size"
+            f"{folder} and has {settings.nominal_batch_size} now; adjust --learning-rate to the new batch size"
         )
 
 
@@ -237,7 +237,7 @@ def _check_same_samples(
     if values["samples"] is None:
         raise UserError(
             f"{folder} was written by heturun.Pipeline or a Trainer; "
-            "continue it there, or pass --init to load the weights only"
+            "resume it with that API, or pass --init to load the weights only"
         )
     is_same_size = values["samples"] == samples
     if batching.drops_last and "global_batch" not in values:  # up to 0.2.0, the size was stored after truncation
@@ -277,8 +277,8 @@ def global_batch_warning(stored: int, global_batch: int, *, folder: str) -> str:
     if stored == global_batch:
         return ""
     return (
-        f"warning: the global batch changes from {stored} in {folder} to {global_batch}, and with it the updates and "
-        f"their number; to continue the same training, make batch size x pipelines x accumulation equal {stored}"
+        f"warning: the global batch changes from {stored} in {folder} to {global_batch}, which changes the size and "
+        f"number of updates; to train as before, make batch size x pipelines x accumulation equal {stored}"
     )
 
 
@@ -289,8 +289,8 @@ def synchroniser_warning(stored: Mapping[str, Any], settings: Settings, *, origi
     if before == now:
         return ""
     return (
-        f"warning: the synchroniser changes from {before} in {origin} to {now}, and continues from those weights; "
-        "to compare the two, use a separate --checkpoint for each, or use heturun compare"
+        f"warning: the synchroniser changes from {before} in {origin} to {now}, and training continues from the "
+        "saved weights; to compare the two, use a separate --checkpoint for each, or use heturun compare"
     )
 
 

@@ -63,8 +63,8 @@ def select_checkpoint(settings: Settings) -> Selection:
         return Selection(resume_dir)
     selection = _newest_intact(Path(checkpoint_dir))
     warning = (
-        f"--checkpoint {checkpoint_dir} already continues --resume {resume_dir}, so this run resumes from "
-        f"{selection.path}; to go back, use another --checkpoint directory"
+        f"--checkpoint {checkpoint_dir} already contains a continuation of --resume {resume_dir}, so this run resumes "
+        f"from {selection.path}; to start from the older checkpoint, use another --checkpoint directory"
     )
     return selection._replace(warnings=(*selection.warnings, warning))
 

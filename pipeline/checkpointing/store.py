@@ -266,8 +266,8 @@ class CheckpointStore:
         if is_periodic and save_s > grace_s and self._collectives.world.stage == 0 and not self._has_warned_of_grace:
             self._has_warned_of_grace = True
             logger.warning(
-                f"warning: a checkpoint took {save_s:.1f} s, and --grace is {grace_s:g}, so SIGTERM may end the job "
-                "without one; raise --grace and your scheduler's limit, or use a faster disk"
+                f"warning: a checkpoint took {save_s:.1f} s, but --grace is {grace_s:g}, so SIGTERM may end the job "
+                "before it saves; raise --grace and your scheduler's grace period, or use a faster disk"
             )
 
     def _saved(self, kind: str, checkpoint: Path, step: int) -> None:
@@ -426,7 +426,7 @@ class CheckpointStore:
             return
         if step == self._saved_step:  # the disk may have room for only one checkpoint
             if is_first_stage:
-                logger.warning("warning: the checkpoint of step %d lacks its validation results: %s", step, reason)
+                logger.warning("warning: validation results were not added to the step %d checkpoint: %s", step, reason)
             return
         self.failure = reason
         if self._settings.checkpoint_errors == "stop":
@@ -454,7 +454,7 @@ class CheckpointStore:
         """Return this pipeline's identity as a writer; raises `UserError` if another job holds the lock."""
         assert self._lock is not None, "only the first stage calls this"
         if self._saves_alone and self._lock.last_touched() is None:
-            raise UserError(f"--checkpoint {self._directory}: another job has taken it over")
+            raise UserError(f"--checkpoint {self._directory}: another job has taken over this directory")
         self.run = self._lock.take(self.run or self._collectives.job)
         generation, generations = self._collectives.generations()
         world = self._collectives.world

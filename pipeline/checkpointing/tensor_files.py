@@ -67,7 +67,7 @@ def read(folder: Path, index: Mapping[str, StoredTensor]) -> Iterator[tuple[str,
                         continue
                     data = opened.get_tensor(name)
                     if data.dtype != torch.uint8 or data.shape != (stored.nbytes,):
-                        raise ValueError(f"{file} does not hold the {stored.nbytes} bytes of {name}")
+                        raise ValueError(f"{file} does not contain the {stored.nbytes} bytes of {name}")
                     yield name, data.clone().view(stored.dtype).view(stored.shape)  # the clone is aligned
         except SafetensorError as error:
             raise ValueError(f"{file} was rejected: {error}") from None

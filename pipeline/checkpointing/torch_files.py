@@ -97,11 +97,11 @@ def _load_pickles(file: IO[bytes]) -> Any:
     loaded = _unpickle(file, storage_for)
     keys = _unpickle(file)
     if set(keys) != storages.keys():
-        raise ValueError("it lacks the values of some tensors")
+        raise ValueError("the data of some tensors is missing")
     for key in keys:
         (count,) = _read_integers(file, 1)
         if count != len(storages[key]):
-            raise ValueError("a storage has the wrong size")
+            raise ValueError("a tensor's storage has the wrong size")
         _fill(storages[key], file)
     return loaded
 

@@ -103,7 +103,7 @@ def model_folder(path: Path) -> Path:
     components = [name for name, entry in entries.items() if isinstance(entry, list) and all(entry)]
     denoisers = [name for name in components if name.startswith(_DENOISERS)]
     if len(denoisers) != 1:
-        raise UserError(f"--init {path}: is a pipeline of {', '.join(components)}; pass the directory of one of them")
+        raise UserError(f"--init {path}: has components {', '.join(components)}; pass the directory of one of them")
     return path / denoisers[0]
 
 
@@ -128,7 +128,7 @@ def _download(name: str) -> Path:
             return directory
     if first_error is not None:
         raise first_error
-    raise UserError(f"--init {name}: it has none of {', '.join(_MAIN_FILES)}; download its weights and pass the file")
+    raise UserError(f"--init {name}: contains none of {', '.join(_MAIN_FILES)}; download and pass its weights file")
 
 
 def _open_folder(path: Path, config: Mapping[str, Any], may_unpickle: bool) -> Source:
@@ -259,7 +259,7 @@ def _open_state_dict(path: Path, may_unpickle: bool) -> Source:
         if isinstance(loaded, Mapping) and isinstance(loaded.get(wrapper), Mapping):
             loaded = loaded[wrapper]
     if isinstance(loaded, Foreign):
-        raise _no_state_dict(path, "it holds an object of an unsupported class, such as a whole model")
+        raise _no_state_dict(path, "it contains an object of an unsupported class, such as a whole model")
     items = loaded.items() if isinstance(loaded, Mapping) else ()
     tensors = {}
     for name, value in items:
@@ -274,7 +274,7 @@ def _open_state_dict(path: Path, may_unpickle: bool) -> Source:
 def _no_state_dict(path: Path, reason: str) -> UserError:
     return UserError(
         f"--init {path}: is not a state dict that can be read without running code ({reason}); "
-        "save model.state_dict(), or safetensors"
+        "save model.state_dict() instead, or use safetensors"
     )
 
 

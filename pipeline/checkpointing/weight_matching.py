@@ -151,7 +151,7 @@ def match(state: ModelState, files: Source) -> Match:
         used.update(origin.names.values())
         stored_shape = source.shapes[names[name]]
         if shape != stored_shape:
-            other_size[name] = f"{name} has shape {tuple(stored_shape)} there, {tuple(shape)} in the model"
+            other_size[name] = f"{name} has shape {tuple(stored_shape)} in the file, but {tuple(shape)} in the model"
     resized = set(map(_layer, other_size))
     readable = {name: stored for name, stored in readable.items() if _layer(name) not in resized}
     left_out = [name for name in state.tensors if name not in readable and name not in optional]

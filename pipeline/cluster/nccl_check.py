@@ -67,7 +67,7 @@ def round_trip(init_method: str, *, rank: int, size: int, gpu: int, timeout_s: f
 def _expect(tensor: torch.Tensor, value: float, what: str) -> None:
     wrong = int((tensor != value).sum())
     if wrong:
-        raise RuntimeError(f"{what} delivered {wrong} wrong values of {tensor.numel()}")
+        raise RuntimeError(f"{what} delivered {wrong} wrong values out of {tensor.numel()}")
 
 
 def main() -> None:

@@ -37,6 +37,6 @@ def spawn(module: str, what: str, key: bytes, address: str) -> tuple[subprocess.
     fields = process.stdout.readline().split() if ready else []
     if len(fields) != 2:
         process.kill()
-        why = f"ended with status {process.wait()}" if ready else f"printed no address within {START_S:g} s"
+        why = f"exited with status {process.wait()}" if ready else f"printed no address within {START_S:g} s"
         raise PeerLost(f"{what} that was started on {address} {why}; see its output above")
     return process, fields[1].decode()

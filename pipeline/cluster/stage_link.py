@@ -65,7 +65,7 @@ class StageLink:
         try:
             work.wait()
         except RuntimeError as error:
-            raise PeerLost(f"a stage of {self._where} has disconnected, or has kept the others waiting") from error
+            raise PeerLost(f"a stage of {self._where} has disconnected, or did not respond in time") from error
 
 
 def json_bytes(value: Any) -> Tensor:

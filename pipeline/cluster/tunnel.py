@@ -61,7 +61,7 @@ def check_tunnels(what: str, hosts: Sequence[str], tunnels: Sequence[bool]) -> N
     outside = dict.fromkeys(host for host, tunnel in zip(hosts, tunnels, strict=True) if not tunnel)
     if outside and len(set(hosts)) > 1:
         raise UserError(
-            f"--require-encryption: {what} would cross hosts unencrypted, since {', '.join(outside)} declared no "
-            "tunnel; set up WireGuard, and set `tunnel: wg0` for each host in the cluster file, or set "
+            f"--require-encryption: {what} would cross hosts unencrypted, since no tunnel is configured for "
+            f"{', '.join(outside)}; set up WireGuard, and set `tunnel: wg0` for each host in the cluster file, or set "
             f"{TUNNEL_VARIABLE}=wg0"
         )

@@ -95,7 +95,7 @@ class JournalFile:
         self._warn(error)
 
     def _warn(self, error: OSError) -> None:
-        logger.warning(f"coordinator: cannot write {self._path} ({error}); if this process is lost, the job ends")
+        logger.warning(f"coordinator: cannot write {self._path} ({error}); the job cannot survive a coordinator crash")
 
 
 def _lock(descriptor: int, within_s: float) -> bool:

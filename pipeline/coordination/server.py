@@ -373,7 +373,7 @@ def _tell_launcher(control: LauncherClient, key: str, value: str) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="Serves the workers of one job; the job's key is in HETURUN_KEY.")
+    parser = argparse.ArgumentParser(description="Coordinate the workers of one job; the job's key is in HETURUN_KEY.")
     parser.add_argument(
         "--address", default=os.environ.get("HETURUN_ADDRESS") or "127.0.0.1", help="address to listen on"
     )

@@ -47,7 +47,7 @@ def describe_guesses(devices: Sequence[Device], measured: Sequence[DeviceCosts])
             guesses.append(f"device {device.index} of {device.host} is a {name}")
     if not guesses:
         return ""
-    return f"assuming that {', '.join(guesses)}; if not, run heturun profile again, on all of them"
+    return f"assuming that {', '.join(guesses)}; if not, run heturun profile again on all devices"
 
 
 def _comparable(profile: Profile) -> list[DeviceCosts]:

@@ -137,8 +137,8 @@ def note_on_global_batch(problem: Problem, plans: Sequence[SimulatedPlan]) -> st
     samples = plans[0].global_batch
     if wanted is None and any(plan.global_batch != samples for plan in plans):
         return (
-            "the global batch depends on the number of pipelines, which progress ignores; "
-            "to hold it fixed, set --global-batch"
+            "the global batch depends on the number of pipelines, which the progress column ignores; "
+            "to keep it fixed, set --global-batch"
         )
     if wanted is None or wanted.samples == samples:
         return ""
@@ -161,7 +161,7 @@ def inexact_options(proposal: Proposal) -> dict[str, str]:
 def exact_alternative(exact: SimulatedPlan | None, best: SimulatedPlan) -> str:
     """Describe the best exact plan, if there is one, for a command whose own options rule that plan out."""
     if exact is None:
-        return "no exact plan suits this command and these devices"
+        return "no plan with exact (synchronous) training suits this command and these devices"
     speed = f"{human_number(exact.samples_per_s)} samples/s"
     if best.efficiency.is_measured:
         speed += f", {exact.progress / best.progress:.2f} times the progress of plan 1"
@@ -184,24 +184,24 @@ def unmeasured_alternative(plans: Sequence[SimulatedPlan]) -> str:
 def reason(problem: Problem, plans: Sequence[SimulatedPlan]) -> str:
     """Compare the two best plans: the share of all devices' speed that each uses, and how busy its devices are."""
     used = f"plan 1 uses {_used(problem, plans[0]):.0%} of the available compute"
-    first = f"{used}, and its devices compute {plans[0].busy:.0%} of the time"
+    first = f"{used}, and its devices are busy {plans[0].busy:.0%} of the time"
     if len(plans) == 1:
-        return f"{first}; nothing else fits into memory"
+        return f"{first}; no other plan fits in memory"
     both = f"{first} (plan 2: {_used(problem, plans[1]):.0%} and {plans[1].busy:.0%})"
     if not (plans[0].efficiency.is_measured and plans[1].efficiency.is_measured):
         return both
     ahead = plans[0].progress / plans[1].progress - 1
     if ahead >= 0:
-        return f"{both}; it makes {ahead:.1%} more progress"
+        return f"{both}; plan 1 makes {ahead:.1%} more progress"
     cost = "micro-batches of several sizes"
     if plans[0].efficiency.needed_gain < plans[1].efficiency.needed_gain:
-        cost = f"an inexact setting, which needs {plans[1].efficiency.needed_gain - 1:.0%} over an exact one"
+        cost = f"an inexact setting, which must beat an exact one by {plans[1].efficiency.needed_gain - 1:.0%}"
     elif plans[1].proposal.strategy.options:
         cost = "options for a slow link"
     elif have_unlike_cuts(plans[1].proposal.pipelines) and not have_unlike_cuts(plans[0].proposal.pipelines):
         cost = "unequal pipelines"
     behind = plans[1].progress / plans[0].progress - 1
-    return f"{both}; plan 2 makes {behind:.1%} more progress, too little to accept {cost}"
+    return f"{both}; plan 2 makes {behind:.1%} more progress, too little to justify {cost}"
 
 
 def left_out(problem: Problem, plan: SimulatedPlan) -> str:

@@ -48,7 +48,7 @@ def describe_guessed_links(profile: Profile, bandwidth: float | None) -> str:
     between = INTER_HOST_LINK[1] * 8 / 1e9
     return (
         f"assuming {inside:g} GB/s between a host's GPUs and {between:g} Gbit/s between hosts; "
-        "heturun profile measures them, for --profile"
+        "to use measured bandwidths, run heturun profile and pass its output as --profile"
     )
 
 

@@ -317,12 +317,12 @@ def computation_difference(job: Computation | None, own: Computation | None) -> 
             continue
         if not has_same_batch:
             return (
-                "the data differ: it builds a different batch from the same samples; "
+                "the data differ: this host builds a different batch from the same samples; "
                 "use the same collator and tokenizer"
             )
         return (
-            f"what the model computes differs: with the same batch and weights, {name} differs from the job's by "
-            f"{distance:.1%}; use the same script and arguments, such as lora_alpha, the model's config and the loss, "
+            f"the model's results differ: with the same batch and weights, {name} differs from the job's by "
+            f"{distance:.1%}; use the same script and settings (such as lora_alpha, the model's config and the loss), "
             "and seed random tensors that are not in the state dict"
         )
     return None

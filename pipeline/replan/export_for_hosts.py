@@ -41,7 +41,7 @@ def export_for_hosts(directory: str | None, export: Callable[[str], object], *, 
     except PeerLost:  # a peer's timeout is also an OSError, and must not be caught below
         raise
     except (UserError, OSError) as error:
-        logger.warning(f"warning: the hosts with heturun join --export will not receive the weights: {error}")
+        logger.warning(f"warning: hosts that joined with --export will not receive the weights: {error}")
         return
     control = control_channel()
     if is_main and control is not None:

@@ -88,7 +88,7 @@ def reuse(
         except (KeyError, TypeError, ValueError) as reason:
             logger.debug(f"{what} is repeated: {reason}")
         else:
-            logger.info(f"reusing {what} from an earlier attempt")
+            logger.info(f"reusing {what} from an earlier launch")
             return result
 
     result = find()

@@ -102,7 +102,7 @@ def snapshots_for(settings: Settings) -> Snapshots | None:
     if begun is None:
         return None
     if str(begun.number) != os.environ.get(ATTEMPT):
-        raise PeerLost(f"this host was not told which snapshot attempt {os.environ.get(ATTEMPT)} resumes")
+        raise PeerLost(f"this host does not know which snapshot to resume for launch {os.environ.get(ATTEMPT)}")
     return Snapshots(store, begun, settings.snapshot_every or DEFAULT_INTERVAL)
 
 

@@ -161,7 +161,7 @@ class Workload:
                 min_replicas=_count(stored, "min_replicas"),
             )
         if len(workload.memory_bytes) != sum(workload.layout.depths) or not all(workload.memory_bytes):
-            raise stored.error("expected the memory of every worker")
+            raise stored.error("expected a memory size for every worker")
         if not profile.conditions.batch:
             raise stored.error("the costs were measured on zero samples")
         return workload

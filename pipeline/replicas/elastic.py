@@ -265,7 +265,7 @@ class ElasticReplicas:
                 section.sync.load_state({key: tensor for key, tensor in state.items() if key not in keys})
         if self._log is not None and self._segments.updates_before(0):
             self._log.info(
-                "all residuals start at zero: the checkpoint has no residuals for exactly this set of replicas"
+                "all error-feedback residuals start at zero: the checkpoint has none for exactly this set of replicas"
             )
 
     def _reset_sync(self) -> None:

@@ -290,8 +290,8 @@ class ElasticCollectives:
             if shares is None and world.pipeline == 0 and (kind == "local" or number == 0):
                 what = f"{name} {number}" if kind == "local" else f"every {name}"
                 logger.warning(
-                    f"--server-balance {kind} needs {sharding.REQUIREMENTS[kind]}: "
-                    f"all servers hold equal shares of {what}",
+                    f"--server-balance {kind} needs {sharding.REQUIREMENTS[kind]}; otherwise "
+                    f"all servers store equal shards of {what}",
                     extra=STDOUT,
                 )
             endpoint.shares = shares or sharding.even(len(servers))
@@ -347,7 +347,7 @@ class ElasticCollectives:
             return str(address), world.job_key or bytes.fromhex(text)
         except (TypeError, ValueError):
             raise UntrustedMessage(
-                f"the store names {stored!r:.60} as the coordinator, which rank 0 cannot have written"
+                f"the rendezvous store contains an invalid coordinator entry: {stored!r:.60}"
             ) from None
 
     def nccl_carrier(self, endpoint: Endpoint) -> NcclCarrier:
@@ -415,7 +415,7 @@ class ElasticCollectives:
         """After a signal, abandon a silent coordinator: if time is short (`is_late`), or no launcher can replace it."""
         is_silent = not self.is_in_contact() and not self._client.has_ended
         if is_silent and (is_late or not self._client.expects_successor):
-            self._client.give_up_coordinator("--grace leaves no time to wait for another")
+            self._client.give_up_coordinator("--grace leaves no time to wait for a replacement")
 
     def generations(self) -> tuple[int, Mapping[int, int]]:
         return self.elastic_group.client.generation, self.elastic_group.client.generations
@@ -579,7 +579,7 @@ def fit(values: Any, limit_bytes: int, *, newest: Collection[str] = ()) -> Any:
     length = min(_longest(values), limit_bytes)
     while (size := len(_encode(values))) > limit_bytes:
         if length <= SHORT:
-            raise ValueError(f"{size} bytes without a list of more than {SHORT} entries; {limit_bytes} are allowed")
+            raise ValueError(f"{size} bytes remain with lists cut to {SHORT} entries; the limit is {limit_bytes}")
         length = max(SHORT, length // 2)
         values = thinned(values, length, newest)
     return values

@@ -182,5 +182,5 @@ class Healer:
             pulled = f"pipeline {source} has since been lost"
         common = group.agree(_Pulled(isinstance(pulled, PulledState)), scope="pipeline", key=f"pulled/{key}")
         if isinstance(pulled, PulledState) and not common.on_all_stages:
-            return f"another stage has not reached pipeline {source}"
+            return f"another stage could not reach pipeline {source}"
         return pulled

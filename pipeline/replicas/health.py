@@ -144,7 +144,7 @@ class ReplicaHealth:
             if 0 < JUMP * usual < distance and distance > NEGLIGIBLE * norm:
                 self.on_jump(
                     f"after update {step}, {self._name} is {distance / usual:.3g} times as far from the other replicas "
-                    "as usual, and they are averaging with it"
+                    "as usual, and its weights are being averaged into theirs"
                 )
             self._speeds.append(distance / updates)
 

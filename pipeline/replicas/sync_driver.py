@@ -282,7 +282,7 @@ class CommContext:
         ask: Callable[..., list[Payload | None]] = self.communicator.ask
         if self.local_servers is not None and request.slice_bytes:
             ask = partial(self.local_servers.ask, reply_bytes=request.slice_bytes)
-        backoff = Backoff("reaching the servers", limit_s=self.communicator.timeout_s, began=self.communicator.now())
+        backoff = Backoff("contacting the servers", limit_s=self.communicator.timeout_s, began=self.communicator.now())
         while True:
             self._check_live()
             requests, first = fan_out(request.questions, self.ring)
@@ -294,13 +294,13 @@ class CommContext:
             except GroupBroken as broken:
                 if not is_server(broken.pipeline):
                     raise
-                failure = f"{peer_name(broken.pipeline)} does not answer"
+                failure = f"{peer_name(broken.pipeline)} is not responding"
             if self.groups.has_ended:  # no other server will take over
                 raise CoordinatorLost(failure)
             self.communicator.pause(backoff.pause_s(failure, self.communicator.now()))
         replies = [answer for answer in answers if answer is not None]
         if len(replies) < len(answers):
-            raise Fenced("the servers have fenced this pipeline, which was declared lost")
+            raise Fenced("the servers rejected this pipeline's request, since it was declared lost")
         return [replies[at] for at in first]
 
     def record_group(self, requested: Future[Group]) -> Group:

@@ -55,7 +55,7 @@ def long_rounds_warning(
     blocking = "--adpsgd-matching sync" if settings.synchroniser == "adpsgd" else "--no-overlap-sync"
     remedies.append(f"pass {blocking}, which waits for every round")
     return (
-        f"warning: the rounds are long: {who} has completed {plural(count.rounds, 'round')} of averaging in "
+        f"warning: averaging is slow: {who} has completed only {plural(count.rounds, 'round')} of averaging in "
         f"{count.updates} updates, so the replicas drift apart and a short run may lose accuracy; "
         f"{', or '.join(remedies)}"
     )

@@ -191,7 +191,7 @@ def idle_text(reports: Sequence[RankReport], cores: int | None) -> str:
     """Say what the table calls idle, and whether the first host's workers had fewer than a core each."""
     if len(reports) < 2:
         return ""
-    text = "idle: a worker waits for data, for other stages or for its replicas"
+    text = "idle: time that a worker waits for data, for other stages or for its replicas"
     host = min(reports, key=lambda report: report.rank).host
     on_cpus = sum(report.host == host and report.device == "cpu" for report in reports)
     if cores is not None and on_cpus > cores:
@@ -213,7 +213,7 @@ def staleness_text(reports: Sequence[RankReport]) -> str:
     if not checked:
         return ""
     lacked, allowed = (max(mixing[name] for mixing in checked) for name in ("lacked", "allowed"))
-    return f"weights lacked at most {lacked:g} updates of another pipeline; the bound is {allowed:g}"
+    return f"the largest staleness was {lacked:g} updates from another pipeline; the bound is {allowed:g}"
 
 
 def whole_job_text(reports: Sequence[RankReport], job: Totals | None) -> str:

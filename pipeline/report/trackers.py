@@ -169,7 +169,7 @@ def _serve(name: str, tracker: Tracker, queue: SimpleQueue[Any], opening: tuple[
             except Exception as error:
                 failures += 1
                 if failures in (1, MAX_FAILURES):
-                    _warn(name, f"has lost step {item[0]}" if failures == 1 else "is disabled", error)
+                    _warn(name, f"failed to log step {item[0]}" if failures == 1 else "is disabled", error)
         tracker.close()
     except (Exception, SystemExit) as error:
         _warn(name, "has failed", error)

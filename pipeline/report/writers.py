@@ -71,7 +71,7 @@ class RetryingWriter:
             if not self._pause_s:
                 reason = _reason(error)
                 logger.warning(
-                    f"warning: {self._name} cannot be written at the moment ({reason}); its records are kept"
+                    f"warning: {self._name} cannot be written at the moment ({reason}); buffering its records"
                 )
             self._retry_at = self._clock() + self._pause_s
             self._pause_s = min(MAX_RETRY_S, max(1.0, 2 * self._pause_s))

@@ -31,7 +31,7 @@ def gpu_problem() -> str:
                 (matrix @ matrix).cpu()
         except RuntimeError as error:
             reason = first_line(error)
-            return f"GPU {index} fails a matrix product ({reason}); free it, or hide it with CUDA_VISIBLE_DEVICES"
+            return f"GPU {index} failed a test matmul ({reason}); free it, or hide it with CUDA_VISIBLE_DEVICES"
     return ""
 
 

@@ -73,7 +73,7 @@ SCENARIOS = {
     ),
     "preduce-busy": Scenario(
         entry_point="pipeline.selfcheck.asynchronous:BusyPartialReduce",
-        help="partial reduce in parts, on busy devices",
+        help="chunked partial reduce on busy devices",
         spreads_over="replicas",
     ),
     "preduce-int8": Scenario(
@@ -118,7 +118,7 @@ SCENARIOS = {
     ),
     "ddp-hook": Scenario(
         entry_point="pipeline.selfcheck.with_ddp:DdpHook",
-        help="DDP: the int8 hook, unequal shares",
+        help="DDP: the int8 hook, unequal batch sizes",
         spreads_over="replicas",
         tolerance=0.05,
     ),

@@ -167,7 +167,7 @@ def _report(**fields: Any) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("directory", type=Path, help="an empty one on the launcher's host")
+    parser.add_argument("directory", type=Path, help="an empty directory on the launcher's host")
     parser.add_argument("backend")
     parser.add_argument("scenarios", nargs="+", choices=SCENARIOS)
     parser.add_argument("--duplex", action="store_true")

@@ -75,7 +75,7 @@ class ReplicaConfig(OptimizerConfig, ScheduleConfig):
 
     sync: str | None = flag(
         None,
-        f"how replicas are synchronised: {NAMES} (default: allreduce)",
+        f"algorithm that synchronises the replicas: {NAMES} (default: allreduce)",
         group="replica synchronisation",
         choices=sync_choices,
         plugin=True,
@@ -185,11 +185,11 @@ class ReplicaConfig(OptimizerConfig, ScheduleConfig):
 
     def _check_shares(self) -> None:
         sync = self.synchroniser
-        remedy = "use a single value for all pipelines, or choose one of these"
+        remedy = "use a single value for all pipelines, or choose one of those two"
         if sync in ASYNCHRONOUS:
             remedy = (
-                "use a single value for all pipelines, since faster ones take more batches anyway, or choose one of "
-                "these"
+                "use a single value for all pipelines, since faster ones process more batches anyway, or choose one "
+                "of those two"
             )
         if sync not in WEIGHTED:
             selection = self.given_synchroniser
@@ -236,7 +236,7 @@ class AveragingConfig(ReplicaConfig):
 
     sync_momentum: str = flag(
         "keep",
-        "what happens to the optimiser's momentum when weights are averaged; quasi-global: estimate it from the "
+        "treatment of the optimiser's momentum when weights are averaged; quasi-global: estimate it from the "
         "change of the averaged weights, for non-IID data",
         group="model averaging",
         choices=("keep", "average", "reset", "quasi-global"),
@@ -264,13 +264,13 @@ class AveragingConfig(ReplicaConfig):
     )
     wait: str = flag(
         "adaptive",
-        "how long a partial-reduce group waits for more members: learnt from arrival times, or SDPipe's rule",
+        "time that a partial-reduce group waits for more members: learnt from arrival times, or set by SDPipe's rule",
         choices=("adaptive", "reference"),
         requires_sync=readers_of("wait"),
     )
     adpsgd_matching: str = flag(
         "async",
-        "how AD-PSGD pairs replicas: asynchronously, or by one perfect matching per step as in SDPipe",
+        "pairing of replicas in AD-PSGD: asynchronous, or one perfect matching per step as in SDPipe",
         choices=("async", "sync"),
         requires_sync=("adpsgd",),
     )
@@ -278,7 +278,7 @@ class AveragingConfig(ReplicaConfig):
         None, "local steps between averaging rounds (default: 4; 1 for gossip)", metavar="H", ge=1, requires_sync=LOCAL
     )
     initial_steps: int = flag(
-        0, "steps before local steps begin (post-local SGD)", metavar="S", ge=0, requires_sync=LOCAL
+        0, "steps before local SGD begins (post-local SGD)", metavar="S", ge=0, requires_sync=LOCAL
     )
     initial_step_method: str = flag(
         "single_process",
@@ -372,7 +372,7 @@ class AveragingConfig(ReplicaConfig):
         if policy == "quasi-global":
             if self.optimizer != "sgd" or not self.momentum:
                 raise UserError(
-                    "--sync-momentum quasi-global needs --optimizer sgd and a --momentum",
+                    "--sync-momentum quasi-global needs --optimizer sgd and a non-zero --momentum",
                     options=("sync_momentum", "optimizer", "momentum"),
                 )
             _check_averages_every_step("local_steps", resolve_local_steps(self.synchroniser, self.local_steps))
@@ -395,7 +395,7 @@ class GossipConfig(ReplicaConfig):
     )
     overlap_steps: int | None = flag(
         None,
-        "steps that overlap each push of osgp (default: 1), or each round of Streaming DiLoCo (default: 0)",
+        "training steps that run during each osgp push (default: 1) or each Streaming DiLoCo round (default: 0)",
         metavar="TAU",
         ge=0,
         requires_sync=("osgp", "local_sgd"),
@@ -424,8 +424,8 @@ class CompressionConfig(ReplicaConfig):
     compressor: str | None = flag(
         None,
         f"compressor for gradients or weights: {NAMES}. All-reduce, --preduce, --adpsgd and plain --local-sgd accept "
-        "bf16 or int8. The default is none under these, parameter servers and --outer diloco; powersgd, dgc, ecd_psgd "
-        "and --outer sparseloco have their own, and the other synchronisers that compress use sign",
+        "bf16 or int8. Default: none for these, parameter servers and --outer diloco; algorithm-specific for "
+        "powersgd, dgc, ecd_psgd and --outer sparseloco; sign for the other synchronisers that compress",
         group="compression",
         alias="comm_op",
         choices=COMPRESSORS,
@@ -436,7 +436,7 @@ class CompressionConfig(ReplicaConfig):
     )
     momentum_order: str | None = flag(
         None,
-        "whether ef_sgd applies momentum before or after compression (default: after)",
+        "apply ef_sgd's momentum before or after compression (default: after)",
         choices=("before", "after"),
         requires_sync=("ef_sgd",),
         requires_optimizer=("sgd",),
@@ -479,7 +479,7 @@ class CompressionConfig(ReplicaConfig):
             return
         if not all(0 < part <= 1 for part in parts):
             text = ",".join(f"{part:g}" for part in parts)
-            raise UserError(f"--compress-warmup-parts {text}: expected numbers above 0 and up to 1, as in 0.25,0.0625")
+            raise UserError(f"--compress-warmup-parts {text}: expected fractions in (0, 1], as in 0.25,0.0625")
 
     @property
     def all_reduce_codec(self) -> str | None:
@@ -510,14 +510,14 @@ class CompressionConfig(ReplicaConfig):
         name, _ = read_compressor(self.compressor)
         if COMPRESSORS[name].needs_shapes and self.synchroniser in SERVED:
             raise UserError(
-                f"--compressor {self.compressor} cannot be used with {selecting_option(self.synchroniser)}: servers "
-                "hold slices of a vector, which have no rows and columns; choose another compressor, or --sync ef_sgd",
+                f"--compressor {self.compressor} cannot be used with {selecting_option(self.synchroniser)}: it needs "
+                "matrices, but the servers store flat slices; choose another compressor, or --sync ef_sgd",
                 options=("compressor", "synchroniser"),
             )
         if COMPRESSORS[name].needs_shapes and self.compress_together:
             raise UserError(
                 f"--compressor {self.compressor} cannot be used with --compress-together: "
-                "flattened buckets have no rows and columns; remove one of them",
+                "it needs matrices, but the buckets are flat; remove one of them",
                 options=("compressor", "compress_together"),
             )
 
@@ -528,8 +528,8 @@ class ServerConfig(ReplicaConfig):
 
     wave: int | str | None = flag(
         None,
-        "updates that hetpipe pushes together (default: the number of stages, or fewer under --accumulate); reference: "
-        "push every update and pull every tenth, as in SDPipe",
+        "updates that hetpipe pushes together as one wave (default: the number of stages, or fewer with --accumulate); "
+        "reference: push every update and pull every tenth, as in SDPipe",
         group="parameter servers",
         convert=parse_wave,
         metavar="N",
@@ -537,14 +537,14 @@ class ServerConfig(ReplicaConfig):
     )
     staleness: float | None = flag(
         None,
-        "staleness bound: waves that a pipeline may be ahead of the slowest, or inf (default: 1)",
+        "staleness bound: number of waves by which a pipeline may lead the slowest pipeline, or inf (default: 1)",
         convert=parse_staleness,
         metavar="D",
         requires_sync=("hetpipe",),
     )
     push_scale: str = flag(
         "mean",
-        "whether servers average the pipelines' updates, or sum them as in the HetPipe paper",
+        "average the pipelines' updates on the servers, or sum them as in the HetPipe paper",
         choices=("mean", "sum"),
         requires_sync=("hetpipe",),
     )
@@ -559,8 +559,8 @@ class ServerConfig(ReplicaConfig):
     )
     server_balance: str = flag(
         "even",
-        "how parameters are sharded over servers: evenly; mixed: BytePS's shares for servers with and without "
-        "workers; local: a server keeps the stages whose replicas are all on its host",
+        "sharding of parameters across servers. even: equal shards; mixed: BytePS's shard sizes for hosts with and "
+        "without workers; local: a server stores the stages whose replicas are all on its host",
         choices=("even", "mixed", "local"),
         requires_sync=SERVED,
     )
@@ -573,7 +573,7 @@ class ServerConfig(ReplicaConfig):
     )
     slice_bytes: int | None = flag(
         None,
-        "bytes per message to a server (default: 1/16 of its shard, within 128 KiB to 4 MiB)",
+        "bytes per message to a server (default: 1/16 of its shard, clamped to between 128 KiB and 4 MiB)",
         ge=64,
         requires_sync=SERVED,
     )
@@ -591,8 +591,8 @@ class ServerConfig(ReplicaConfig):
             )
         if self.async_rule.startswith("dc-asgd"):
             raise UserError(
-                f"--async-rule {self.async_rule} cannot be used with hetpipe: its servers see updates, not gradients; "
-                "choose staleness-lr, or --kvstore dist_async",
+                f"--async-rule {self.async_rule} cannot be used with hetpipe: its servers receive updates, not "
+                "gradients; choose staleness-lr, or --kvstore dist_async",
                 options=("async_rule", "synchroniser"),
             )
 
@@ -613,7 +613,7 @@ class SyncConfig(ServerConfig, CompressionConfig, GossipConfig, AveragingConfig)
         if self.sync_momentum == "quasi-global":
             _check_averages_every_step("overlap_steps", self.overlap_steps or 1)
         if self.overlap_steps == 0 and self.synchroniser == "osgp":
-            raise UserError("--overlap-steps 0: expected 1 or more with --sync osgp; or choose --sync sgp")
+            raise UserError("--overlap-steps 0: --sync osgp needs at least 1; for no overlap, use --sync sgp")
         if self.streams:
             self._check_streaming()
         if self.outer == "sparseloco":
@@ -670,7 +670,7 @@ class SyncConfig(ServerConfig, CompressionConfig, GossipConfig, AveragingConfig)
         given = f"--compressor {self.codec} with {self.given_synchroniser}"
         if self.replica_transport == "nccl":
             raise UserError(
-                f"{given} cannot be used with --replica-transport nccl, which cannot round weights; "
+                f"{given} cannot be used with --replica-transport nccl, which cannot quantise weights; "
                 "remove one of the two options",
                 options=("compressor", "replica_transport"),
             )
@@ -692,15 +692,14 @@ class SyncConfig(ServerConfig, CompressionConfig, GossipConfig, AveragingConfig)
         else:
             return
         raise UserError(
-            f"{given} cannot be used with {other}, under which all replicas must get exactly the same average; "
-            f"{remedy}",
+            f"{given} cannot be used with {other}, which requires exactly the same average on all replicas; {remedy}",
             options=("compressor", field),
         )
 
     def _check_sparseloco(self) -> None:
         if self.outer_momentum is not None:
             raise UserError(
-                "--outer-momentum cannot be used with --outer sparseloco, which has a residual instead; remove it",
+                "--outer-momentum cannot be used with --outer sparseloco, which uses error feedback instead; remove it",
                 options=("outer", "outer_momentum"),
             )
         name = self.compressor or "none"
@@ -745,6 +744,6 @@ def _check_averages_every_step(field: str, steps: int) -> None:
     if steps > 1:
         raise UserError(
             f"--sync-momentum quasi-global with {option(field)} {steps}: "
-            "the replicas must average after every update; set it to 1",
+            f"the replicas must average after every update; use {option(field)} 1",
             options=("sync_momentum", field),
         )

@@ -227,7 +227,7 @@ class BaseSynchroniser(OldSynchroniserNames):
 
         It is called at any time, on a transport thread.
         """
-        raise ValueError(f"{type(self).__name__} serves no stream {stream!r}")
+        raise ValueError(f"{type(self).__name__} cannot handle requests on stream {stream!r}")
 
     # Bounded staleness
 

@@ -337,8 +337,8 @@ class NcclTransport(BaseTransport):
             self._unpack_transfer(source)
         if not self._arriving[source, channel]:
             raise RuntimeError(
-                f"{self._who} needs {CHANNELS[channel[0]]} {microbatch} from {self._who.name(source)}, and no exchange "
-                "has launched it: NCCL needs programs of a PipelineSpec(ordered=True)"
+                f"{self._who} needs {CHANNELS[channel[0]]} {microbatch} from {self._who.name(source)}, but that "
+                "transfer was never started: NCCL needs a schedule built with PipelineSpec(ordered=True)"
             )
         number, tensors, host, (buffers, works) = self._arriving[source, channel].popleft()
         if number != microbatch:

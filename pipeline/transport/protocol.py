@@ -162,7 +162,7 @@ def encode_layouts(layouts: tuple[Layout, ...]) -> list[int]:
     numbers = []
     for layout in layouts:
         if layout.dtype not in DTYPES:
-            raise ValueError(f"a tensor of {layout.dtype} {tuple(layout.shape)} cannot be sent; convert it first")
+            raise ValueError(f"cannot send a {layout.dtype} tensor of shape {tuple(layout.shape)}; convert its dtype")
         numbers += [DTYPES.index(layout.dtype), len(layout.shape), *layout.shape, *layout.stride]
     return numbers
 

@@ -98,7 +98,7 @@ class Segment:
     def view(self, offset: int = 0, nbytes: int | None = None) -> memoryview:
         """Return `nbytes` bytes from byte `offset`; by default all the rest."""
         if self._mapping is None:
-            raise ValueError("the segment is closed")
+            raise ValueError("the shared-memory segment is closed")
         end = self.nbytes if nbytes is None else offset + nbytes
         if not 0 <= offset <= end <= self.nbytes:
             raise ValueError(f"bytes {offset} to {end} are outside a segment of {self.nbytes} bytes")
@@ -140,7 +140,7 @@ def create(nbytes: int) -> Segment:
         SharedMemoryUnavailable: this is not Linux, or /dev/shm or the memory limit leaves too little room.
     """
     if sys.platform != "linux":
-        raise SharedMemoryUnavailable("segments need Linux")
+        raise SharedMemoryUnavailable("shared memory requires Linux")
     token = secrets.token_bytes(_TOKEN_BYTES)
     try:
         _check_room(nbytes, reserved=False)
@@ -169,9 +169,9 @@ def attach(handle: Handle, *, writable: bool = False) -> Segment:
         SharedMemoryUnavailable: the owner is on another host, in another PID namespace, another user's, or gone.
     """
     if sys.platform != "linux":
-        raise SharedMemoryUnavailable("segments need Linux")
+        raise SharedMemoryUnavailable("shared memory requires Linux")
     if not handle.is_local:
-        raise SharedMemoryUnavailable(f"the segment is on host {handle.host}")
+        raise SharedMemoryUnavailable(f"the shared-memory segment is on host {handle.host}")
     failure = f"cannot map the segment of process {handle.pid}, which has exited or is in another container"
     try:
         with ExitStack() as opened:
@@ -217,4 +217,4 @@ def _check_room(nbytes: int, *, reserved: bool) -> None:
         )
     # beyond a cgroup's limit the reservation does not fail: the kernel kills the process
     if not reserved and nbytes + _MIN_SPARE_BYTES > (memory := available_memory()):
-        raise SharedMemoryUnavailable(f"{human_bytes(memory)} of memory are left, too little for {human_bytes(nbytes)}")
+        raise SharedMemoryUnavailable(f"{human_bytes(memory)} of memory is free, too little for {human_bytes(nbytes)}")

@@ -125,7 +125,7 @@ def choose_device(option: str | None, placement: Placement, me: RankInfo) -> Dev
     if option is not None:
         return _reported(me, info=_layout_line(option, placement))
     gpus = (count_gpus(os.environ) or _quiet_device_count()) if placement.is_shape and me.local_rank == 0 else 0
-    hint = f"{placement.name} runs on CPUs, although {me.host} has {plural(gpus, 'GPU')}; --device cuda uses them"
+    hint = f"{placement.name} runs on CPUs, but {me.host} has {plural(gpus, 'GPU')}; pass --device cuda to use GPUs"
     return DeviceChoice(info=hint if gpus else "")
 
 
@@ -160,7 +160,7 @@ def _choose_for_shape(option: str, me: RankInfo) -> DeviceChoice:
         return _reported(me, warning=f"warning: {on_cpus}, which has no GPU")
     index = shape_gpu_index(option, me.local_rank, workers=workers, gpus=gpus)
     if index is None:
-        reason = f"only {plural(gpus, 'GPU')}; --device cuda shares them" if gpus else "no GPU"
+        reason = f"only {plural(gpus, 'GPU')}; pass --device cuda to share GPUs" if gpus else "no GPU"
         return _reported(me, info=f"{on_cpus}, which has {reason}")
     used = min(gpus, workers)
     names = ", ".join(dict.fromkeys(torch.cuda.get_device_name(gpu_index) for gpu_index in range(used)))
@@ -178,8 +178,8 @@ def _choose_layout_gpu(option: str | None, placement: Placement, me: RankInfo) -
         raise UserError(_unusable(me, problem))
     if problem or not gpus:
         first = next(peer.rank for peer in workers if (peer.device.host, peer.device.kind) == (device.host, "gpu"))
-        reason = f"the GPUs of {me.host} cannot be used" if problem else f"no CUDA on {me.host}"
-        warning = f"warning: {reason}: workers that layout {placement.name} puts on its GPUs run on CPUs"
+        reason = f"the GPUs of {me.host} cannot be used" if problem else f"CUDA is unavailable on {me.host}"
+        warning = f"warning: {reason}, so the GPU workers that layout {placement.name} places there run on CPUs"
         reports = me.rank == first or bool(problem and gpus)  # where torch starts, only some GPUs may lack kernels
         return DeviceChoice(warning=f"{warning}; {problem}".removesuffix("; ") if reports else "")
     if device.index >= gpus:
@@ -195,13 +195,13 @@ def _choose_layout_gpu(option: str | None, placement: Placement, me: RankInfo) -
 def _layout_line(option: str, placement: Placement) -> str:
     on_gpus = sum(worker.device.kind == "gpu" for worker in placement.workers())
     return (
-        f"--device {option}: layout {placement.name} names its own devices, {plural(on_gpus, 'worker')} on GPUs and "
+        f"--device {option}: layout {placement.name} specifies the devices: {plural(on_gpus, 'worker')} on GPUs and "
         f"{placement.size - on_gpus} on CPUs"
     )
 
 
 def _unusable(me: RankInfo, problem: str) -> str:
-    return f"the GPUs of {me.host} cannot be used: {problem}; or pass --device cpu to run on CPUs"
+    return f"the GPUs of {me.host} cannot be used: {problem}; alternatively, pass --device cpu to run on CPUs"
 
 
 def _reported(me: RankInfo, *, info: str = "", warning: str = "") -> DeviceChoice:

@@ -23,8 +23,8 @@ INIT_REMEDIES = {  # CUDA's error number -> remedy
     "`systemctl start nvidia-fabricmanager`",
     803: "the loaded driver and libcuda have different versions; reboot if the driver was upgraded, and remove other "
     "copies of libcuda, such as cuda/compat, from LD_LIBRARY_PATH",
-    804: "libcuda is newer than the loaded driver, which these GPUs do not allow; reboot if the driver was upgraded, "
-    "or remove the cuda-compat package",
+    804: "libcuda is newer than the loaded driver, which these GPUs do not support; reboot if the driver was "
+    "upgraded, or remove the cuda-compat package",
 }
 
 

@@ -197,7 +197,7 @@ def client_handshake(sock: socket.socket, key: bytes, address: str) -> SessionKe
         sock.sendall(handshake.write(PADDING))
         handshake.read(_read(sock, KEY_BYTES + TAG_BYTES))
     except EOFError as error:
-        raise PermissionError(f"{address} refused the key of this job") from error
+        raise PermissionError(f"{address} rejected this job's key") from error
     except ValueError:
         raise PermissionError(f"{address} does not have this job's key") from None
     return handshake.split()

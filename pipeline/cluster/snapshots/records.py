@@ -55,8 +55,8 @@ def parse_record(text: bytes, snapshot: SnapshotId, part: int, *, version: int =
         raise ValueError("its record is damaged")
     if version == FORMAT and fields.get("format") == PICKLED_FORMAT:
         raise ValueError(
-            "it has the format of heturun 0.2.0, whose pickles are not accepted from another host; "
-            "run this version on that host, which converts its own snapshots"
+            "it is in heturun 0.2.0's pickle format, which is not accepted from another host; "
+            "run this version of heturun on that host to convert its snapshots"
         )
     files = fields.pop("files", None)
     if fields != {"format": version, "snapshot": str(snapshot), "part": part} or not isinstance(files, dict):
@@ -64,7 +64,7 @@ def parse_record(text: bytes, snapshot: SnapshotId, part: int, *, version: int =
     for name, pair in files.items():
         is_checksum = isinstance(pair, list) and list(map(type, pair)) == [int, int]
         if not is_checksum or not re.fullmatch(_FILE_NAMES[version], name, re.ASCII):
-            raise ValueError(f"its record names {name!r:.80}, which is not a snapshot file")
+            raise ValueError(f"its record lists {name!r:.80}, which is not a snapshot file")
     return {name: FileChecksum(*pair) for name, pair in files.items()}
 
 

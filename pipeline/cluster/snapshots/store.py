@@ -292,7 +292,7 @@ class SnapshotStore:
         path = self.folder(snapshot) / name
         expected = self.files(snapshot).get(name)
         if part is None and expected is None:
-            raise ConnectionError(f"no record of {snapshot} names {name!r:.80}")
+            raise ConnectionError(f"{name!r:.80} is not listed in any record of {snapshot}")
         request = {"type": READ, "snapshot": str(snapshot), "file": name}
         with locked(path):
             if part is None:
@@ -356,7 +356,7 @@ def _fetch_file(
         except (ConnectionError, ValueError) as error:
             errors[address] = error
     problems = "; ".join(f"{address}: {first_line(error)}" for address, error in errors.items())
-    message = f"no host has an intact {path.name} of {path.parent.name} ({problems})"
+    message = f"no host has an intact copy of {path.name} from {path.parent.name} ({problems})"
     if all(isinstance(error, NotHeld) for error in errors.values()):
         raise NotHeld(message)
     raise ConnectionError(message)

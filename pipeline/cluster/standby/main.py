@@ -142,7 +142,7 @@ class _Standby:
                 print(f"{name} {problem}, so only the imports before it are preloaded", flush=True)
                 self._begin_imports(recording, index)
         watched = sorted(name for name in preloader.variables_read if name.startswith(READ_LATER))
-        print(f"{len(sys.modules)} modules are imported; they also depend on {watched}")
+        print(f"{len(sys.modules)} modules are preloaded; they also depend on the environment variables {watched}")
         freeze_objects()  # a collection in a fork would copy their pages
         gc.enable()
         sys.stdout.flush()

@@ -103,7 +103,7 @@ class Preloader:
             self._origins.add(os.path.realpath(spec.origin))
         if name == STARTS_MPI:
             self._wants_mpi = True
-            raise ImportError(f"the standby does not import {name}")
+            raise ImportError(f"{name} cannot be preloaded")
 
     def load(self, name: str, file: str) -> str | None:
         """Import a module. If that makes this process unfit to fork from, return why."""
@@ -128,7 +128,7 @@ class Preloader:
                     return f"imports {new_file}"
             has_drawn = random.getstate() != random_state  # importing rich draws from `random`
             if self._seed_watch.is_seeded() or (has_drawn and name in self._recording.after_seed):
-                return "uses the random module's generator"
+                return "uses the random module's RNG"
             if problem := _side_effect(before, _ProcessState.now()):
                 return problem
         if os.path.realpath(file_of(sys.modules.get(name))) != os.path.realpath(file):
@@ -206,7 +206,7 @@ class Preloader:
                     continue
                 origin = os.path.realpath(spec.origin)
                 if origin not in self._origins and origin != os.path.realpath(file_of(sys.modules.get(name))):
-                    return f"{spec.origin} has the name of a library"
+                    return f"{spec.origin} has the same name as a preloaded module"
         return None
 
 
@@ -235,7 +235,7 @@ def _side_effect(before: _ProcessState, after: _ProcessState) -> str | None:
         return "handles a signal"
     for name, state in before.generators.items():
         if after.generators[name] != state:
-            return f"uses the generator of {name}"
+            return f"uses the RNG of {name}"
     if _has_fixed_seed():
         return "sets a seed"
     return None

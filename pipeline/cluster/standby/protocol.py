@@ -72,7 +72,7 @@ def request_fork(connection: socket.socket, path: str, request: dict[str, Any], 
     socket.send_fds(connection, [marshal.dumps(request)], files)
     reply = connection.recv(MAX_MESSAGE_BYTES)
     if not reply.startswith(FORKED):
-        raise Declined(reply.decode(errors="replace") or "the standby has exited")
+        raise Declined(reply.decode(errors="replace") or "the preloading process has exited")
     return int(reply)
 
 

@@ -224,7 +224,7 @@ class Recorder:
             self._write()
         except Exception as error:  # such as a full disk
             if os.path.isdir(self._directory):
-                print(f"heturun: warning: the standby is not used: {error!r}", file=sys.stderr)
+                print(f"heturun: warning: imports will not be preloaded for restarts: {error!r}", file=sys.stderr)
 
     def _write(self) -> None:
         """Write the fields of `preloading.Recording`, unless the standby could not stand in for this process."""

@@ -317,7 +317,7 @@ class Client(ClientApi):
         if self._on_silent is None and connection.broke() and connection.refused():
             raise CoordinatorLost(f"{self._name} has exited")
         if connection.key_rejected:
-            raise CoordinatorLost(f"{self._name} does not know this job's key")
+            raise CoordinatorLost(f"{self._name} rejected this job's key")
         now = time.monotonic()
         with self._lock:
             return self._session.tick(now, late_s=late_s)

@@ -454,7 +454,7 @@ class Session:
                 continue
             # every loss starts a generation; a pipeline that is no longer live in the same generation has finished
             if pipeline in self.live and generation > self.generations.get(pipeline, 0):
-                self._change(PipelineLost(pipeline, generation, "while this one was not connected"))
+                self._change(PipelineLost(pipeline, generation, "while this pipeline was disconnected"))
             if pipeline in present.live and pipeline not in self.live:
                 self._change(PipelineJoined(pipeline, generation, peers[pipeline]))
         self._catch_up_with_servers(present)

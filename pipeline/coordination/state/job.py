@@ -55,7 +55,7 @@ from pipeline.coordination.state.work_queue import WorkQueue
 
 OVER = "the job is over: the other pipelines finished it while this one was away"
 REPLACED = "this process has been replaced by a newer incarnation, or never registered with the coordinator"
-LEFT_OUT = "; its share of the data is skipped until it returns"
+LEFT_OUT = "; its part of the data is skipped until it returns"
 MAX_RECOVERIES = 3  # most divergences from which a pipeline recovers within RECOVERY_BATCHES
 RECOVERY_BATCHES = 1000  # window of a pipeline's batches in which its divergences are counted
 
@@ -390,8 +390,8 @@ class JobState:
             self._waiting_since = since
             workers = listed(sorted((member.stage, member.pipeline) for member in silent))
             self.notes.append(
-                f"the job will wait up to {silent[0].timeout_s:g} s (--timeout) for {workers}: silent for "
-                f"{now - since:.0f} s, but not known to have exited; is a file system or the network stalled?"
+                f"the job will wait up to {silent[0].timeout_s:g} s (--timeout) for {workers}: no heartbeat for "
+                f"{now - since:.0f} s, but no exit was reported; is a file system or the network stalled?"
             )
 
     def _check_hangs(self, member: Member, now: float) -> None:
@@ -539,7 +539,7 @@ class JobState:
         survivor = self.membership.appoint()
         if survivor is not None:
             self.notes.append(
-                f"pipeline {survivor.index} continues with an older copy, since no remaining pipeline has a newer one"
+                f"pipeline {survivor.index} continues from older weights, since no remaining pipeline has newer ones"
             )
 
     def _enough(self) -> bool:

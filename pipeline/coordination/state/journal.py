@@ -179,12 +179,12 @@ class JournalledStateMachine(CoordinatorStateMachine):
         """Rebuild the state from the journal; return the time of its last record."""
         records = list(read_records(self._storage.read()))
         if not records or records[0].kind != Kind.DUMP or zlib.crc32(records[0].body) != records[0].checksum:
-            raise ValueError("the journal does not start with a dump")
+            raise ValueError("the coordinator's journal does not start with a state dump")
         self._began, self._early, self._job = load_state(records[0].body, self._external)
         for number, record in enumerate(records[1:], 1):
             if _checksum(self._apply(record)) != record.checksum:
                 raise ValueError(
-                    f"record {number} of the journal produces replies that differ from those that were sent"
+                    f"replaying record {number} of the coordinator's journal does not reproduce the original replies"
                 )
         return records[-1].now
 
@@ -257,7 +257,7 @@ def load_state(data: bytes, external: Sequence[object]) -> Any:
     try:
         return Reader(io.BytesIO(data)).load()
     except (pickle.UnpicklingError, EOFError) as error:
-        raise ValueError(f"the dump is damaged: {error}") from error
+        raise ValueError(f"the coordinator's state dump is damaged: {error}") from error
 
 
 def _state_class(module: str, name: str) -> Any:
@@ -266,4 +266,4 @@ def _state_class(module: str, name: str) -> Any:
         return named
     if isinstance(named, type) and (named.__module__.startswith(_STATE_MODULES) or issubclass(named, GroupScheduler)):
         return named
-    raise ValueError(f"a dump names {module}.{name}, which is not part of the coordinator's state")
+    raise ValueError(f"the state dump refers to {module}.{name}, which is not part of the coordinator's state")

@@ -52,7 +52,7 @@ class Download(NamedTuple):
             PeerOverdue: the GPU did not finish before the deadline.
         """
         if not self.event.query():
-            self.waiter.wait_event(self.event, "computing and copying what is sent to other replicas")
+            self.waiter.wait_event(self.event, "computing and copying the tensors for other replicas")
         return self.copies
 
 
@@ -91,7 +91,7 @@ class HostCopier:
         for tensor in tensors:
             pins = tensor.nbytes <= MAX_PINNED_BYTES
             if not pins:  # a copy to pageable memory blocks, without a deadline
-                self._waiter.wait_stream(stream, "computing what is sent to other replicas")
+                self._waiter.wait_stream(stream, "computing the tensors for other replicas")
             with torch.cuda.stream(stream):
                 host = torch.empty(tensor.shape, dtype=tensor.dtype, pin_memory=pins)
                 copies.append(host.copy_(tensor.detach(), non_blocking=True))
@@ -121,7 +121,7 @@ class HostCopier:
         if threading.current_thread() is threading.main_thread():
             current.wait_stream(stream)
         else:  # a background round must not stall the kernels that training queues meanwhile
-            self._waiter.wait_stream(stream, "copying what other replicas sent")
+            self._waiter.wait_stream(stream, "copying the tensors from other replicas")
         return result
 
     def free_pinned_memory(self, device: torch.device) -> None:

@@ -259,7 +259,7 @@ class Mailbox:
     def _check(self, missing: Iterable[PartKey], members: Mapping[int, int]) -> None:
         if self._error is not None:
             raise RuntimeError(
-                f"pipeline {self.pipeline} could not read what others sent: {self._error!r}"
+                f"pipeline {self.pipeline} could not read a message from another replica: {self._error!r}"
             ) from self._error
         if (
             self._closed

@@ -55,5 +55,5 @@ def _rank_0_server(world: World) -> tuple[str, str]:
     try:
         host, address = map(str, value)
     except (TypeError, ValueError):
-        raise UntrustedMessage(f"the store names {value!r:.60} as a server, which rank 0 cannot have written") from None
+        raise UntrustedMessage(f"the rendezvous store contains an invalid server entry: {value!r:.60}") from None
     return host, address

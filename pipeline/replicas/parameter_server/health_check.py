@@ -64,5 +64,5 @@ def watch(
             ended = isinstance(error.__cause__, ConnectionRefusedError)
             if ended or silent_s >= limit_s:
                 why = "it no longer accepts connections" if ended else f"it was silent for {limit_s:g} s"
-                listener.on_unreachable(number, f"{why}, as pipeline {p2p.pipeline} found")
+                listener.on_unreachable(number, f"{why}, according to pipeline {p2p.pipeline}")
                 silent_s = 0.0

@@ -52,5 +52,5 @@ def _local(servers: Sequence[str], stage: set[str]) -> tuple[float, ...] | None:
 
 REQUIREMENTS = {
     "mixed": "two or more hosts that each have workers and a server, and no more server-only hosts than that",
-    "local": "a server on the host where all replicas of the stage are",
+    "local": "all replicas of the stage and a server on the same host",
 }

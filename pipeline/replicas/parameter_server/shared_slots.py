@@ -120,7 +120,7 @@ class SlotServer(threading.local):
 
     def _slots_for(self, notice: Notice) -> tuple[Slots, Slots]:
         if notice.handle is None:
-            raise ValueError("the request names no segment")
+            raise ValueError("the request specifies no shared-memory segment")
         if self._pair is None or self._pair[0].handle != notice.handle:
             self._pair = None
             requests = shared_memory.attach(notice.handle)

@@ -68,7 +68,7 @@ class Futex:
 
     def __init__(self, segment: Segment) -> None:
         if platform.machine() not in _SYSCALLS:
-            raise SharedMemoryUnavailable(f"rounds in shared memory need x86-64 or ARM64, not {platform.machine()}")
+            raise SharedMemoryUnavailable(f"shared-memory averaging needs x86-64 or ARM64, not {platform.machine()}")
         self._number = _SYSCALLS[platform.machine()]
         self._word = segment.view(0, 4).cast("I")
         self._address = np.frombuffer(self._word, np.uint32).ctypes.data

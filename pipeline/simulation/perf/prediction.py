@@ -190,7 +190,7 @@ def format_prediction(
         f"{title}: predicted, not measured",
         f"samples/s              {human_number(prediction.samples_per_s)}",
         *below_speed,
-        f"idle in the makespan   {prediction.makespan_bubble:.1%}   (from the first op of all to the last)",
+        f"idle in the makespan   {prediction.makespan_bubble:.1%}   (between the job's first and last op)",
         f"idle in the span       {prediction.span_bubble:.1%}   (between a worker's own first and last op)",
         f"waiting for replicas   {prediction.waited:.1%}",
         *_round_lines(prediction),

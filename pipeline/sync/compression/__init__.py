@@ -26,7 +26,7 @@ def make_compressor(given: str, settings: SyncConfig) -> Compressor:
         made = load_plugin(given, option="--compressor", offered={"settings": settings})()
         if not callable(getattr(made, "encode", None)):
             raise UserError(
-                f"--compressor {given} returns {made!r:.60}, which cannot encode; "
+                f"--compressor {given} returns {made!r:.60}, which has no `encode` method; "
                 "see pipeline/sync/compression/protocol.py"
             )
         plugin: Compressor = made

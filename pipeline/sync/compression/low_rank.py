@@ -29,7 +29,7 @@ class LowRank(StatelessCompressor):
 
     def __post_init__(self) -> None:
         if not (self.rank >= 1 and float(self.rank).is_integer()):
-            raise UserError(f"--compressor low-rank:{self.rank:g}: expected a whole number of columns, 1 or more")
+            raise UserError(f"--compressor low-rank:{self.rank:g}: expected an integer rank of at least 1")
 
     @override
     def init(self, x: Tensor, seed: int = 0) -> Payload:

@@ -84,7 +84,7 @@ class Motef(Gossip):
     @override
     def describe(self, stages: int, pipelines: int) -> str:
         text = super().describe(stages, pipelines)
-        more = f", --momentum {self._afterwards:g} in addition (the paper uses 0)" if self._afterwards else ""
+        more = f", plus --momentum {self._afterwards:g} (the paper uses 0)" if self._afterwards else ""
         return f"{text}, consensus step size {self._stepsize:g}{more}" if text else ""
 
     @override
@@ -146,7 +146,7 @@ class Motef(Gossip):
 def motef(settings: SyncConfig, *, follow: float | None = None) -> Motef:
     """Build MoTEF; raises `UserError` for a lambda above 1."""
     if settings.motef_lambda > 1:
-        raise UserError(f"--motef-lambda {settings.motef_lambda:g}: expected a number above 0 and up to 1, such as 0.1")
+        raise UserError(f"--motef-lambda {settings.motef_lambda:g}: expected a number in (0, 1], such as 0.1")
     return Motef(
         topology_of(settings),
         contractive_compressor(settings),

@@ -120,7 +120,7 @@ def _reply(replica: int, requests: Mapping[int, Request], group: Group) -> Any:
         return {
             p: other.payloads[replica] for p, other in zip(peers, _requests_of(Exchange, requests, peers), strict=True)
         }
-    raise ValueError(f"{type(request).__name__}: only gossip can be tried without a coordinator and servers")
+    raise ValueError(f"{type(request).__name__}: step-size tuning supports only gossip requests")
 
 
 def _requests_of(kind: type[R], requests: Mapping[int, Request], replicas: Sequence[int]) -> list[R]:

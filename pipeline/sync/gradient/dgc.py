@@ -178,7 +178,7 @@ def dgc(settings: SyncConfig) -> Dgc:
     if not (isinstance(sparsifier, TopK | RandomK) and sparsifier.biased):
         raise UserError(
             f"--compressor {settings.compressor} is not supported with --sync dgc, which needs a sparsifier that sends "
-            "entries unscaled; use top-k:PART or random-k:PART"
+            "entries unscaled; use top-k:FRACTION or random-k:FRACTION"
         )
     layer_wise = settings.optimizer == "lbsgd" and settings.warmup_strategy == "lars"
     if settings.optimizer not in ("sgd", "lbsgd") or layer_wise:

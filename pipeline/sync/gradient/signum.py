@@ -70,10 +70,10 @@ class Signum(GradientSynchroniser):
 
     @override
     def describe(self, stages: int, pipelines: int) -> str:
-        text = f"votes with a momentum of {self._beta:g}, and every weight moves by the learning rate"
+        text = f"sign votes use momentum {self._beta:g}, and each update moves every weight by the learning rate"
         if self._optimizer_momentum:
             momentum = self._optimizer_momentum
-            text += f", {1 / (1 - momentum):.3g} times as far with --momentum {momentum:g}; set it to 0"
+            text += f", or {1 / (1 - momentum):.3g} times as far with --momentum {momentum:g}; pass --momentum 0"
         return text
 
     @override

@@ -167,7 +167,7 @@ class StreamingDiLoCo(BaseSynchroniser):
         schedule = self.schedule
         name = "Streaming DiLoCo" if self._decay is None else "SparseLoCo"
         text = f"{name} in {plural(schedule.fragments, 'fragment')}, each sent every {schedule.local_steps} updates"
-        return f"{text} and applied {schedule.overlap} later" if pipelines > 1 else ""
+        return f"{text} and applied {plural(schedule.overlap, 'update')} later" if pipelines > 1 else ""
 
     def place(self, order: WeightOrder, *, samples: int) -> None:
         """Learn the whole model's weights and this replica's samples per update, before `lay_out`."""

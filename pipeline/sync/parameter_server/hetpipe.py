@@ -121,7 +121,7 @@ class HetPipe(ParameterServerSynchroniser):
             length += " with a look-ahead"
         if waves.bound == inf:
             return f"waves of {length}, with no bound on staleness"
-        return f"waves of {length}, weights lack at most {waves.bound:g} of another pipeline's updates"
+        return f"waves of {length}, with a staleness of at most {waves.bound:g} updates per other pipeline"
 
     @override
     def attach_stage(self, *, unused: Callable[[], Sequence[Part]], copies_results: bool) -> None:
@@ -369,7 +369,7 @@ class HetPipe(ParameterServerSynchroniser):
                     wave = recorded_wave
             if pipeline != context.pipeline and wave < clock:
                 raise RuntimeError(
-                    f"the wave clock is {clock}, but the servers have {wave} waves of pipeline {pipeline}"
+                    f"the wave clock is {clock}, but the servers have only {wave} waves from pipeline {pipeline}"
                 )
 
     # --- sync points
