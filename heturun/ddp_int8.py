@@ -73,7 +73,7 @@ class ModelWatch:
         logger.warning(
             f"warning: --compressor int8 has had no effect{when}, since {self._program_name} has not trained a "
             "DistributedDataParallel model in its own process; FSDP, DeepSpeed and ranks that the program starts "
-            "itself are not covered, and replicas that nothing has wrapped exchange no gradients"
+            "itself are not covered, and models that are not wrapped in DDP exchange no gradients"
         )
 
 

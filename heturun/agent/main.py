@@ -358,7 +358,7 @@ def interface_address(interface: str) -> str:
             return socket.inet_ntop(socket.AF_INET6, bytes.fromhex(digits))
     names = ", ".join(name for _, name in socket.if_nameindex())
     raise ValueError(
-        f"interface {interface}: no address on {socket.gethostname()}, which has {names}; correct `interface`"
+        f"interface {interface}: no address on {socket.gethostname()} (found: {names}); correct `interface`"
     )
 
 
@@ -389,11 +389,11 @@ def _arguments(argv: list[str] | None) -> argparse.Namespace:
     parser.add_argument(
         "--lost-after", type=int, default=wire.LOST_S, help="seconds of silence before a connection is closed"
     )
-    parser.add_argument("--incarnation", type=int, default=0, help="how many times these ranks have been restarted")
+    parser.add_argument("--incarnation", type=int, default=0, help="number of restarts of these ranks so far")
     parser.add_argument("--folder", help="the job's temporary directory, removed if the launcher dies")
     parser.add_argument("--key-on-stdin", action="store_true", help="read the job's key from stdin, not HETURUN_KEY")
     parser.add_argument("--key-file", help="read the job's key from this file, then delete the file")
-    parser.add_argument("--start-on-stdin", action="store_true", help="take only the ranks from the launcher's message")
+    parser.add_argument("--start-on-stdin", action="store_true", help="read the workers' commands from stdin")
     return parser.parse_args(argv)
 
 

@@ -88,7 +88,7 @@ def parser() -> Parser:
     add(
         "--target",
         metavar="METRIC=VALUE",
-        help="report the time, samples and bytes until a validation reaches this, such as acc=88.3%% or loss=2.5; "
+        help="report the time, samples and bytes until validation reaches this value, such as acc=88.3%% or loss=2.5; "
         "each round then has its own seed",
     )
     add(
@@ -97,7 +97,7 @@ def parser() -> Parser:
         help="stop a trial once it has reached --target; its learning rate follows the schedule of the whole run",
     )
     add("--steps", type=int, metavar="N", help=f"measured steps per run (default: {STEPS}; with --target, all)")
-    add("--warmup", type=int, default=20, metavar="N", help="unmeasured steps before those (default: 20)")
+    add("--warmup", type=int, default=20, metavar="N", help="unmeasured warm-up steps (default: 20)")
     add("--rounds", type=int, default=1, metavar="R", help="repeat all runs R times and take medians (default: 1)")
     add("--out", type=_path, default=Path("out/compare"), metavar="DIR", help="output directory (default: out/compare)")
     add("--dry-run", action="store_true", help="print the commands; start nothing")
@@ -217,7 +217,7 @@ def _compare_jobs(argv: Sequence[str]) -> int:
             raise UserError(f"{place} contains a comparison, not a job; heturun report {place} rebuilds its report")
     if (options.out / RESULTS).is_file():
         raise UserError(
-            f"--out {options.out} already contains the report of a comparison of trials; choose another --out"
+            f"--out {options.out} already contains the report of a comparison made with --run; choose another --out"
         )
 
     comparison = load_standalone_runs(options.places, warmup=options.warmup).typed_as(argv, ())
@@ -303,7 +303,7 @@ def _check_key_is_free(comparison: Comparison) -> None:
         with suppress(OSError):
             record = record_beside(Path(key_file)).read_text(encoding="utf-8", errors="replace")
         if not any(checkpoint in record for checkpoint in checkpoints):
-            raise UserError(f"{name} {key_file} has an unfinished job, which a trial would continue; use another file")
+            raise UserError(f"{name} {key_file} belongs to an unfinished job that a trial would resume; use a new file")
 
 
 def _has_built_in_metrics(comparison: Comparison, variants: Sequence[Variant]) -> bool:

@@ -74,7 +74,7 @@ def _check_options(options: Namespace) -> None:
             "--launcher threads runs a single process, but --ddp needs one per rank; remove --launcher threads"
         )
     if options.print == "slurm" and options.config is None and options.workers is None:
-        raise UserError("--print slurm with --ddp has no layout to size the job by; pass -c FILE.yml or -w N")
+        raise UserError("--print slurm with --ddp cannot infer the number of workers; pass -c FILE.yml or -w N")
 
 
 def _check_command(command: Sequence[str]) -> None:
@@ -131,10 +131,10 @@ def with_note_on_variables(plan: ProcessPlan, environ: Mapping[str, str]) -> Pro
     on_all_hosts |= set.intersection(*(set(node.env) for node in plan.nodes))
     mentioned = sorted(quoted_words & environ.keys() - on_all_hosts)
 
-    note = "every host gets this shell's PATH, NCCL_*, HF_* and the like, but its other variables stay on this host"
+    note = "this shell's PATH, NCCL_*, HF_* and similar variables are forwarded to every host; the others are not"
     if mentioned:
-        note += f", among them {', '.join(mentioned)}, which the script mentions"
-    return replace(plan, notes=(*plan.notes, f"{note}; forward one with --env NAME"))
+        note += f", including {', '.join(mentioned)}, which the script mentions"
+    return replace(plan, notes=(*plan.notes, f"{note}; to forward a variable, pass --env NAME"))
 
 
 def with_terminals(plan: ProcessPlan) -> ProcessPlan:

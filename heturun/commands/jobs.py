@@ -24,7 +24,7 @@ EPILOG = """examples:
 
 Only this host's disks are searched. If a job ran with TMPDIR set, set it to the same value.
 A job with --checkpoint DIR --resume continues when you run its command again.
-To continue another, run its command with --replan --listen PORT and the listed --key-file.
+To continue any other job, run its command with --replan --listen PORT and the listed --key-file.
 Keep --relay if the job used it.
 """
 HEADER = ("job", "state", "step", "written", "disk", "directory", "key file")
@@ -33,7 +33,7 @@ HEADER = ("job", "state", "step", "written", "disk", "directory", "key file")
 def parser() -> Parser:
     """Return the parser for `heturun jobs`."""
     result = subcommand_parser("jobs", usage=USAGE, about=__doc__, epilog=EPILOG)
-    result.add_argument("--delete", nargs="+", metavar="JOB", help="delete these jobs' snapshots: names, or key files")
+    result.add_argument("--delete", nargs="+", metavar="JOB", help="delete snapshots, by job name or key file")
     return result
 
 

@@ -102,10 +102,10 @@ def main(argv: Sequence[str]) -> int:
     if options.export is not None and service.export_problem is None:
         text += f"; the trained weights are in {options.export}"
     elif options.export is not None and end.finished:
-        text += f", but {options.export} has received no weights: {service.export_problem}"
+        text += f", but no weights were written to {options.export}: {service.export_problem}"
         status = 1
     if service.directory.is_dir():
-        text += f"; its snapshots stay in {service.directory}"
+        text += f"; the job's snapshots remain in {service.directory}"
     _note(text)
     return status
 
@@ -118,7 +118,7 @@ def _address_and_key(options: Namespace) -> tuple[str, bytes]:
     path = Path(options.launcher)
     if not os.path.lexists(path) and options.launcher.rpartition(":")[2].isdigit():
         raise UserError(
-            f"{options.launcher} needs --key-file FILE, a copy of the launcher's; or pass its --invite file"
+            f"{options.launcher} needs --key-file FILE, a copy of the launcher's key file; or pass its --invite file"
         )
     remedy = "copy the launcher's --invite file to this host"
     endpoint = read_address(path, option="invitation", remedy=remedy)

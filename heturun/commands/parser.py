@@ -50,7 +50,7 @@ def subcommand_parser(name: str, *, usage: str, about: str | None, epilog: str) 
 
 def add_trainer_option(parser: Parser) -> None:
     parser.add_argument(
-        "--trainer", action="store_true", help="COMMAND is an unchanged transformers or TRL program: adapt its Trainers"
+        "--trainer", action="store_true", help="run COMMAND, an unchanged transformers or TRL script, with heturun"
     )
 
 

@@ -105,7 +105,7 @@ def parser() -> Parser:
         "--max-restarts",
         type=int,
         metavar="N",
-        help="restarts per pipeline, and of the whole job from its --checkpoint (default: 0; k8s: 6)",
+        help="maximum restarts of each pipeline, and of the whole job from its --checkpoint (default: 0; k8s: 6)",
     )
     add("--min-replicas", type=int, metavar="N", help="elastic jobs: fail with fewer than N pipelines (default: 1)")
     add("--grace", type=float, metavar="S", help="seconds allowed for saving after SIGTERM or SIGUSR1 (default: 25)")
@@ -118,7 +118,7 @@ def parser() -> Parser:
 
     add = result.add_argument_group("security").add_argument
     add("--require-encryption", action="store_true", help="refuse a job whose tensors would cross hosts unencrypted")
-    add("--no-encryption", action="store_true", help="do not encrypt what elastic replicas and servers send")
+    add("--no-encryption", action="store_true", help="do not encrypt traffic of elastic replicas and servers")
 
     _add_replan_options(result)
 
@@ -142,7 +142,7 @@ def parser() -> Parser:
     )
     add("--volume", action="append", metavar="CLAIM:PATH", help="mount a PersistentVolumeClaim; repeatable")
     add("--pod-cpus", metavar="N", help="cores that a pod requests (default: 1 per CPU worker, 4 per GPU worker)")
-    add("--pod-memory", metavar="SIZE", help="memory that a pod requests (default: 2Gi and 8Gi per such worker)")
+    add("--pod-memory", metavar="SIZE", help="memory that a pod requests (default: 2Gi/CPU worker, 8Gi/GPU worker)")
     return result
 
 
@@ -157,7 +157,7 @@ def _add_replan_options(parser: Parser) -> None:
     add(
         "--public-address",
         metavar="HOST[:PORT]",
-        help="with --invite: the address at which hosts reach this one (default: its own address)",
+        help="with --invite: the address that other hosts connect to (default: this host's address)",
     )
     add("--replan", action="store_true", help="relaunch with a new layout when workers are lost or slow, or hosts join")
     add(
@@ -165,7 +165,7 @@ def _add_replan_options(parser: Parser) -> None:
         type=float,
         metavar="S",
         help="seconds that a slowdown or a recovery must last before a relaunch (default: "
-        "30, or more for long pauses and small gains)",
+        "30, or more if a relaunch is slow or gains little)",
     )
     add(
         "--wait-for-hosts", type=float, metavar="S", help="seconds to wait for hosts or their snapshots (default: 3600)"
@@ -692,7 +692,7 @@ def _check_replan(options: argparse.Namespace) -> None:
     if not options.replan:
         return
     if options.launcher in ("mpi", "slurm", "threads"):
-        raise UserError(f"--replan starts plain processes, not --launcher {options.launcher}; remove --launcher")
+        raise UserError(f"--replan cannot be used with --launcher {options.launcher}; remove --launcher")
     if options.print:
         raise UserError(f"--replan cannot be combined with --print {options.print}; use --max-restarts instead")
 

@@ -32,7 +32,7 @@ def _check(options: Namespace) -> None:
             raise UserError(f"--split runs one pipeline, so {flag} does not apply; for replicas, {_ALTERNATIVES}")
     if options.max_restarts:
         raise UserError(
-            "--split cannot resume the program for --max-restarts; restart it yourself, using its own resume option"
+            "--split does not support --max-restarts; restart the program yourself, using its own resume option"
         )
     if options.launcher == "threads":
         raise UserError(

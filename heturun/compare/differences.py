@@ -19,7 +19,7 @@ EARLIER_RELEASE = (
     "measured by heturun 0.5.0 or earlier, which could miss time and samples of asynchronous runs; use another --out"
 )
 WITHOUT_REPLIES = "measured by heturun 0.6.0 or earlier, which did not count the bytes that parameter servers send"
-HAS_GAP = "its metrics lack some records, so it may have met a target sooner than they show"
+HAS_GAP = "some metric records are missing, so the run may have reached a target sooner than reported"
 SETTING_SINCE_REPLIES = "flushes_each_batch"  # a setting that the records of 0.6.0 and earlier lack
 MOST_LISTED = 3  # if more runs share a setting's most common value, they are called "the others"
 LabelsByText = Mapping[str, Sequence[str]]
@@ -41,7 +41,7 @@ def describe_setups(comparison: Comparison) -> list[str]:
         (setup,) = labels_by_setup
         sentences = [f"{setup[0].upper()}{setup[1:]}."]
     if unknown:
-        sentences.append(f"The files of {listed(unknown)} do not name the layout, devices and precision.")
+        sentences.append(f"The files of {listed(unknown)} do not record the layout, devices and precision.")
     return sentences
 
 
@@ -114,7 +114,7 @@ def warning_lines(comparison: Comparison) -> list[str]:
             warnings = (*warnings, WITHOUT_REPLIES)
         for warning in warnings:
             if warning.endswith("share one host"):
-                warning += "; --hetero link:between=replicas,bandwidth=10Gbit makes every pipeline a host"
+                warning += "; --hetero link:between=replicas,bandwidth=10Gbit simulates one host per pipeline"
             if (label, without_numbers(warning)) not in seen:  # else the warning repeats an earlier round's
                 seen.add((label, without_numbers(warning)))
                 labels_by_warning[warning][label] = None

@@ -45,7 +45,7 @@ COMPARED_BARS = ("speed", TIME_TO_TARGET)  # the charts whose bars have ranges a
 SUBJECTS = {
     "speed": "Throughput after the warm-up",
     "target": "The target's metric against training time; the dashed line is the target",
-    "costs": "Cost of the whole runs",
+    "costs": "Total cost of each run",
     "losses": "Training loss against training time",
     "traffic": "Training loss against data sent between replicas",
 }
@@ -159,7 +159,7 @@ def _caption(name: str, section: Section) -> list[str]:
     subject = SUBJECTS.get(name)
     has_final_values = any(row.to_target and row.to_target.final_values for row in section.aggregates)
     if name == TIME_TO_TARGET and first.to_target is not None:
-        subject = f"Training time until a validation has {describe_target(first.to_target.target, first.units)}"
+        subject = f"Training time until validation reaches {describe_target(first.to_target.target, first.units)}"
     elif subject is None:
         subject = f"Validation {METRIC_NAMES.get(metric, metric)} against training time, epochs and data sent"
     elif name == "speed" and has_final_values:
@@ -172,22 +172,22 @@ def _caption(name: str, section: Section) -> list[str]:
         sentences.append("Each run was measured once.")
     elif name in COMPARED_BARS:
         mark = "A bar or dot" if name == "speed" and has_final_values else "A bar"
-        sentences.append(f"{mark} is the median of up to {repeats}, and its line spans them.")
+        sentences.append(f"{mark} is the median of up to {repeats}, and its error bar shows their range.")
     elif name == "costs":
         sentences.append(f"A bar is the median of up to {repeats}.")
     else:
-        sentences.append(f"A line is the median of up to {repeats}, and its band spans them.")
+        sentences.append(f"A line is the median of up to {repeats}, and its band shows their range.")
     results = section.comparison.all_results
     if len(results) == rounds * len(section.aggregates) and all(result.is_complete for result in results):
         sentences[-1] = sentences[-1].replace("up to ", "")
     if name in COMPARED_BARS:
         first_labels = {row.hetero: row.label for row in reversed(section.aggregates)}
-        base = first.label if len(set(first_labels.values())) == 1 else "the first of its scenario"
-        sentences.append(f"A factor shows how many times as fast as {base} a run is, round by round.")
+        base = first.label if len(set(first_labels.values())) == 1 else "the first run of its scenario"
+        sentences.append(f"A factor is a run's speed-up over {base}, computed within each round.")
     if name == TIME_TO_TARGET:
         sentences.append(
-            "A run has no factor if either of the two has missed the target in a round, or if the validations are too "
-            "rare to tell which was sooner."
+            "A run has no factor if it or the baseline missed the target in a round, or if validation was too "
+            "infrequent to determine which reached it first."
         )
     if any(aggregate.figures.uncompressed for aggregate in section.aggregates):
         mark = "A hatched bar" if name in (*COMPARED_BARS, "costs") else "A dotted line"

@@ -306,7 +306,7 @@ def _describe_skipped_shares(history: History) -> list[str]:
         or len(set(settings.get("batch_sizes") or ())) > 1
     )
     if has_own_shares and any(epoch.get("lost") for epoch in history.of_kind("train")):
-        return ["its samples and its speed are too high: they include the batches of a lost pipeline, which it skipped"]
+        return ["its sample count and throughput are overstated: they include the skipped batches of a lost pipeline"]
     return []
 
 

@@ -418,7 +418,7 @@ def _check_launcher(stored: Comparison, requested: Comparison, *, where: str) ->
         if after_a_kill and result.is_complete and _kills_pipelines(result.trial.hetero):
             raise UserError(
                 f"--out {where} has results for --hetero {result.trial.hetero}, which kills pipelines, so they depend "
-                f"on {', '.join(after_a_kill)}; pass the same as before, or use another --out"
+                f"on {', '.join(after_a_kill)}; pass the same values as before, or use another --out"
             )
 
 

@@ -115,7 +115,7 @@ def place_trial(trial: Trial, comparison: Comparison, out: Path, *, note: Callab
     elif folders:
         note(
             f"{trial}, starts from scratch: its program or {USER_ARGS} has changed; "
-            f"undo that to continue from the checkpoints that stay in {', '.join(folders.values())}"
+            f"revert the change to continue from the checkpoints in {', '.join(folders.values())}"
         )
     nothing_yet = RunMetrics(is_unfinished=True)
     return Result(trial=trial, figures=nothing_yet, folder=str(directory), program=program, set_aside=folders)

@@ -55,10 +55,10 @@ def _describe_effect(effect: str) -> str:
         words = re.split("[:,]", PROFILES[name])[0]
         return f"{words} (preset {effect})"
     if name == "trace":
-        return f"the speeds of {arguments}"
+        return f"the speeds recorded in {arguments}"
     rules = parse_profile(effect).rules
     if not rules:
-        return f"the slowdowns of {effect}" if is_yaml(effect) else effect
+        return f"the slowdowns defined in {effect}" if is_yaml(effect) else effect
     return _describe_rule(rules[0])
 
 
@@ -85,7 +85,7 @@ def _describe_rule(rule: Rule) -> str:
             words = f"{_bit_rate(rule.bandwidth)} between {between}{at_whom}"
             return words if rule.spells is None else f"{words}, {_spells(rule.spells)}"
         case Preemption():
-            return f"{who or 'a pipeline'} is killed after about {rule.stays_s:g} s, for {_range(rule.away_s)} s"
+            return f"{who or 'a pipeline'} is killed after about {rule.stays_s:g} s, down for {_range(rule.away_s)} s"
     return rule.selector.text
 
 
@@ -107,7 +107,7 @@ def _period(rule: Slow) -> str:
 
 
 def _spells(rule: SlowPeriods) -> str:
-    words = f"{_range(rule.slowdown)} times slower for {_range(rule.lasts_s)} s of every {rule.every_s:g}"
+    words = f"{_range(rule.slowdown)} times slower for {_range(rule.lasts_s)} s of every {rule.every_s:g} s"
     return words if rule.probability == 1 else f"{words}, with a probability of {100 * rule.probability:g} %"
 
 

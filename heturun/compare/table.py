@@ -286,35 +286,33 @@ def _target_column(
 
 
 TARGET_COLUMNS = (
-    _target_column(
-        "reached", "seeds with a validation that meets the target, of those that have met or missed it", _reached
-    ),
+    _target_column("reached", "number of seeds that reached the target, out of those whose outcome is known", _reached),
     _target_column(
         "time to target",
-        "training time until the first such validation: median over the seeds, and range",
+        "training time until validation first reaches the target: median over the seeds, and range",
         lambda runs, unit: _cost(runs.seconds, unit),
         TIME,
     ),
     _target_column(
         "previous validation",
-        "training time until the validation before that one, or 0; the run has met the target between the two",
+        "training time at the preceding validation, or 0; the target was reached between the two validations",
         lambda runs, unit: _cost(runs.times.earliest, unit),
         TIME,
     ),
     _target_column(
         "sooner",
-        "the first run's time over this one's with the same seed: the median of these ratios, "
-        "given only if the two runs' intervals between those validations are apart in most rounds",
+        "median ratio of the first run's time to target to this run's, with the same seed; "
+        "shown only if, in most rounds, the validation intervals in which they reached the target do not overlap",
         _sooner,
     ),
     _target_column(
         "samples to target",
-        "samples that all pipelines had trained by then",
+        "samples that all pipelines processed until the target was reached",
         lambda runs, unit: _cost(runs.costs(lambda validation: validation.samples), unit),
     ),
     _target_column(
         "sent to target",
-        "data that the replicas had exchanged by then",
+        "data that the replicas exchanged until the target was reached",
         lambda runs, unit: _cost(runs.costs(lambda validation: validation.sent_bytes), unit),
         TRAFFIC,
     ),
@@ -326,7 +324,7 @@ TARGET_COLUMNS = (
     ),
     _target_column(
         "difference",
-        "of the final value to the first run's with the same seed: mean ± its 95 % interval",
+        "final value minus that of the first run with the same seed: mean ± its 95 % confidence interval",
         _difference,
         _metric_unit,
     ),
@@ -342,7 +340,7 @@ RUN_COLUMNS = (
         "training time of the whole run, without start-up, validations and checkpoints",
         attrgetter("trained_s"),
     ),
-    Column("samples", "trained by all pipelines in the whole run", lambda s: _number(s.figures.trained_samples)),
+    Column("samples", "total samples processed by all pipelines", lambda s: _number(s.figures.trained_samples)),
     Column("idle", "fraction of the whole run in which workers did not compute", lambda s: _percent(s.figures.bubble)),
     Column(
         "sync wait", "fraction of the whole run spent synchronising with replicas", lambda s: _percent(s.figures.waited)
@@ -357,7 +355,7 @@ RUN_COLUMNS = (
     _column_in(
         TRAFFIC,
         "sent in total",
-        "the same, and the activations and gradients between stages",
+        "data sent between replicas, plus the activations and gradients sent between stages",
         attrgetter("sent_bytes"),
     ),
     _column_in(MEMORY, "memory", "sum of all workers' peak memory", attrgetter("peak_bytes")),
@@ -366,10 +364,10 @@ RUN_COLUMNS = (
         "loss at equal time", "training loss at the time when the fastest run finished", lambda s: _number(s.equal_loss)
     ),
     Column("validation loss", "loss of the last validation", lambda s: _number(s.figures.validation)),
-    Column("loss at equal samples", "validation loss after the samples that all runs have trained", _equal_samples),
+    Column("loss at equal samples", "validation loss at a sample count that all runs reached", _equal_samples),
     Column(
         "failed",
-        "exit status and error of a run; one that has diverged has missed the target",
+        "exit status and error of a run; a run that diverged counts as having missed the target",
         lambda s: s.why,
         numbers=False,
     ),

@@ -23,8 +23,8 @@ NO_STRAGGLERS = "0"  # the --hetero value for no stragglers
 ALL = "all"
 SET_HERE = {
     "--out": "put it before --",
-    "--runs": "it goes into --out",
-    "--metrics": "it goes into --out",
+    "--runs": "its output is written under --out",
+    "--metrics": "its output is written under --out",
     "--max-steps": "put --warmup and --steps before --",
 }
 

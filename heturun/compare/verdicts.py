@@ -42,7 +42,7 @@ def partial_notice(comparison: Comparison) -> str:
     counts = Counter(_state(result, comparison.target) for result in lacking)
     states = " and ".join(f"{counts[state]} {state.value}" for state in UNKNOWN if counts[state])
     kind = "trials" if comparison.command else "jobs"
-    return f"This report is partial: {states} of {len(results)} {kind}. Medians and verdicts use only what is known."
+    return f"This report is partial: {states} of {len(results)} {kind}. Medians and rankings use the known results."
 
 
 def _state(result: Result, target: Target | None) -> Outcome:
@@ -86,7 +86,7 @@ def _idle_compressors(aggregates: Sequence[Aggregate]) -> list[str]:
         if mark := row.figures.uncompressed:
             holds_in_all = all(other.figures.uncompressed == mark for other in aggregates if other.label == row.label)
             where = "" if holds_in_all else f" ({hetero_title(row.hetero)})"
-            sentences.append(f"{row.label}{where}: {mark}, so its figures say nothing about such compression.")
+            sentences.append(f"{row.label}{where}: {mark}, so its figures do not show the effect of that compression.")
     return list(dict.fromkeys(sentences))
 
 
@@ -118,7 +118,7 @@ def caveats(aggregates: Sequence[Aggregate]) -> list[str]:
             sentences.append(f"The runs differ in {quantity}: {describe_groups(labels_by_value)}.")
     if sentences and not any(aggregate.to_target for aggregate in aggregates):
         sentences.append(
-            "So they may need different numbers of samples for the same quality; --target compares their time to it."
+            "They may need different numbers of samples for the same quality; use --target to compare time to quality."
         )
     return sentences
 
@@ -228,5 +228,5 @@ def _lowest_loss(aggregates: Sequence[Aggregate]) -> str:
     for other in others:
         curves = (*best.curves, *other.curves)
         if not is_clearly_lower_loss(best.equal_loss_by_round, other.equal_loss_by_round, curves):
-            return "no loss at equal time is the lowest beyond the noise"
+            return "no run's loss at equal time is clearly the lowest"
     return f"{best.label} has the lowest loss at equal time"

@@ -1,7 +1,7 @@
 """Turn the hosts' reports into one line per check, with a remedy where something is wrong.
 
 ok     python        3.11.4
-note   clocks        w1 is 2.5 s behind; the hosts' traces will be shifted; let chrony or ntpd set the clocks
+note   clocks        w1 is 2.5 s behind; the hosts' traces will be misaligned; sync the clocks with chrony or ntpd
 WRONG  torch         2.14.0 on w0; 2.13.1 on w1; install the same on every host
 
 WRONG is for what would stop a job or change its result. What only costs speed, or harms only some jobs, is a note.
@@ -147,7 +147,7 @@ def _python(reached_hosts: Sequence[ReachedHost]) -> list[Finding]:
     """Note different minor versions. Hosts exchange only plain values and tensors, so heturun itself is unaffected."""
     versions = [(host.host, host.facts.python) for host in reached_hosts]
     if len({version.rpartition(".")[0] for _, version in versions}) > 1:
-        return [Finding("python", shared(versions), advice="your script and its libraries must run on each of them")]
+        return [Finding("python", shared(versions), advice="your script and its libraries must support each version")]
     return [Finding("python", shared(versions))]
 
 
@@ -228,7 +228,7 @@ def _cuda(reached_hosts: Sequence[ReachedHost]) -> list[Finding]:
     results = _each("CUDA", describe, lambda host: host.facts.wheel_problem())(with_gpus)
     if all(host.facts.rocm is not None or nvidia.is_known_wheel(host.facts.cuda) for host in with_gpus):
         return results
-    doubt = "heturun does not know which GPUs that build supports; heturun doctor --train tries them"
+    doubt = "heturun does not know which GPUs this torch build supports; test yours with heturun doctor --train"
     return [result._replace(doubt=doubt) for result in results]
 
 
@@ -258,7 +258,7 @@ def _clocks(reached_hosts: Sequence[ReachedHost]) -> Iterator[Finding]:
     surely_off = off_s - most.visit.unsure_s > SKEW_S
     direction = "ahead" if most.visit.skew_s > 0 else "behind"
     if surely_off:
-        advice = "the hosts' traces will be shifted; let chrony or ntpd set the clocks"
+        advice = "the hosts' traces will be misaligned; sync the clocks with chrony or ntpd"
         yield Finding("clocks", f"{most.host} is {off_s:.3g} s {direction}", advice=advice)
     else:
         yield Finding("clocks", f"agree within {max(off_s, most.visit.unsure_s) * 1e3:.3g} ms")
@@ -267,20 +267,20 @@ def _clocks(reached_hosts: Sequence[ReachedHost]) -> Iterator[Finding]:
 def _ports_remedy(each: ReachedHost) -> str:
     least = PORTS_PER_WORKER * max(1, each.visit.node.workers)
     few = each.facts.ports is not None and each.facts.ports < least
-    return f"{least} or more are needed: sysctl net.ipv4.ip_local_port_range='15000 60999'" if few else ""
+    return f"{least} or more ports are needed; run sysctl net.ipv4.ip_local_port_range='15000 60999'" if few else ""
 
 
 def _files_remedy(each: ReachedHost) -> str:
     least = FILES_PER_WORKER * max(1, each.visit.node.workers)
     if each.facts.open_files >= least:
         return ""
-    return f"raise it to {max(least, ADVISED_FILES)} or more: ulimit -Hn, /etc/security/limits.conf"
+    return f"raise the limit (ulimit -Hn) to {max(least, ADVISED_FILES)} or more in /etc/security/limits.conf"
 
 
 def _files_advice(each: ReachedHost) -> str:
     if each.facts.open_files >= ADVISED_FILES:
         return ""
-    return f"large jobs need {ADVISED_FILES} or more: ulimit -Hn, /etc/security/limits.conf"
+    return f"large jobs need {ADVISED_FILES} or more; raise the limit (ulimit -Hn) in /etc/security/limits.conf"
 
 
 def _memory_advice(each: ReachedHost) -> str:
@@ -342,4 +342,4 @@ def _slowest_link(links: Sequence[LinkResult]) -> list[Finding]:
         "between replicas, use --compressor int8, alone or with --preduce or --local-sgd; "
         f"keep pipelines inside hosts, or partition them with --bandwidth {megabits}Mbit"
     )
-    return [Finding("links", f"the slowest carries {min(rates) * 8e-9:.3g} Gbit/s", advice=advice)]
+    return [Finding("links", f"the slowest link carries {min(rates) * 8e-9:.3g} Gbit/s", advice=advice)]

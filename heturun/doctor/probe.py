@@ -90,7 +90,7 @@ def take_inventory(*, env: Mapping[str, str | None], directory: str, timeout_s: 
             timeout=timeout_s,
         )
     except subprocess.TimeoutExpired:
-        return {"problem": f"torch has not listed the GPUs after {timeout_s:g} s; check their driver"}
+        return {"problem": f"torch did not list the GPUs within {timeout_s:g} s; check their driver"}
     except OSError as error:
         return {"problem": f"Python cannot start in {directory}: {error.strerror}"}
     for line in done.stdout.splitlines():

@@ -156,7 +156,7 @@ def load_cluster(path: Path) -> Cluster:
         UserError: one line with the file, the key, the problem and the remedy.
     """
     text = read_text(
-        path, remedy="heturun init writes config/local.yml and others, or pass -w N instead", limit=MAX_YAML_BYTES
+        path, remedy="run heturun init to create config/local.yml, or pass -w N instead", limit=MAX_YAML_BYTES
     )
     try:
         values = parse_yaml(text)
@@ -207,7 +207,7 @@ def _node(entry: object, where: str) -> Node:
         raise UserError(f"{where}.host: missing; add the host's name, e.g. host: localhost")
     checked = {key: _CHECKS[key](value, f"{where}.{key}") for key, value in entry.items()}
     if "tunnel" in checked and checked.setdefault("interface", checked["tunnel"]) != checked["tunnel"]:
-        raise UserError(f"{where}.interface: {checked['interface']} is not the tunnel {checked['tunnel']}; remove it")
+        raise UserError(f"{where}.interface: {checked['interface']} differs from tunnel {checked['tunnel']}; remove it")
     return Node(**{"cards" if key == "gpus" else key: value for key, value in checked.items()})
 
 
@@ -226,7 +226,7 @@ def _check_hosts(cluster: Cluster) -> None:
         )
     for i, node in enumerate(cluster.nodes):
         if not (node.workers or node.servers or node.chief):
-            raise UserError(f"nodes[{i}].workers: {node.host} has zero; set it to 1 or more, or remove the host")
+            raise UserError(f"nodes[{i}].workers: {node.host} has no workers; set it to 1 or more, or remove the host")
     for what, number in (("workers", cluster.workers), ("servers", cluster.servers)):
         if number > MAX_WORKERS:
             raise UserError(f"nodes: {number:,} {what} in total, which exceeds the limit of {MAX_WORKERS:,}; use fewer")

@@ -37,7 +37,7 @@ def table(plan: ProcessPlan) -> str:
     ]
     helpers = () if plan.is_ddp else plan.helpers
     for helper in helpers:
-        helper_command = shown(helper.role.command) + (" (if the job asks for it)" if helper.role.on_demand else "")
+        helper_command = shown(helper.role.command) + (" (started on demand)" if helper.role.on_demand else "")
         rows.append((str(helper.rank), helper.host, helper.name, "-", "-", "-", "-", helper_command))
     return "\n".join([*align_columns([COLUMNS, *rows]), *plan.notes])
 

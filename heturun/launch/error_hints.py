@@ -14,7 +14,7 @@ REMEDIES = (  # (pattern in the error message, remedy)
         "authorise this machine with ssh-copy-id {login}, or pass the key with -i",
     ),
     (r"could not resolve|name or service", "correct its name, or set its `address:` in the cluster file"),
-    (r"host key verification|identification has changed", "if the host was reinstalled: ssh-keygen -R {host}"),
+    (r"host key verification|identification has changed", "if the host was reinstalled, run ssh-keygen -R {host}"),
     (r"connection refused", "start its ssh server, or set its `port:` in the cluster file"),
     (
         r"exchange_identification|connection (closed|reset) by (?!unknown)\S+ port",
@@ -44,7 +44,7 @@ def hint_for(message: str, node: Node) -> str | None:
     """Return the remedy for an error message about `node`, or None if none is known.
 
     >>> hint_for("ssh: connect to host w1 port 22: Connection refused", Node(host="w1"))
-    'start its ssh server, or give its `port:` in the cluster file'
+    'start its ssh server, or set its `port:` in the cluster file'
     """
     remedy = next((remedy for pattern, remedy in REMEDIES if re.search(pattern, message, re.IGNORECASE)), None)
     return remedy and remedy.format(host=node.host, login=login(node))

@@ -347,7 +347,7 @@ def fallback_note(fallback: Placement, layout: Placement, *, device: str | None 
     where = "this machine" if device else f"this machine's {'GPUs' if on_gpus else 'CPUs'}"
     flag = " --device cuda" if on_gpus and not device else ""
     return (
-        f"layout {layout.name} is for hosts {', '.join(layout.hosts)}; on {where}: --placement {fallback.name} "
+        f"layout {layout.name} is for hosts {', '.join(layout.hosts)}; on {where}, using --placement {fallback.name} "
         f"({fallback.shape_text}){flag}; to choose another, pass --placement or edit my_device in device_list.py"
     )
 
@@ -492,7 +492,7 @@ def _servers_note(cluster: Cluster, *, served: bool) -> str:
     if served:
         return f"servers: {cluster.servers} in the cluster run as parameter servers; the coordinator is on {host}"
     used = "it" if cluster.servers == 1 else "one of them, on the first such host,"
-    return f"servers: {cluster.servers} in the cluster; {used} is started on {host} once the job asks for a coordinator"
+    return f"servers: {cluster.servers} in the cluster; {used} is started on {host} if the job needs a coordinator"
 
 
 def _idle_note(cluster: Cluster, placement: Placement, processes: Sequence[Process]) -> list[str]:

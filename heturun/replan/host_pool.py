@@ -55,7 +55,7 @@ class HostPool:
         """Apply `recovery`, and describe newly left-out parts. A left-out host stays a member to serve snapshots."""
         before = self.left_out()
         self._recovery = recovery
-        return sorted(f"{part} is left out for {recovery.of(part).delay_s:g} s" for part in self.left_out() - before)
+        return sorted(f"{part} is excluded for {recovery.of(part).delay_s:g} s" for part in self.left_out() - before)
 
     def left_out(self) -> frozenset[Part]:
         return self._recovery.left_out(time.monotonic())
@@ -83,7 +83,7 @@ class HostPool:
     def why_unable(self, member: Member) -> str:
         """Return why a host cannot get a worker; "" if it can."""
         if not member.node.workers:
-            return "it offers no worker"
+            return "it has no workers"
         if member.leaving:
             return "it is leaving"
         if member.disk_problem:
@@ -108,7 +108,7 @@ class HostPool:
 
     def describe(self) -> str:
         names = [member.name for member in self.staying() if member.node.workers and not self._is_left_out(member)]
-        return f"the hosts that are left ({', '.join(names)})"
+        return f"the remaining hosts ({', '.join(names)})"
 
     def send_away(self, member: Member, reason: str, waiter: Waiter) -> None:
         """Remove a host from the job permanently, once its snapshots have other copies."""
@@ -132,5 +132,5 @@ class HostPool:
         for _ in range(2):  # twice: a release that began during the attempt may still be under way
             self.release([member.name for member in self.alive() if member.leaving])
             if self._releasing is not None:
-                waiter.wait_for(self._releasing, "copying the snapshots of the hosts that leave")
+                waiter.wait_for(self._releasing, "copying the snapshots of the hosts that are leaving")
         waiter.wait_for(in_background(self._members.check_disks), "waiting for the hosts to check their disks")

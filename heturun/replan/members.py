@@ -301,7 +301,7 @@ class Members:
         others = {saved.name for saved in unfinished} - {job_name}
         if is_new and others:
             self._note(
-                f"this host keeps the snapshots of {plural(len(others), 'unfinished job')}; heturun jobs lists them"
+                f"this host stores snapshots of {plural(len(others), 'unfinished job')}; heturun jobs lists them"
             )
         if self._invited_at is not None:
             self._announce_invitation(self._invited_at)
@@ -321,7 +321,7 @@ class Members:
         )
         if is_private(address):
             self._note(
-                "only this network reaches that address; "
+                "that address is reachable only from this network; "
                 f"for others, forward a port of your router to {self._port}, and pass --public-address HOST:PORT"
             )
 
@@ -482,9 +482,9 @@ class Members:
             return [] if self.saved_work.command.resumes else ["heturun: to continue, run the job again with --resume"]
         directory = Path(own_host.directory)
         key_file = self._key_file or state.preserve_key(self._key, directory)
-        saved_where = "the hosts keep their snapshots"
+        saved_where = "the snapshots remain on the hosts"
         if state.newest_snapshot(directory) is not None:
-            saved_where += f", as in {directory}"
+            saved_where += f", for example in {directory}"
         again = "run the job again"
         if self._afresh:
             again += " without --start-afresh, and"
@@ -536,7 +536,7 @@ class Members:
         def check(member: Member) -> None:
             try:
                 if member.channel.silent_s >= wire.LOST_S - 1:  # an idle host acknowledges a probe every 2 s
-                    raise TimeoutError("the attempt has waited for it already")
+                    raise TimeoutError("the host has already stopped responding")
                 self.ask(member.name, {"type": "ping"}, timeout_s=timeout_s)
             except OSError as error:
                 if isinstance(error, requests.Superseded):
@@ -561,7 +561,7 @@ class Members:
             with suppress(OSError):  # the host is lost
                 problem = self.ask(member.name, {"type": "disk"}, timeout_s=requests.CONNECT_S).get("problem")
                 if problem and not member.disk_problem:
-                    self._note(f"warning: host {member.name} gets no work until it can write again: {problem}")
+                    self._note(f"warning: host {member.name} is unused until it can write to disk again: {problem}")
                 member.disk_problem = problem
 
         in_parallel(check, self.alive())
@@ -784,7 +784,7 @@ class Members:
         if other_job:
             return other_job
         if member.starter:
-            return "an earlier launcher has started its service, for another job"
+            return "an earlier launcher started heturun on this host for another job"
         while self._job.reference is None:
             self._until(lambda: self._has_reference or self._needs_first_host, None)
             with self._admitting:

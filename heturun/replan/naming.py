@@ -69,17 +69,17 @@ def ask_for_directory(
     if status == 0:  # the workers will end without training too
         return None
 
-    failure = f"the script exited with status {status} before it named its checkpoint directory"
+    failure = f"the script exited with status {status} before heturun could determine its checkpoint directory"
     has_local_job = any(state.job and state.job.directory and state.job.saved for state in saved_states())
     # A command without a directory would continue the key file's job, which may be another experiment's.
     has_keyed_job = key_file is not None and record_beside(key_file).exists()
     if not afresh and (has_local_job or has_keyed_job):
         sys.stderr.writelines(f"{line}\n" for line in output)
         raise StartRefused(
-            f"{failure}, which may be that of an unfinished job; "
+            f"{failure}, which may belong to an unfinished job; "
             "fix the error above, or pass --start-afresh to train without any snapshots"
         )
-    note(f"warning: {failure}, so only a key file can continue this job")  # the workers report the error, or restart
+    note(f"warning: {failure}, so resuming this job needs a key file")  # the workers report the error, or restart
     return None
 
 
@@ -153,7 +153,7 @@ def _run(plan: ProcessPlan, env: dict[str, str], answer: Path, log: Path, note: 
             if time.monotonic() >= remind_at:
                 remind_at += REMIND_S
                 last_line = "".join(_last_lines(log)[-1:]) or "no output"
-                note(f"the script has yet to train through {ENTRY_POINTS}: {last_line}")
+                note(f"still waiting for the script to start {ENTRY_POINTS}; last output: {last_line}")
         with suppress(subprocess.TimeoutExpired):  # its threads may keep it alive
             process.wait(GRACE_S)
     finally:

@@ -22,7 +22,7 @@ from pipeline.cluster.secure import channel as wire
 
 REACH_S = 3 * requests.CONNECT_S
 UNREACHABLE_REMEDY = (
-    "start the launcher with --relay, which needs only its one port; "
+    "start the launcher with --relay, which needs only one open port; "
     "without it, all hosts must reach each other on any TCP port: open the firewall, or use a VPN and pass --interface"
 )
 

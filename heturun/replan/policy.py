@@ -295,7 +295,7 @@ class ReplanState:
     def _why_plan(self, situation: Situation, now: float) -> Decision | None:
         """Return the decision to plan, if anything has changed since the last plan."""
         if self.considered is None:
-            return Decision(Step.PLAN, "the blocks have been measured")
+            return Decision(Step.PLAN, "the model's blocks have been profiled")
         lost = situation.lost - self.considered.lost
         if lost:
             return Decision(Step.PLAN, f"pipeline {min(lost)} is lost", restores=True)

@@ -248,7 +248,7 @@ class Relauncher:
         wait_s = self._state.rules.wait_s
         wait = HostWait(wait_s=wait_s, tried=self._hosts.availability() if pause.rejected else None)
         reason = pause.reason or "the job cannot start"
-        obstacle = "that layout does not start"  # why the hosts that were last tried do not suffice
+        obstacle = "that layout failed to start"  # why the hosts that were last tried do not suffice
         intended = pause.launch
         while True:
             self._waiter.idle(0.0 if wait.tried is None else REVIEW_S)
@@ -324,17 +324,17 @@ class Relauncher:
             return f"the job needs free disk space on {', '.join(full)}"
         hosts = self._hosts.working()
         if launch is None and not any(member.node.workers for member in hosts):
-            return "no host has a worker for it"
+            return "no host has an available worker"
         failed = sorted(map(str, self._hosts.failed_devices()))
         if launch is None and failed:
-            return f"{self._hosts.describe()} cannot hold the model without {', '.join(failed)}"
+            return f"{self._hosts.describe()} cannot fit the model without {', '.join(failed)}"
         if launch is None:
             shortage = self._replanner.memory_shortage(hosts)
-            return f"{self._hosts.describe()} cannot hold the model{': ' if shortage else ''}{shortage}"
+            return f"{self._hosts.describe()} cannot fit the model{': ' if shortage else ''}{shortage}"
         if launch.only_measures:
             return ""
         if launch.placement.num_pipelines < self._min_replicas:
-            return f"{self._hosts.describe()} cannot hold --min-replicas {self._min_replicas} pipelines"
+            return f"{self._hosts.describe()} cannot fit --min-replicas {self._min_replicas} pipelines"
         try:
             check_encryption(self._process_plan(launch), relay=self._members.relay_host is not None)
         except UserError as error:
@@ -349,7 +349,7 @@ class Relauncher:
         preparing = in_background(lambda: self._keeper.prepare(number, has_checkpoint=saved))
         if self._waiter.wait_for(preparing, "the hosts are checking their snapshots"):
             if self._is_continued and self._job is None and (steps := self._saves.repeated_steps()):
-                self._console.note(f"parts of the snapshots are lost, which costs steps {steps[0]} to {steps[-1]}")
+                self._console.note(f"some snapshot data is lost, so steps {steps[0]} to {steps[-1]} are repeated")
             return ""
         self._members.awaits_snapshots = self._job is None
         return f"{self._hosts.describe()} have no complete snapshot"
@@ -548,7 +548,7 @@ class Relauncher:
             raise JobEnds(USER_STATUS, reason)
         if decision.step is Step.REVERT and self._trained is not None:
             if self._hosts.names().issuperset(self._trained.placement.hosts):
-                return Pause(f"the new layout does not start: {reason}", self._trained)
+                return Pause(f"the new layout failed to start: {reason}", self._trained)
             if cause is Cause.USAGE_ERROR and self._members.may_grow:
                 return Pause(reason, rejected=True)
         if decision.step in (Step.RELAUNCH, Step.LEAVE_OUT):  # the host to leave out may have gone
@@ -573,7 +573,7 @@ class Relauncher:
         newest = self._keeper.newest
         if newest is None:
             return job.conclude(verdict)
-        kept = f"the job's snapshots of step {newest.step} are kept; correct the command to continue them, {AFRESH}"
+        kept = f"the job's snapshots of step {newest.step} are kept; correct the command to resume from them, {AFRESH}"
         return job.conclude(verdict, closing=[f"heturun: {kept}"])
 
     def _act_on_host(self, step: Step, member: Member, cause: Cause, reason: str) -> Pause | None:

@@ -251,7 +251,7 @@ class Replanner:
         sizes = f"it needs about {human_bytes(needed)} of memory, and they offer {human_bytes(offered)}"
         if needed <= offered:
             return f"{sizes}, but its blocks cannot be divided to fit"
-        return f"{sizes}, so they lack {human_bytes(needed - offered)}"
+        return f"{sizes}, a shortfall of {human_bytes(needed - offered)}"
 
     def speed_without(self, lost: Collection[int]) -> float:
         """Return the predicted samples per second of the running attempt, less those of its `lost` pipelines."""

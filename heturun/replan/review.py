@@ -178,7 +178,7 @@ class Review:
         kind = (change.is_slower, due_at == change.postponed_until)
         if kind not in self._announced:
             self._announced.add(kind)
-            wait = f"the job waits until that has lasted {due_at - change.since:.0f} s (--replan-after)"
+            wait = f"heturun replans once this change has lasted {due_at - change.since:.0f} s (--replan-after)"
             job.console.note(f"{monitor.describe(change)}; {wait}")
 
     def _plan(self, job: ReplannedJob, decision: Decision, lost: frozenset[int]) -> None:
@@ -317,7 +317,7 @@ class Review:
         is_refused = script is not None and script.uses_trainer
         waits_for_slowest = len(job.plan.pipelines()) > 1 and job.plan.options.synchroniser not in ASYNCHRONOUS
         if waits_for_slowest and not is_refused:
-            problem = "slowdowns come and go faster than relaunches can follow"
+            problem = "the slowdowns are too brief for a relaunch to help"
             job.console.advise("--preduce", f"{problem}; under partial reduce (--preduce), no replica waits for them")
 
     def calibrate(self, job: ReplannedJob) -> None:
@@ -387,9 +387,9 @@ class Review:
                 "pause"
             )
             if proposed < predicted:
-                why = "the job was measured to be slower with the other one"
+                why = "the job was measured to be slower with the alternative layout"
             elif proposed <= current:
-                why = "none is faster"
+                why = "no other layout is faster"
             elif transfer_s >= 1:
                 why += f", with {transfer_s:.0f} s to transfer the state"
             self.why_unchanged = f"the layout stays, since {why}"

@@ -308,7 +308,7 @@ class SavedWork:
             self.is_written = True
         except UserError as error:
             if is_first:
-                self._note(f"warning: {error}; only this host and this path will find the job's snapshots")
+                self._note(f"warning: {error}; the job's snapshots can be found only from this host and this path")
 
     def unlink(self) -> None:
         """Remove the link once the job has finished. Its final checkpoint supersedes all snapshots."""

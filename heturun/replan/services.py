@@ -62,7 +62,7 @@ def host_config(plan: ProcessPlan, node: Node) -> HostConfig:
 def _why_ended(node: Node, output: bytes) -> str:
     last = output.decode(errors="replace").strip().rpartition("\n")[2].rstrip(".")
     remedy = None if ";" in last else hint_for(last, node)
-    return f"host {node.host}: {last or 'its service has ended'}{f'; {remedy}' if remedy else ''}"
+    return f"host {node.host}: {last or 'its heturun process has exited'}{f'; {remedy}' if remedy else ''}"
 
 
 def why_late(host: str, timeout_s: float) -> str:
@@ -245,7 +245,7 @@ class HostedAgent(Launched):
                     self.output.extend(map(str, reply["output"]))
                     self._status = int(reply["status"])
         except (OSError, KeyError, TypeError, ValueError) as error:
-            self.output.append(f"the service of {assignment.host}: {error}")
+            self.output.append(f"the heturun process on {assignment.host}: {error}")
         self._ended.set()
 
     @override

@@ -176,7 +176,7 @@ class SnapshotKeeper:
         known = {snapshot for inventory in inventories.values() for snapshot in inventory}
         lost = max(known, default=None)
         if lost is not None and lost not in plan.complete(inventories):
-            instead = "no other is complete" if newest is None else f"using the snapshot of step {newest.step}"
+            instead = "no complete snapshot exists" if newest is None else f"using the snapshot of step {newest.step}"
             self._note(f"the snapshot of step {lost.step} is incomplete or damaged; {instead}")
         self._has_prepared = True
         self._completed = set()
@@ -246,7 +246,7 @@ class SnapshotKeeper:
             self._ask(copy.target, {"type": FETCH, "snapshot": str(copy.snapshot), "part": copy.part, "peers": sources})
         except OSError as error:
             if copy.target not in self._warned and not self._closed.is_set():
-                self._note(f"{copy.target} cannot keep a copy of the snapshot of step {copy.snapshot.step}: {error}")
+                self._note(f"{copy.target} cannot store a copy of the snapshot of step {copy.snapshot.step}: {error}")
             self._warned.add(copy.target)
             return False
         self._warned.discard(copy.target)

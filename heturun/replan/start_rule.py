@@ -126,7 +126,7 @@ def decide_start(command: Command, directory: Directory, jobs: Sequence[Claim]) 
         start = _by_directory(command, directory, own)
     if keyed is None:
         return start
-    notes = [start.note, _unused(keyed, f"{command.directory} names another job")]
+    notes = [start.note, _unused(keyed, f"{command.directory} belongs to another job")]
     return replace(start, note="; ".join(filter(None, notes)))
 
 
@@ -249,11 +249,11 @@ def _by_key(command: Command, directory: Directory, claim: Claim) -> Start:
     notes = []
     if not belongs:
         notes.append(
-            f"warning: {_snapshots(claim)} belong to {job.directory}, and now continue in {command.directory}, since "
-            f"{command.key_option} is their job's; if this is another experiment, stop it and use a new key file"
+            f"warning: {_snapshots(claim)} belong to {job.directory}, but are resumed in {command.directory}, since "
+            f"{command.key_option} identifies that job; if this is another experiment, stop it and use a new key file"
         )
     if command.origin and not _has_same_origin(command, job):
-        notes.append(f"--resume {command.origin} is not read, since {command.key_option} belongs to an unfinished job")
+        notes.append(f"--resume {command.origin} is ignored, since {command.key_option} belongs to an unfinished job")
     is_known_directory = belongs and bool(job.directory and command.directory)
     is_bare_resume = command.resumes and not command.origin and not command.is_trainer
     may_change = is_bare_resume and is_known_directory and not directory.has_launcher
@@ -299,16 +299,16 @@ def _obstacle(command: Command, claim: Claim) -> str:
     """Return why the command cannot continue the directory's job, with the remedy; "" if it can."""
     job = claim.job
     if not job.is_linked and (not command.key_option or command.key_digest not in ("", claim.digest)):
-        return f"this command lacks their key file; to continue them, {_with_key_file(command, claim)}"
+        return f"this command does not pass their key file; to resume from them, {_with_key_file(command, claim)}"
     if not command.replans:
         missing = "--replan" if command.resumes else "--replan and --resume"
-        return f"only --replan reads snapshots; add {missing} to continue them"
+        return f"only --replan reads snapshots; add {missing} to resume from them"
     if command.key_digest not in ("", claim.digest):
-        return f"{command.key_option} has a different key; to continue them, name a new file, which then gets their key"
+        return f"{command.key_option} has a different key; to resume from them, pass a new file name for their key"
     if not command.resumes:
-        return "this command has no --resume; add that to continue them"
+        return "this command has no --resume; add it to resume from them"
     if command.origin and not _has_same_origin(command, job):
-        return f"--resume names {command.origin}; pass --resume alone to continue them"
+        return f"--resume points to {command.origin}; pass --resume without a path to resume from them"
     return ""
 
 
@@ -317,14 +317,14 @@ def _without_record(command: Command, directory: Directory, claim: Claim) -> Sta
     newest = directory.newest
     if newest is None:
         remedy = "add a host that has them (run heturun jobs there to check)"
-        return _refuse(command, claim, f"it has no checkpoint, and no host that has answered has them; {remedy}")
-    reason = "no host that has answered has them"
+        return _refuse(command, claim, f"it contains no checkpoint, and no reachable host has them; {remedy}")
+    reason = "no reachable host has them"
     if command.resumes and not command.origin:
         reached = max(directory.reached_step, claim.job.step)
         repeated = (
             f"steps {newest.step + 1} to {reached}" if reached > newest.step else f"any steps after {newest.step}"
         )
-        reason += f"; resuming the checkpoint costs {repeated}"
+        reason += f"; resuming from the checkpoint repeats {repeated}"
     return Start(note=_unused(claim, reason))
 
 
@@ -342,10 +342,10 @@ def _new_job(command: Command, directory: Directory, jobs: Sequence[Claim]) -> S
         remedy = "pass --replan and --resume" if claim.job.is_linked else _with_key_file(command, claim)
         remedy += f" with {_option(command)} {claim.job.directory}"
     elif claim.name in directory.names:
-        reason = "a Trainer continues a job only by its key file"
+        reason = "a Trainer job can be resumed only with its key file"
     else:
-        reason = f"{command.directory} does not name that job, as when it has been deleted"
-    return Start(note=f"warning: {_unused(claim, reason)}; to continue them, {remedy}", snapshots=_snapshots(claim))
+        reason = f"{command.directory} has no record of that job (the directory may have been deleted)"
+    return Start(note=f"warning: {_unused(claim, reason)}; to resume from them, {remedy}", snapshots=_snapshots(claim))
 
 
 def _continued(command: Command, job: StoredJob) -> StoredJob:
@@ -409,6 +409,6 @@ def _refuse_other_directory(command: Command, claim: Claim, *, may_have_moved: b
     refusal = (
         f"{command.key_option} belongs to an unfinished job: {_snapshots(claim)} belong to {_option(command)} "
         f"{claim.job.directory}, not {command.directory}; use one key file per experiment, and a fixed directory "
-        f"without a time stamp; to continue them, {remedy}; for a new job, use a new key file or --start-afresh"
+        f"without a time stamp; to resume from them, {remedy}; for a new job, use a new key file or --start-afresh"
     )
     return Start(refusal=refusal, is_by_key=True)

@@ -136,7 +136,7 @@ def serve(client: StatusClient, where: str) -> None:
     except OSError as error:
         raise UserError(f"--serve {where}: {error.strerror or error}; use another port, or 0 for a free one") from error
     threading.Thread(target=server.serve_forever, name="page", daemon=True).start()
-    print(f"heturun: the job is at {server.url}", flush=True)
+    print(f"heturun: the job's status page is at {server.url}", flush=True)
     try:
         while not server.shared.over.wait(1.0):
             server.shared.poll()  # detect the job's end even if no page is open

@@ -44,7 +44,7 @@ class Program:
             return
         python = shutil.which(self.interpreter[0])
         if python is None:
-            raise UserError(f"{self.name} needs {self.interpreter[0]}, which this host lacks; reinstall the program")
+            raise UserError(f"{self.name} needs {self.interpreter[0]}, which is not installed; reinstall the program")
         options = self.interpreter[1:]
         if options or not is_this_python(python):
             os.execv(python, [python, *options, "-m", entry, self.name, *self.arguments])

@@ -33,11 +33,11 @@ def choose_devices(cluster: Cluster, inventories: Mapping[str, Inventory]) -> li
 def why_no_nccl(devices: Sequence[Device], inventories: Mapping[str, Inventory]) -> str:
     """Return why a job on these devices does not use NCCL, or "" if it must."""
     if len(devices) < 2 or any(device.kind == "cpu" for device in devices):
-        return "needs two GPUs, and one on every host"
+        return "needs at least two GPUs, and a GPU on every host"
     if len({inventory.vendor for inventory in inventories.values()}) > 1:
-        return "it cannot connect NVIDIA and AMD GPUs"
+        return "NCCL cannot connect NVIDIA and AMD GPUs"
     if not all("NCCL" in inventory.versions for inventory in inventories.values()):
-        return "torch was built without it"
+        return "torch was built without NCCL"
     return ""
 
 
@@ -46,7 +46,7 @@ def why_not_tried(scenario: Scenario, devices: Sequence[Device], inventories: Ma
     if scenario.needs_gpus and any(device.kind == "cpu" for device in devices):
         return "needs a GPU on every host"
     if scenario.needs_one_host and len(inventories) > 1:
-        return "needs one file system; run the check without -c too"
+        return "needs a single host's file system; also run the check without -c"
     for host, inventory in inventories.items():
         requirements = []
         for library in scenario.libraries:

@@ -41,19 +41,19 @@ class DuplexTrial:
     def describe(self, status: int | None) -> str:
         """Return the line for the report, given the launch's exit status, or None if it was overdue."""
         if status is None or DUPLEX_REMEDY in self._output or NCCL_TIMEOUT.search(self._output):
-            return f"{SUBJECT} hung, and was killed; the default does not use it"
+            return f"{SUBJECT} hung, and was killed; this mode is off by default"
         messages = [
             json.loads(line.partition(RESULT_MARK)[2]) for line in self._output.split("\n")[:-1] if RESULT_MARK in line
         ]
         results = [message for message in messages if "difference" in message]
         if status or not results:
-            return f"{SUBJECT} exited with status {status}: {last_line(self._output)}; the default does not use it"
+            return f"{SUBJECT} exited with status {status}: {last_line(self._output)}; this mode is off by default"
         (result,) = results
         if result["difference"] > SCENARIOS[DUPLEX_SCENARIO].tolerance:
             return (
-                f"{SUBJECT} produced different weights, off by {result['difference']:.1e}; the default does not use it"
+                f"{SUBJECT} produced different weights, off by {result['difference']:.1e}; this mode is off by default"
             )
         times = f"{1e3 * result['batch_s']:.1f} ms per batch of the float16 ResNet, against {1e3 * self._default_s:.1f}"
         if result["batch_s"] * MIN_GAIN < self._default_s:
-            return f"--nccl-duplex was faster: {times}; time your own job with it"
+            return f"--nccl-duplex was faster: {times}; benchmark your own job with it"
         return f"{SUBJECT} was no faster than the default: {times}"

@@ -43,7 +43,7 @@ WORKER = (sys.executable, "-m", "heturun.preload", "-m", "pipeline.selfcheck.wor
 def check_training(cluster: Cluster, hosts: Sequence[HostReport], *, identity: Path | None) -> bool:
     """Train on the hosts that have workers, print the report, and return whether the check has passed."""
     began = time.monotonic()
-    unreached = Inventory(problem="it was not reached")
+    unreached = Inventory(problem="the host could not be reached")
     inventories = {host.node.host: host.inventory or unreached for host in hosts if host.node.workers}
     devices = choose_devices(cluster, inventories)
     report = Report(devices)
@@ -53,7 +53,7 @@ def check_training(cluster: Cluster, hosts: Sequence[HostReport], *, identity: P
     if problems:
         for host, problem in problems.items():
             report.add(FAILED, f"the devices of {host}", problem)
-        why_left = "needs the devices"
+        why_left = "the device check failed"
     else:
         _print_devices(devices, inventories)
         for name, scenario in SCENARIOS.items():

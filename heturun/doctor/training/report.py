@@ -110,7 +110,7 @@ class Report:
 
     def _add_age(self, age: float, layout: Placement) -> None:
         """Report the age of the averages. Shared devices, busy CPUs or a network may delay rounds without any fault."""
-        self.measurements.append(f"median age of partial reduce's averages, in updates: {age:g}; simulate assumes 1")
+        self.measurements.append(f"median staleness of partial reduce, in updates: {age:g}; the simulator assumes 1")
         devices = [worker.device for worker in layout.workers()]
         has_own_gpus = all(device.kind == "gpu" and not device.shared for device in devices)
         if age > MAX_AGE and has_own_gpus and len(layout.hosts) == 1:

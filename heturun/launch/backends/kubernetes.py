@@ -195,8 +195,8 @@ def _pods(plan: ProcessPlan) -> list[tuple[Process, ...]]:
         raise UserError(f"--print k8s: every host needs the same number of processes, but found {counts}")
     if plan.server_copies > 1:
         raise UserError(
-            f"--print k8s: --server-replicas {plan.server_copies} needs several parameter servers, but pod 0 runs the "
-            "only one; remove it"
+            f"--print k8s: --server-replicas {plan.server_copies} needs several parameter servers, but the manifest "
+            "has only one, on pod 0; remove the option"
         )
     return [plan.on(host) for host in on_host]
 
@@ -327,7 +327,7 @@ def _restartable_command(plan: ProcessPlan, options: ScriptOptions) -> tuple[tup
         return (*plan.complete_command, *resume), {}
     layout = options.placement
     if layout != plan.options.placement and layout is not None:
-        raise UserError(f"--print k8s: placement={layout!r} decides the pods; pass --placement {layout} as a flag too")
+        raise UserError(f"--print k8s: placement={layout!r} determines the pods; also pass --placement {layout}")
     # The flags go in a variable, since the script may parse argv itself.
     return plan.command, {ADDED_ARGS: shlex.join([*arguments_in(plan.env, ADDED_ARGS), *resume])}
 
@@ -336,8 +336,8 @@ def _check_written_out(checkpoint: str | None) -> None:
     """Refuse a --checkpoint that a pod might expand to a directory other than the volume's mount point."""
     if checkpoint is not None and (checkpoint.startswith("~") or unset_variables(checkpoint, {})):
         raise UserError(
-            f"--print k8s: --checkpoint {checkpoint} depends on a pod's home or variables, so it might miss its volume",
-            remedy="write the full path",
+            f"--print k8s: --checkpoint {checkpoint} depends on a pod's home or variables, so it may not be persisted",
+            remedy="pass the full path",
         )
 
 
@@ -373,7 +373,7 @@ def _notes(plan: ProcessPlan, pods: Sequence[Sequence[Process]], mounts: Sequenc
         notes.append("a restarted job continues only if the program saves to a --volume, and resumes from there")
     elif plan.options.checkpoint is None:
         notes.append(
-            "found no --checkpoint DIR; without one on a volume, a lost pod restarts training from the beginning"
+            "no --checkpoint DIR; without checkpoints on a volume, a lost pod restarts training from the beginning"
         )
     elif not plan.options.resumes:
         added = plan.training_script is not None

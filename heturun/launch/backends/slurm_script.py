@@ -129,7 +129,7 @@ def mark_saved(path: Path) -> None:
         path.touch()
     except OSError as error:
         print(
-            f"heturun: the job has saved, but cannot notify its batch script ({error}); submit it again",
+            f"heturun: the job saved a checkpoint, but cannot notify its batch script ({error}); submit the job again",
             file=sys.stderr,
         )
 
@@ -168,7 +168,7 @@ def _resumable(plan: ProcessPlan) -> tuple[str, bool]:
     Only scripts such as train_resnet.py get a default --checkpoint directory: other programs may reject the flag.
     """
     if plan.is_ddp:
-        print("heturun: note: at its time limit the program gets SIGUSR1, and the job ends", file=sys.stderr)
+        print("heturun: note: at the time limit the program receives SIGUSR1, and the job ends", file=sys.stderr)
         return shlex.join(plan.command), False
     api_call = None
     if plan.training_script is not None and uses_api(plan.command):

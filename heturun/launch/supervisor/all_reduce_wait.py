@@ -131,15 +131,15 @@ def _slow_loader(replica: _Replica, usual_own_s: float, options: AllReduceOption
     slow = f"{name} loads its data slowly, and takes {replica.own_s / usual_own_s:.1f} times as long as the others"
     remedy = "check its data loading: use more loader processes (--workers), or use faster storage"
     if options.could_replan and not options.replans:
-        remedy += "; --replan would give it fewer samples"
+        remedy += "; --replan would assign it fewer samples"
     return f"a slow replica is the cause: {slow}; {remedy}"
 
 
 def _stalls(options: AllReduceOptions) -> str:
-    remedy = "more batches per update would even that out"
+    remedy = "more batches per update would average out the delays"
     if not options.is_trainer:
         remedy = f"under partial reduce (--preduce) no replica waits for them, and {remedy}"
-    return f"slow replicas are the cause, a different one from update to update; {remedy}"
+    return f"slow replicas are the cause, and the slowest one changes between updates; {remedy}"
 
 
 def _link(codec: str | None, *, spans_hosts: bool, on_gpus: bool) -> str:
@@ -148,5 +148,5 @@ def _link(codec: str | None, *, spans_hosts: bool, on_gpus: bool) -> str:
     elif on_gpus and not spans_hosts and codec != BF16:
         remedy = "--compressor bf16 would send half the bytes"
     else:
-        remedy = "more batches per update, or --local-sgd, would use it less often"
+        remedy = "more batches per update, or --local-sgd, would use the link less often"
     return f"the link between the {'hosts' if spans_hosts else 'devices'} is the cause; {remedy}"

@@ -548,7 +548,7 @@ class SupervisorState:
             return state
         for pipeline in self.pipelines:
             if pipeline.incarnation and pipeline.joined_at is None and not pipeline.outcome.failures:
-                state = state._with(pipeline.abandoned("the job has stopped while it was starting", now))
+                state = state._with(pipeline.abandoned("the job stopped while this pipeline was starting", now))
         return state
 
     def _without_silent_hosts(self, now: float) -> SupervisorState:

@@ -193,7 +193,7 @@ def format_hang_report(report: HangReport, processes: Sequence[Process]) -> list
 def _awaited(status: WorkerStatus) -> str:
     if status.is_gpu_busy:
         counts = ", ".join(f"{count} of {group}" for group, count in status.begun.items())
-        return f"its GPU (has begun {counts})" if counts else "its GPU"
+        return f"its GPU (operations started: {counts})" if counts else "its GPU"
     if status.activity is Activity.WAITS:
         return status.waits_for or "other ranks"
     if status.activity is Activity.LOADS:

@@ -85,7 +85,7 @@ def diagnose(
             continue
         if status.is_gpu_busy:
             if _has_hung_gpu(rank, still, have_all_replied=len(replies) == len(statuses)):
-                hung.append(Suspect(rank, "hangs on its GPU, which does not finish its own work", True))
+                hung.append(Suspect(rank, "hangs on its GPU, which is not finishing its queued work", True))
         elif rank in failed or status.activity in (Activity.WAITS, Activity.UNKNOWN):
             continue
         elif status.activity is Activity.COMPUTES:

@@ -383,7 +383,7 @@ class Job:
                 self._execute(action)
             self.monitor.check(self._coordinator, now)
             if self.job_state.saves_without_server:
-                self.monitor.release_workers("a parameter server is lost, and no other has a replica of its weights")
+                self.monitor.release_workers("a parameter server is lost, and no other server has its weights")
             verdict = self.job_state.verdict(now)
             if isinstance(verdict, RootCause):
                 return self.job_state.with_hang(verdict, now, self.console.tail)
@@ -526,7 +526,7 @@ class Job:
             self._restart_helper(action)
             return
         if isinstance(action, DropServer):
-            line = f"{self.report.describe(action.verdict)}; the job continues on the replicas of its shards"
+            line = f"{self.report.describe(action.verdict)}; the job continues with other servers' copies of its shards"
             self.console.note(line, topic=Topic.FAULT, part=str(self.plan.who(action.rank)))
             return
         pipeline = self.plan.pipelines()[action.pipeline]
@@ -587,7 +587,7 @@ class Job:
         killed = ended.status < 0 and not ended.running.signalled
         ranks = launch.ranks if killed else self.job_state.open(launch.ranks, launch.incarnation)
         unstarted = self.job_state.unstarted(ranks, launch.incarnation)
-        when = "before its processes had started" if unstarted else "before its processes"
+        when = "before its processes had started" if unstarted else "before its processes did"
         first = f"{launch.name} {describe_exit(status)} {when}"
         is_restart = self.job_state.is_restart or launch.incarnation > 0
         if lines and unstarted and not killed and not is_restart:

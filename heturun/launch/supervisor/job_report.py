@@ -64,7 +64,7 @@ class JobReport:
                 "heturun retries it with increasing delays, which does not count as a restart"
             )
         if record.delay_s:
-            return f"{line}; its restart follows in {record.delay_s:g} s"
+            return f"{line}; restarting it in {record.delay_s:g} s"
         return line
 
     def failure(self, verdict: RootCause) -> list[str]:
@@ -77,11 +77,11 @@ class JobReport:
         if misplaced := misplaced_option(lines):
             return [f"heturun: {self._headline(verdict)}:", *lines, f"heturun: {misplaced}"]
         if verdict.hang is not None:
-            timeout = f"heturun: {self._name(verdict.rank)} has given up waiting:"
+            timeout = f"heturun: {self._name(verdict.rank)} timed out while waiting:"
             is_healthy = bool(verdict.hang.suspects) and verdict.rank not in verdict.hang.ranks
             if is_healthy and verdict.error is not None:
                 lines = [verdict.error.line]
-            remedy = "; if that is only slow, raise --timeout" if verdict.hang.users_code else ""
+            remedy = "; if that code is just slow, raise --timeout" if verdict.hang.users_code else ""
             return [timeout, *lines, f"heturun: {self.describe_hang(verdict.hang)}{remedy}"]
         if not may_name_a_cause(lines[-1]):
             return [f"heturun: {self.describe(verdict)}:", *lines]

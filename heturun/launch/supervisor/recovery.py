@@ -55,7 +55,7 @@ HEALTHY_DEVICE_S = 3600.0
 SAME_ERRORS = 3  # number of attempts that may end with the same error, without progress between them
 UNFIT_HOST = (Cause.DEVICE_FAILED, Cause.HOST_DIFFERS)  # causes that keep a pipeline out until somebody fixes them
 SLOW_USERS_CODE = (
-    f"its metrics or callbacks have timed out {SAME_ERRORS} times without a newer save (if they are only slow, raise "
+    f"its metrics or callbacks have timed out {SAME_ERRORS} times since the last save (if they are just slow, raise "
     "--timeout)"
 )
 
@@ -261,7 +261,7 @@ class Recovery:
         if fault.cause is Cause.DIVERGED:
             return "the loss has diverged"
         if kind is Kind.JOB and fault.cause is Cause.HOST_DIFFERS:
-            return "its program is no longer the one that it started with"
+            return "the program has changed since the job started"
         is_mistake = fault.cause is Cause.USAGE_ERROR and not (fault.is_bad_sample and self.has_trained)
         if kind is Kind.JOB and is_mistake and not self.has_progressed:
             return ""

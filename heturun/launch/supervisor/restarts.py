@@ -305,7 +305,7 @@ class Restarter:
         if record.is_final:
             return job.give_up(end, record.why_not) if record.why_not else job.conclude(end)
         if not self._plan.is_ddp and not job.directories and self._plan.options.checkpoint is None:
-            return job.give_up(end, "--max-restarts has no --checkpoint to resume from")
+            return job.give_up(end, "--max-restarts needs a --checkpoint to resume from")
         is_repeat = before.is_free and record.is_free and before.fault == record.fault
         if job.signalled is None and not is_repeat:
             cause = job.report.describe(end.first if isinstance(end, TooFewPipelines) else end)

@@ -91,7 +91,7 @@ class StragglerWatch:
         if len(ranks) > MAX_NAMED:
             names.append(f"and {len(ranks) - MAX_NAMED} more")
         return (
-            f"lasting {noun_for(len(names), 'straggler')}: {', '.join(names)}; --replan would move work to the "
+            f"persistent {noun_for(len(names), 'straggler')}: {', '.join(names)}; --replan would move work to the "
             f"others, and make the job about {gain:.1f} times as fast if their memory allows"
         )
 

@@ -98,7 +98,7 @@ class JobShape:
         hosts = {name(host): number(count, MAX_PROCESSES_PER_HOST) for host, count in dict(values["hosts"]).items()}
         seconds = {variable: float(value) for variable, value in dict(values["seconds"]).items()}
         if not seconds.keys() <= {*SECONDS_VARIABLES} or not all(0 <= value < math.inf for value in seconds.values()):
-            raise ValueError(f"expected seconds for {' and '.join(SECONDS_VARIABLES)}")
+            raise ValueError(f"expected a number of seconds for {' and '.join(SECONDS_VARIABLES)}")
         if values["chief"] not in hosts or not 0 < sum(hosts.values()) <= MAX_WORKERS:
             raise ValueError(f"expected 1 to {MAX_WORKERS} workers, and a chief among their hosts")
         placement = Placement.from_json(values["placement"])
@@ -106,7 +106,7 @@ class JobShape:
         name(placement.name, _LAYOUT_NAME)
         devices = [device for row in placement.rows for device in row]
         if any(device.kind not in ("cpu", "gpu") or device.host not in hosts for device in devices):
-            raise ValueError("expected CPUs and GPUs of the job's hosts")
+            raise ValueError("expected every device to be a CPU or GPU on one of the job's hosts")
         chief = values["chief"]
         on = [name(switch, "|".join(SWITCHES)) for switch in values["switches"]]
         return JobShape(hosts=hosts, chief=chief, placement=placement, layout=layout, seconds=seconds, switches=on)

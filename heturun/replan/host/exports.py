@@ -106,7 +106,7 @@ def receive_export(target: Path, attempt: int, source: wire.Channel | Path) -> N
     target.mkdir(parents=True, exist_ok=True)
     total_bytes = sum(sizes.values())
     if shutil.disk_usage(target).free < total_bytes:
-        raise OSError(f"{target} lacks room for {human_bytes(total_bytes)}")
+        raise OSError(f"{target} does not have enough free space for {human_bytes(total_bytes)}")
     meter = TransferMeter("the trained weights", total_bytes)
     with tempfile.TemporaryDirectory(prefix=".heturun-", dir=target) as staging:
         for name, size in sizes.items():
@@ -148,4 +148,4 @@ def _check_content(path: Path, names: Mapping[str, int]) -> None:
     if not isinstance(values, dict):
         raise ValueError(f"{path.name} is not in the format that its name implies")
     if INDEX.fullmatch(path.name) and not all(shard in names for shard in dict(values["weight_map"]).values()):
-        raise ValueError(f"{path.name} names a file that is not in the export")
+        raise ValueError(f"{path.name} refers to a file that is not in the export")

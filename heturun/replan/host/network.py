@@ -25,7 +25,7 @@ from pipeline.cluster.snapshots.store import Peers
 
 NETWORK_MESSAGES = ("listen", "roster", "token")
 KEEPS_RELAY = (
-    "it has joined through a relay, and opens no port; start the launcher with --relay, and run heturun join again"
+    "it joined through a relay, so it opens no port; start the launcher with --relay, and run heturun join again"
 )
 
 

@@ -127,7 +127,7 @@ class HostService:
         self._admitted = self._obeying = self._leaving = self._closed = False
         self._name = config.name  # the launcher's name for this host
         self.status = JobStatus(note)
-        self.export_problem: str | None = "the job has offered none; only heturun.fit and Trainer do"
+        self.export_problem: str | None = "the job exported no weights; only heturun.fit and Trainer export them"
         self.handlers: dict[str, requests.Handler] = {
             "ping": lambda message, channel: {"id": self._id},
             "disk": lambda message, channel: {"problem": self._state.disk_problem()},
@@ -262,7 +262,7 @@ class HostService:
             dict.fromkeys([self._options.launcher, *(wire.join_address(ip, job.port) for ip in member_ips)])
         )
         if self._called is None and not self._closed:
-            where = "on any member"
+            where = "on any of the job's hosts"
             if self._network.is_relayed:
                 where = f"at {self._options.launcher}"
             self._note(f"lost the launcher; waiting {self._options.wait_s:g} s for a new one {where}")
@@ -367,7 +367,7 @@ class HostService:
                 "problem": f"it cannot write a temporary file ({error.strerror}); free some disk space",
             }
         if self._standby.is_pending():  # now, while the job still trains
-            self._note("preloading the libraries, so that the job pauses only briefly for this host")
+            self._note("preloading the libraries, so that adding this host pauses the job only briefly")
             self._standby.warm_up()
         return {"type": "probed", "problem": None, "devices": self._devices}
 
@@ -390,7 +390,7 @@ class HostService:
 
     def _check_attempt(self, message: wire.ControlMessage) -> None:
         if "attempt" in message and number(message["attempt"]) < self.attempt:
-            raise requests.Superseded(f"attempt {message['attempt']} is over: this host has seen {self.attempt}")
+            raise requests.Superseded(f"launch {message['attempt']} was superseded by launch {self.attempt}")
 
     def _reach(self, message: wire.ControlMessage, _: wire.Channel) -> wire.ControlMessage:
         """Report whether this host can reach the service of a member or candidate."""
@@ -415,14 +415,14 @@ class HostService:
         assignment = Assignment.from_values(message)
         job = self._state.job
         if job is None or not self._store(replace(job, attempt=assignment.attempt)):
-            raise OSError(f"{assignment.host} is not a member of attempt {assignment.attempt}")
+            raise OSError(f"{assignment.host} is not part of launch {assignment.attempt}")
         self._agents.run(assignment, channel)
         return {}
 
     def _receive_export(self, message: wire.ControlMessage, _: wire.Channel) -> wire.ControlMessage:
         """Fetch the final weights from the member that has them. No retry can fix a "problem" in the reply."""
         if self._options.export is None:
-            raise ValueError("this host has not asked for the weights")
+            raise ValueError("this host did not request the weights with --export")
         if self.export_problem is None:  # already received, but the launcher has missed the reply
             return {}
         target = Path(self._options.export)

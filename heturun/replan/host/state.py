@@ -131,7 +131,7 @@ class SavedState:
         """Delete the directory and the files that name its job; raises `OSError`, also if a service uses it."""
         lock = _lock(self.path)
         if lock is None:
-            raise OSError(errno.EBUSY, "a service uses it")
+            raise OSError(errno.EBUSY, "a heturun process is using it")
         remove_record(record_beside(self.key_file()), self.digest, self.run)
         if self.job is not None:
             remove_link(self.job)

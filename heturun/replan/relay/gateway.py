@@ -99,7 +99,7 @@ class Gateway:
             return self._service_address
         address = self._addresses.get((service, attempt))
         if address is None or attempt != self._attempt:
-            raise ConnectionRefusedError(f"the host has no service {service} in attempt {attempt}")
+            raise ConnectionRefusedError(f"the host has no service {service} in launch {attempt} of the job")
         return address
 
     def _connect_locally(self, service: int, attempt: int) -> socket.socket:

@@ -131,7 +131,7 @@ class Hub:
     def _member(self, member_id: str) -> _Member:
         member = self._members.get(member_id)
         if member is None:
-            raise ConnectionRefusedError("the called host is not a member of the job")
+            raise ConnectionRefusedError("the destination host is not a member of the job")
         return member
 
     def _attach(self, member: _Member, _: ControlMessage, channel: Channel) -> None:
@@ -159,7 +159,7 @@ class Hub:
         target = ServiceName(str(request["member"]), number(request["service"]))
         attempt = number(request["attempt"])
         if target.service != HOST_SERVICE and attempt != self._attempt:
-            raise ConnectionRefusedError(f"attempt {attempt} is not running")
+            raise ConnectionRefusedError(f"launch {attempt} of the job is not running")
         if target == CONTROL_SERVER:
             self._hand_to_control_server(caller, attempt, channel)
             return
@@ -177,7 +177,7 @@ class Hub:
     def _hand_to_control_server(self, caller: _Member, attempt: int, channel: Channel) -> None:
         serve = self._serve_control
         if serve is None:
-            raise ConnectionRefusedError(f"attempt {attempt} has no control server")
+            raise ConnectionRefusedError(f"launch {attempt} of the job has no control server")
         caller.streams.add(channel.sock, last_attempt=attempt)
         with closing(channel):
             channel.send({})
@@ -201,9 +201,9 @@ class Hub:
             self._changed.wait_for(lambda: call.answer is not None or called.has_left, deadline - time.monotonic())
             del self._calls[ticket]
         if call.answer is None and called.has_left:
-            raise ConnectionRefusedError("the called host has left the job")
+            raise ConnectionRefusedError("the destination host has left the job")
         if call.answer is None:
-            raise ConnectionError(f"the called host did not answer within {timeout_s:g} s")
+            raise ConnectionError(f"the destination host did not answer within {timeout_s:g} s")
         reply, channel = call.answer
         try:
             checked_reply(reply)
@@ -217,6 +217,6 @@ class Hub:
         with self._changed:
             call = self._calls.get(str(request["ticket"]))
             if call is None or call.called is not member or call.answer is not None:
-                raise ConnectionRefusedError("no call to this host has that ticket")
+                raise ConnectionRefusedError("no pending connection to this host matches that ticket")
             call.answer = (request, channel)
             self._changed.notify_all()

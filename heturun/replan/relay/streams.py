@@ -102,7 +102,7 @@ class OpenStreams:
             if self._closed:
                 raise ConnectionRefusedError("the host has left the job")
             if last_attempt < self._attempt:
-                raise ConnectionRefusedError(f"attempt {last_attempt} is over")
+                raise ConnectionRefusedError(f"launch {last_attempt} of the job has ended")
             if len(self._last_attempts) >= MAX_STREAMS:
                 raise ConnectionError(f"a host already has {MAX_STREAMS} relayed connections; run fewer workers on it")
             self._last_attempts[sockets] = last_attempt
