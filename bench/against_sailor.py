@@ -175,7 +175,7 @@ def main() -> None:
         runs = {run.measured_s: run for run in map(read_run, paths)}  # one record repeats the time of another
         for run in runs.values():
             if sum(run.counts) != len(tables.sizes[run.model]["1"]):
-                print(f"skipped: {run.name} has the layers of another model", file=sys.stderr)
+                print(f"skipped: {run.name} has a layer count that does not match its model", file=sys.stderr)
                 continue
             seconds = simulated_s(run, tables, Path(temporary, "profile.json"))
             error = seconds / run.measured_s - 1

@@ -111,7 +111,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", choices=JOBS)
     parser.add_argument("--host", action="store_true")
-    parser.add_argument("--flags", default="", help="further ones of the training script")
+    parser.add_argument("--flags", default="", help="extra flags for the training script")
     options = parser.parse_args()
     rows_of = host_rows if options.host else device_rows
     errors = []

@@ -323,7 +323,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("table", nargs="?", choices=["variants", "readme", "cards"], default="variants")
     parser.add_argument("--chart", type=Path, metavar="PNG", help="also plot the matrix")
-    parser.add_argument("--processes", type=int, default=2, metavar="N", help="simulations at a time (default: 2)")
+    parser.add_argument("--processes", type=int, default=2, metavar="N", help="parallel simulations (default: 2)")
     options = parser.parse_args()
     chart = options.chart and options.chart.resolve()
     os.chdir(ROOT)

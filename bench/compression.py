@@ -126,7 +126,7 @@ def main() -> None:
         "--only", nargs="+", default=list(COMPRESSORS), metavar="NAME", help="compressors (default: all)"
     )
     parser.add_argument(
-        "--network", default="resnet50", help="model that gives the parameter shapes (default: resnet50)"
+        "--network", default="resnet50", help="model whose parameter shapes are used (default: resnet50)"
     )
     parser.add_argument("--whole", action="store_true", help="compress the gradient as a single parameter")
     parser.add_argument("--rounds", type=int, default=7)

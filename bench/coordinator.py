@@ -157,7 +157,7 @@ class SimulatedWorkers:
         missing = set(range(len(self._sockets)))
         deadline = time.monotonic() + 60
         while missing:
-            assert time.monotonic() < deadline, f"{len(missing)} workers were not welcomed in 60 s"
+            assert time.monotonic() < deadline, f"{len(missing)} workers were not admitted within 60 s"
             for number, data in self.receive(0.1):
                 assert b'"late":false' in data, data
                 missing.discard(number)

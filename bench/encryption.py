@@ -72,11 +72,11 @@ def replicas_on(hosts: Mapping[str, Host], layout: str, megabytes: int, checkout
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--bandwidth", default="1gbit", help="a rate of tc, or none")
+    parser.add_argument("--bandwidth", default="1gbit", help="link rate in tc's notation, or none")
     parser.add_argument("--megabytes", type=int, default=100)
     parser.add_argument("--rounds", type=int, default=10)
     parser.add_argument(
-        "--against", type=Path, metavar="DIR", help="another checkout, whose rounds alternate with these"
+        "--against", type=Path, metavar="DIR", help="another checkout to compare with, in alternating rounds"
     )
     options = parser.parse_args()
     if reason := why_not():

@@ -126,7 +126,7 @@ def possible_cases(only: str | None) -> list[Case]:
     wanted = [case for case in found if only is None or only in f"{case.launcher}:{case.sync}"]
     if not wanted:
         raise SystemExit(
-            f"--only {only}: expected part of LAUNCHER:SYNCHRONISER, of {(*LAUNCHERS, REPLAN)} and {[*SYNCHRONISERS]}"
+            f"--only {only}: matches no LAUNCHER:SYNCHRONISER pair from {(*LAUNCHERS, REPLAN)} and {[*SYNCHRONISERS]}"
         )
     return wanted
 
@@ -336,7 +336,7 @@ def table(results: Sequence[tuple[Case, Outcome]]) -> list[str]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--faults", type=int, default=60, help="total over all jobs (default: %(default)s)")
+    parser.add_argument("--faults", type=int, default=60, help="total faults over all jobs (default: %(default)s)")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--only", help="run only jobs whose LAUNCHER:SYNCHRONISER contains this text")
     options = parser.parse_args()

@@ -112,7 +112,7 @@ def seconds_of_last(samples: int, trained: Sequence[Event]) -> float:
         if counted >= samples:
             return trained[-1].time_s - event.time_s
         counted += event.value
-    raise SystemExit(f"a replica has trained only {counted:.0f} samples; expected more than {samples}")
+    raise SystemExit(f"a replica trained on only {counted:.0f} samples; expected more than {samples}")
 
 
 def result_of(events: Sequence[Event], *, busy: float, samples: int) -> Result:
@@ -189,11 +189,11 @@ def libraries_of(rows: Sequence[Row]) -> list[str]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("rows", nargs="*", metavar="ROW", help=f"any of {', '.join(ROWS)} (default: all)")
-    parser.add_argument("--without-rivals", action="store_true", help="run only heturun's side")
-    parser.add_argument("--batches", type=int, default=TIMED_BATCHES, help="how many of a replica's are timed")
-    parser.add_argument("--stretch", type=float, default=1.0, help="a factor on all sleeps")
-    parser.add_argument("--floats", type=int, default=16, help="of a sample; an image has 150528")
-    parser.add_argument("--flags", default="", help="further flags of heturun's jobs, as in --flags='--preduce'")
+    parser.add_argument("--without-rivals", action="store_true", help="run only heturun, without the baselines")
+    parser.add_argument("--batches", type=int, default=TIMED_BATCHES, help="number of timed batches per replica")
+    parser.add_argument("--stretch", type=float, default=1.0, help="multiplier for all sleep times")
+    parser.add_argument("--floats", type=int, default=16, help="floats per sample; an image has 150528")
+    parser.add_argument("--flags", default="", help="extra flags for heturun's jobs, as in --flags='--preduce'")
     parser.add_argument("--verbose", action="store_true", help="print the jobs' output")
     options = parser.parse_args()
     unknown = [name for name in options.rows if name not in ROWS]

@@ -134,9 +134,9 @@ def print_ratios(ways: Sequence[str], rounds: Sequence[Sequence[Figures]]) -> No
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=3, help="runs of each way, of which the median counts")
+    parser.add_argument("--rounds", type=int, default=3, help="runs per variant; the median is reported")
     parser.add_argument("--ways", nargs="+", choices=WAYS, default=WAYS)
-    parser.add_argument("flags", nargs="*", help="further flags of fit")
+    parser.add_argument("flags", nargs="*", help="extra flags for heturun.fit")
     options = parser.parse_args()
     rounds = [[measure(way, options.flags) for way in options.ways] for _ in range(options.rounds)]
     print_ratios(options.ways, rounds)

@@ -372,7 +372,7 @@ def main() -> None:
     parser.add_argument("--worker", action="store_true", help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     if arguments.device == "cuda" and not torch.cuda.is_available():
-        print("bench/gpu.py: no CUDA device here, so nothing was measured (--device cpu --tiny shows that it runs)")
+        print("bench/gpu.py: no CUDA device here, so nothing was measured (for a smoke test, use --device cpu --tiny)")
         return
     if arguments.worker:
         worker(arguments)

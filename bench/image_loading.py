@@ -45,7 +45,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("directory", type=Path)
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--batches", type=int, default=10, help=f"of {BATCH} images in a round")
+    parser.add_argument("--batches", type=int, default=10, help=f"batches of {BATCH} images per round")
     args = parser.parse_args()
     torch.set_num_threads(1)
     loaders = {

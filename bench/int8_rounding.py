@@ -138,12 +138,12 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("models", nargs="*", default=list(MODELS), help=", ".join(MODELS))
     parser.add_argument("--text", type=Path, required=True, help="a file of English text")
-    parser.add_argument("--images", type=Path, help="a directory with a folder of images for each class")
-    parser.add_argument("--windows", type=int, default=1, help=f"of {WINDOW} updates")
+    parser.add_argument("--images", type=Path, help="a directory with one subdirectory of images per class")
+    parser.add_argument("--windows", type=int, default=1, help=f"number of windows of {WINDOW} updates")
     options = parser.parse_args()
     for name in options.models:
         if name not in MODELS or ("resnet" in name and options.images is None):
-            parser.error(f"{name}: expected one of {', '.join(MODELS)}, and --images for a ResNet")
+            parser.error(f"{name}: expected one of {', '.join(MODELS)}; a ResNet also needs --images")
     print("| model | rounded matrices | further bytes | most frozen |\n|---|---:|---:|---|")
     for name in options.models:
         build, pretrained = MODELS[name]

@@ -129,7 +129,7 @@ def report(sync: str, process: str, samples: list[Sample]) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--steps", type=int, default=100_000, help="per pipeline; rounded up to whole thousands")
+    parser.add_argument("--steps", type=int, default=100_000, help="steps per pipeline, rounded up to whole thousands")
     parser.add_argument("--only", choices=SYNCHRONISERS, help="run one synchroniser")
     parser.add_argument("--limit", type=float, default=float("inf"), help="stop each job after this many seconds")
     parser.add_argument("--worker", action="store_true", help=argparse.SUPPRESS)

@@ -193,8 +193,8 @@ def measure(size: Size, weights: str, run: str, directory: Path) -> list[dict]:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--size", choices=SIZES, default="196m")
-    parser.add_argument("--weights", choices=("float32", "nf4"), help="default: both; at 3b, nf4")
-    parser.add_argument("--work", type=Path, help="where to put the temporary files; not in memory")
+    parser.add_argument("--weights", choices=("float32", "nf4"), help="default: both, or only nf4 for 3b")
+    parser.add_argument("--work", type=Path, help="directory for temporary files; must be on disk, not in RAM")
     parser.add_argument("--as-script", choices=("new", "resumed"), help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.as_script:

@@ -99,7 +99,7 @@ def wait_until(is_done: Callable[[], bool], jobs: Mapping[Path, subprocess.Popen
         for folder, job in jobs.items():
             if job.poll() is not None or time.monotonic() > deadline:
                 output = (folder / "log").read_text()
-                sys.exit(f"a job has ended early, or has not trained within {limit_s:g} s:\n{output[-3000:]}")
+                sys.exit(f"a job exited early or timed out after {limit_s:g} s:\n{output[-3000:]}")
         time.sleep(0.5)
 
 
@@ -156,16 +156,16 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("settings", nargs="*", default=SETTINGS, metavar="SETTING")
     parser.add_argument("--replicas", type=int, default=4)
-    parser.add_argument("--factor", type=float, default=3, help="how many times slower the straggler is")
+    parser.add_argument("--factor", type=float, default=3, help="slowdown factor of the straggler")
     parser.add_argument("--spell", type=float, default=5, help="seconds for which each replica is slow")
-    parser.add_argument("--stretch", type=float, default=1, help="multiplies all times")
+    parser.add_argument("--stretch", type=float, default=1, help="multiplier for all durations")
     parser.add_argument("--rounds", type=int, default=3)
     options = parser.parse_args()
     for setting in options.settings:
         if setting != BASELINE and setting.split()[:1] not in (["heturun"], ["stand-in"]):
             parser.error(f"{setting}: expected {BASELINE}, 'heturun FLAGS' or 'stand-in FLAGS'")
     if options.replicas < 2 or min(options.factor, options.spell, options.stretch, options.rounds) <= 0:
-        parser.error("expected at least 2 replicas, and positive numbers")
+        parser.error("--replicas must be at least 2, and --factor, --spell, --stretch and --rounds must be positive")
     print_table(race(list(dict.fromkeys(options.settings)), options), options)
 
 

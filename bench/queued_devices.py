@@ -57,13 +57,13 @@ def measure(job: TimedJob, runs: int) -> list[str]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("jobs", nargs="*", default=list(JOBS), metavar="JOB", help=f"some of: {', '.join(JOBS)}")
+    parser.add_argument("jobs", nargs="*", default=list(JOBS), metavar="JOB", help=f"any of: {', '.join(JOBS)}")
     parser.add_argument("--devices", nargs="+", choices=("cpu", "cuda"), default=("cpu", "cuda"))
     parser.add_argument("--runs", type=int, default=3)
     options = parser.parse_args()
     for name in options.jobs:
         if name not in JOBS:
-            parser.error(f"there is no job {name}; expected some of: {', '.join(JOBS)}")
+            parser.error(f"unknown job {name}; choose from {', '.join(JOBS)}")
     print("| job | device | limit, % | age | rounds | batches |\n|---|---|---:|---:|---:|---:|")
     for name in options.jobs:
         for device in options.devices:

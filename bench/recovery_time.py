@@ -109,7 +109,7 @@ def measure_kills(rounds: int, seed: int, **shape: object) -> Iterator[str]:
             for taken in running.entries("took", pipeline=victim, after=killed):
                 given = running.entries("gave", pipeline=taken.values["giver"], stage=taken.stage, after=killed)
                 equal = [entry for entry in given if entry.values["state"] == taken.values["state"]]
-                assert equal, f"{taken} is not what was given: {given}"
+                assert equal, f"the received state {taken} matches none of the sent states: {given}"
                 same += 1
                 holds.append(equal[-1].values["paused_s"])
                 times = [
@@ -248,11 +248,11 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=20, help="number of kills, and of freezes")
     parser.add_argument("--minutes", type=float, default=5.0, help="duration of the throughput run")
     parser.add_argument("--faults", type=int, default=20, help="faults in the throughput run")
-    parser.add_argument("--only", choices=PARTS, action="append", help="may be repeated")
+    parser.add_argument("--only", choices=PARTS, action="append", help="run only this part; may be repeated")
     parser.add_argument("--stages", type=int, default=2, help="stages of the kill and freeze jobs")
     parser.add_argument("--pipelines", type=int, default=3, help="pipelines of the kill and freeze jobs")
     parser.add_argument("--replicas", type=int, default=8, help="single-stage replicas of the throughput run")
-    parser.add_argument("--step-ms", type=float, default=40.0, help="a batch's emulated forward and backward")
+    parser.add_argument("--step-ms", type=float, default=40.0, help="emulated forward and backward time per batch")
     parser.add_argument("--heartbeat", type=float, default=1.0, help="heartbeat timeout in seconds")
     parser.add_argument("--sync", default="--preduce", help="flags of the synchroniser")
     parser.add_argument("--seed", type=int, default=0)

@@ -16,10 +16,10 @@ UPDATES = 6000
 SAMPLE_S = 0.003  # to compute
 
 parser = argparse.ArgumentParser(description=__doc__)
-parser.add_argument("--replicas", type=int, default=4, help="those of the layout")
-parser.add_argument("--device-factor", type=float, default=1.0, help="how many times slower its device is")
-parser.add_argument("--loader-factor", type=float, default=1.0, help="how many times slower it reads")
-parser.add_argument("--read-s", type=float, default=0.0, help="how long the others read a sample")
+parser.add_argument("--replicas", type=int, default=4, help="number of replicas in the layout")
+parser.add_argument("--device-factor", type=float, default=1.0, help="slowdown factor of the last replica's device")
+parser.add_argument("--loader-factor", type=float, default=1.0, help="slowdown factor of the last replica's loader")
+parser.add_argument("--read-s", type=float, default=0.0, help="seconds that the other replicas take to read a sample")
 parser.add_argument("--loaders", type=int, default=0, help="loader processes of each replica")
 parser.add_argument("--with-trainer", action="store_true", help="use heturun.Trainer in place of heturun.fit")
 parser.add_argument("--placement", required=True)

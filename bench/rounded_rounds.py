@@ -124,9 +124,9 @@ def measure(compressor: str, options: argparse.Namespace) -> Result:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("compressors", nargs="*", default=["none", "bf16", "int8"], help="the first is the baseline")
+    parser.add_argument("compressors", nargs="*", default=["none", "bf16", "int8"], help="compressors, baseline first")
     parser.add_argument("--hosts", type=int, default=2)
-    parser.add_argument("--bandwidth", default="1gbit", help="a rate of tc")
+    parser.add_argument("--bandwidth", default="1gbit", help="link rate, in tc's notation")
     parser.add_argument("--model", default="resnet50")
     parser.add_argument("--rounds", type=int, default=7)
     options = parser.parse_args()

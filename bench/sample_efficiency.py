@@ -217,7 +217,7 @@ def set_up(description: str, default_out: Path) -> tuple[dict[str, Path], Path]:
     data = {"transformer": options.text, "resnet": options.images}
     for path in data.values():
         if not path.exists():
-            parser.error(f"{path} does not exist; --help says what data are needed")
+            parser.error(f"{path} does not exist; see --help for the required data")
 
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)

@@ -84,16 +84,16 @@ def print_medians(runs: Mapping[tuple[str, str], Sequence[Figures]]) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=3, help="runs of each way, of which the median counts")
+    parser.add_argument("--rounds", type=int, default=3, help="runs per variant; the median is reported")
     parser.add_argument("--methods", nargs="+", choices=METHODS, default=METHODS)
     parser.add_argument("--ways", nargs="+", choices=PROCESSES, default=list(PROCESSES))
-    parser.add_argument("--rows", type=int, default=8, help="of the global batch; an even number")
+    parser.add_argument("--rows", type=int, default=8, help="rows per global batch; must be even")
     parser.add_argument("--length", type=int, default=64, help="tokens per row")
-    parser.add_argument("--updates", type=int, default=3, help="per run; at least 2")
-    parser.add_argument("flags", nargs="*", help="further flags for 2x1")
+    parser.add_argument("--updates", type=int, default=3, help="updates per run; at least 2")
+    parser.add_argument("flags", nargs="*", help="extra flags for the 2x1 run")
     options = parser.parse_args()
     if options.rows % 2 or options.updates < 2:
-        parser.error("give an even number of --rows, and at least 2 --updates")
+        parser.error("--rows must be even, and --updates must be at least 2")
     runs = defaultdict(list)
     for _ in range(options.rounds):
         for method in options.methods:

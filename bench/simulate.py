@@ -284,7 +284,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=1, help="runs per setting; medians are reported")
     parser.add_argument("--real", action="store_true", help="train real models instead of emulating devices")
     parser.add_argument("--unequal", action="store_true", help="compare a 1+3 layout with its pipelines alone")
-    parser.add_argument("--only", default="", help="settings that contain this text")
+    parser.add_argument("--only", default="", help="run only settings that contain this text")
     parser.add_argument("--first", type=int, default=0, help="index of the first setting to run")
     parser.add_argument("--count", type=int, default=len(SETTINGS), help="number of settings to run")
     parser.add_argument("--output", type=Path, help="also write the table to this file")

@@ -137,17 +137,17 @@ def cells(speed: Speed, profile: Profile) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", action="append", choices=[case.name for case in CASES], help="repeatable")
-    parser.add_argument("--gbit", type=float, action="append", help="the hosts' link; repeatable (default: 10, 100)")
-    parser.add_argument("--timings", type=Path, help="another profile of ResNet-50")
+    parser.add_argument("--only", action="append", choices=[case.name for case in CASES], help="job to run; repeatable")
+    parser.add_argument("--gbit", type=float, action="append", help="inter-host Gbit/s; repeatable (default: 10, 100)")
+    parser.add_argument("--timings", type=Path, help="alternative ResNet-50 profile")
     parser.add_argument("--stretch", type=float, default=8.0)
     parser.add_argument("--shrink", type=float, default=128.0)
     parser.add_argument("--steps", type=int, help="updates per pipeline of every measured run (default: 3 to 42)")
     parser.add_argument("--simulate-only", action="store_true")
-    parser.add_argument("--out", type=Path, help="keeps each run's trace and log (default: a temporary directory)")
+    parser.add_argument("--out", type=Path, help="directory for each run's trace and log (default: temporary)")
     options = parser.parse_args()
     if not options.simulate_only and (reason := why_not()):
-        sys.exit(f"{reason}; --simulate-only needs no hosts")
+        sys.exit(f"{reason}; use --simulate-only to run without emulated hosts")
     profiles = {name: make() for name, make in MODELS.items()}
     profiles["resnet50"] = read_timings(options.timings) if options.timings else measured_resnet50()
     cases = [case for case in CASES if not options.only or case.name in options.only]

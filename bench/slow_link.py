@@ -147,18 +147,18 @@ def main() -> None:
     parser.add_argument("settings", nargs="*", default=SETTINGS, metavar="SETTING")
     parser.add_argument("--hosts", type=int, default=2)
     parser.add_argument("--per-host", type=int, default=4, help="replicas on each host")
-    parser.add_argument("--gbit", type=float, default=10, help="the rate of the link at full scale")
-    parser.add_argument("--slow", type=float, default=1, help="how many times slower the last replica is")
-    parser.add_argument("--stretch", type=float, default=32, help="the factor on all times")
-    parser.add_argument("--updates", type=int, default=3, help="how many are timed")
+    parser.add_argument("--gbit", type=float, default=10, help="link rate in Gbit/s, before --stretch is applied")
+    parser.add_argument("--slow", type=float, default=1, help="slowdown factor of the last replica")
+    parser.add_argument("--stretch", type=float, default=32, help="multiplier for all durations")
+    parser.add_argument("--updates", type=int, default=3, help="number of timed updates")
     options = parser.parse_args()
     for setting in options.settings:
         if setting not in STOCK + HOOKED and setting.split()[:1] not in (["heturun"], ["emulated"]):
             parser.error(f"{setting}: expected one of {', '.join(STOCK + HOOKED)}, 'heturun FLAGS' or 'emulated FLAGS'")
         if setting.startswith("emulated") and options.per_host > 1:
-            parser.error(f"{setting}: every replica has an emulated link of its own; give --per-host 1")
+            parser.error(f"{setting}: every replica has its own emulated link; use --per-host 1")
     if options.hosts < 2 or min(options.per_host, options.gbit, options.slow, options.stretch, options.updates) <= 0:
-        parser.error("expected at least 2 hosts, and positive numbers")
+        parser.error("--hosts must be at least 2, and all other numeric options must be positive")
     if obstacle := netns.why_not():
         sys.exit(obstacle)
     print_table(race(list(dict.fromkeys(options.settings)), options))

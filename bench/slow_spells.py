@@ -342,7 +342,7 @@ PARTS = {"passing": print_passing, "lasting": print_lasting, "left-out": print_l
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--replicas", type=int, default=16)
-    parser.add_argument("--factor", type=float, default=3, help="how many times slower a device is during a spell")
+    parser.add_argument("--factor", type=float, default=3, help="slowdown factor of a temporarily slow device")
     parser.add_argument("--only", action="append", choices=PARTS, help="run only this part; may be repeated")
     options = parser.parse_args()
     for name in options.only or PARTS:

@@ -72,8 +72,8 @@ def summary(ratios: list[float]) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=3, help="pairs of runs, of which the median counts")
-    parser.add_argument("--host", action="store_true", help="measure the program's host time, on 500 small tensors")
+    parser.add_argument("--rounds", type=int, default=3, help="pairs of runs; the median is reported")
+    parser.add_argument("--host", action="store_true", help="measure the script's host time with 500 small tensors")
     options = parser.parse_args()
     script = HOST_SCRIPT if options.host else SCRIPT
     rounds = [(measure(script, is_split=False), measure(script, is_split=True)) for _ in range(options.rounds)]

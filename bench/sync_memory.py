@@ -103,7 +103,7 @@ def measured(argv: list[str]) -> Footprint:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--sync", nargs="+", choices=SYNCHRONISERS, default=list(SYNCHRONISERS), metavar="NAME")
-    parser.add_argument("--with", dest="more", default="", metavar="OPTIONS", help="further training options")
+    parser.add_argument("--with", dest="more", default="", metavar="OPTIONS", help="extra training options")
     parser.add_argument("--replicas", type=int, default=4)
     options = parser.parse_args()
     print("| `--sync` | measured: persistent, exchange, sync point | estimated |\n|---|---:|---:|")

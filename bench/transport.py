@@ -365,9 +365,9 @@ def launch(part: str, ranks: int, arguments: argparse.Namespace) -> dict[str, An
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--part", choices=("messages", "allreduce"), help="default: both")
-    parser.add_argument("--rounds", type=int, default=11, help="rounds per size; 5x up to 1 MB (default: 11)")
+    parser.add_argument("--rounds", type=int, default=11, help="rounds per size; 5x as many up to 1 MB (default: 11)")
     parser.add_argument("--sizes", type=int, nargs="+", default=list(SIZES), metavar="BYTES", help="multiples of 4")
-    parser.add_argument("--network", default="resnet50", help="model that gives the array shapes (default: resnet50)")
+    parser.add_argument("--network", default="resnet50", help="model whose array shapes are used (default: resnet50)")
     parser.add_argument("--iterations", type=int, default=5, help="all-reduce iterations (default: 5)")
     parser.add_argument("--ranks", type=int, default=2, help="all-reduce processes (default: 2)")
     parser.add_argument("--worker", action="store_true", help=argparse.SUPPRESS)

@@ -266,7 +266,7 @@ class Job:
             if not runnable:
                 complete = [each for each in self.passes.values() if len(each.weights) == len(self.model.stages)]
                 if not complete:
-                    raise RuntimeError("all workers wait for each other; their averages do not match")
+                    raise RuntimeError("deadlock: the workers are waiting for different averaging rounds")
                 self.model.differentiate([self.passes.pop(each.batch) for each in complete])
 
 

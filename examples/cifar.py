@@ -39,15 +39,15 @@ def parse() -> argparse.Namespace:
     parser.add_argument("-p", "--print-freq", type=int, default=10, metavar="N", help="batches between log lines")
     parser.add_argument("--epochs", type=int, default=90)
     parser.add_argument("--batch-size", type=int, default=256, help="global batch size")
-    parser.add_argument("--lr", type=float, default=0.1, help="divided by 10 every 30 epochs")
+    parser.add_argument("--lr", type=float, default=0.1, help="learning rate, divided by 10 every 30 epochs")
     parser.add_argument("--momentum", type=float, default=0.9)
     parser.add_argument("--weight-decay", type=float, default=1e-4)
-    parser.add_argument("--local-steps", type=int, default=4, help="steps between two averages of the models")
+    parser.add_argument("--local-steps", type=int, default=4, help="steps between model averaging rounds")
     parser.add_argument("--initial-steps", type=int, default=0, help="steps before local SGD starts")
     parser.add_argument(
         "--initial-step-method", choices=("single_process", "multiple_processes"), default="single_process"
     )
-    parser.add_argument("--checkpoint", type=Path, metavar="DIR", help="a file per process, written after every epoch")
+    parser.add_argument("--checkpoint", type=Path, metavar="DIR", help="save one file per process here every epoch")
     parser.add_argument("--resume", action="store_true", help="resume from the files in --checkpoint")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("-j", "--workers", type=int, default=0, help="data loader workers per process")
@@ -56,9 +56,9 @@ def parse() -> argparse.Namespace:
     gpus = torch.cuda.device_count()
     args.nprocs = args.nprocs or gpus or 2
     if gpus and args.nprocs > gpus:
-        parser.error(f"--nprocs {args.nprocs}, but there are {gpus} GPUs; CUDA_VISIBLE_DEVICES= computes on the CPU")
+        parser.error(f"--nprocs {args.nprocs} exceeds the {gpus} GPUs; set CUDA_VISIBLE_DEVICES= to use the CPU")
     if args.batch_size % args.nprocs:
-        parser.error(f"--batch-size {args.batch_size} cannot be shared by {args.nprocs} processes; give a multiple")
+        parser.error(f"--batch-size {args.batch_size} must be a multiple of the {args.nprocs} processes")
     if args.resume and args.checkpoint is None:
         parser.error("--resume needs --checkpoint DIR")
     if not args.path.is_dir():

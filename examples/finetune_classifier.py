@@ -21,12 +21,12 @@ import heturun
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
-    parser.add_argument("--csv", type=Path, required=True, help="separated by commas, semicolons or tabs")
+    parser.add_argument("--csv", type=Path, required=True, help="CSV file, separated by commas, semicolons or tabs")
     parser.add_argument("--text-column", default="text")
     parser.add_argument("--label-column", default="label")
-    parser.add_argument("--encoding", default="utf-8", help="of a file without a byte-order mark")
-    parser.add_argument("--pretrained", default="distilbert/distilbert-base-uncased", help="a hub name or a directory")
-    parser.add_argument("--length", type=int, default=256, help="longer texts are cut to this many tokens")
+    parser.add_argument("--encoding", default="utf-8", help="file encoding, used if there is no byte-order mark")
+    parser.add_argument("--pretrained", default="distilbert/distilbert-base-uncased", help="Hub model ID or directory")
+    parser.add_argument("--length", type=int, default=256, help="truncate texts to this many tokens")
     parser.add_argument("--output", default="tuned-classifier")
     args, flags = parser.parse_known_args()  # the other flags are heturun's
 
@@ -89,7 +89,7 @@ def read_text(path: Path, encoding: str) -> str:
     try:
         return content.decode(encoding)
     except UnicodeDecodeError:
-        raise ValueError(f"not {encoding} text; save it as CSV UTF-8, or give --encoding, such as cp1252") from None
+        raise ValueError(f"not {encoding} text; save it as CSV UTF-8, or set --encoding, such as cp1252") from None
 
 
 def read_samples(content: str, text_column: str, label_column: str) -> list[tuple[str, str]]:
@@ -98,7 +98,7 @@ def read_samples(content: str, text_column: str, label_column: str) -> list[tupl
     names = [name.lower() for name in header]
     for flag, column in (("--text-column", text_column), ("--label-column", label_column)):
         if column.lower() not in names:
-            raise ValueError(f"no column {column!r} in the header ({', '.join(header):.200}); name one with {flag}")
+            raise ValueError(f"no column {column!r} in the header ({', '.join(header):.200}); choose one with {flag}")
 
     samples = []
     spellings: dict[str, str] = {}  # the first spelling of each class
@@ -115,12 +115,12 @@ def read_samples(content: str, text_column: str, label_column: str) -> list[tupl
         first = spellings.setdefault(plain_label(label), label)
         if label != first:
             raise ValueError(
-                f"row {number} has the label {label!r}, and an earlier row {first!r}; spell them alike, or give two "
-                "classes clearly different names"
+                f"row {number} has the label {label!r}, but an earlier row has {first!r}; use the same spelling, or "
+                "give the two classes clearly different names"
             )
         samples.append((row[text_column.lower()], label))
     if len({label for _, label in samples}) < 2:
-        raise ValueError(f"the column {label_column!r} has fewer than two classes; give rows of at least two")
+        raise ValueError(f"the column {label_column!r} has fewer than two classes; add rows of another class")
     return samples
 
 

@@ -17,14 +17,14 @@ import heturun
 
 parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
 parser.add_argument("--images", type=Path, required=True, help="a directory of JPEG, PNG or WebP files")
-parser.add_argument("--prompt", required=True, help="the caption of all images")
-parser.add_argument("--pretrained", default="stable-diffusion-v1-5/stable-diffusion-v1-5", help="or a directory")
+parser.add_argument("--prompt", required=True, help="caption used for every image")
+parser.add_argument("--pretrained", default="stable-diffusion-v1-5/stable-diffusion-v1-5", help="Hub ID or directory")
 parser.add_argument("--resolution", type=int, default=512)
 parser.add_argument("--output", default="tuned-diffusion")
 args, flags = parser.parse_known_args()  # the other flags are heturun's
 files = sorted(file for file in args.images.glob("*") if file.suffix.lower() in (".jpg", ".jpeg", ".png", ".webp"))
 if not files:
-    parser.error(f"--images {args.images}: no images there; give a directory of JPEG, PNG or WebP files")
+    parser.error(f"--images {args.images}: no images found; pass a directory of JPEG, PNG or WebP files")
 
 
 @torch.no_grad()

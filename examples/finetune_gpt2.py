@@ -14,7 +14,7 @@ import heturun
 
 parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
 parser.add_argument("--text", type=Path, required=True, help="a UTF-8 text file")
-parser.add_argument("--pretrained", default="distilbert/distilgpt2", help="a name on the hub, or a directory")
+parser.add_argument("--pretrained", default="distilbert/distilgpt2", help="Hub model ID or directory")
 parser.add_argument("--length", type=int, default=128, help="tokens per sample")
 parser.add_argument("--output", default="tuned-gpt2")
 args, flags = parser.parse_known_args()  # the other flags are heturun's

@@ -13,8 +13,8 @@ from transformers import AutoImageProcessor, AutoModelForImageClassification
 import heturun
 
 parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
-parser.add_argument("--images", required=True, help="a folder with one folder of images per class")
-parser.add_argument("--pretrained", default="microsoft/resnet-50", help="a name on the hub, or a directory")
+parser.add_argument("--images", required=True, help="directory with one subdirectory of images per class")
+parser.add_argument("--pretrained", default="microsoft/resnet-50", help="Hub model ID or directory")
 parser.add_argument("--output", default="tuned-images")
 args, flags = parser.parse_known_args()  # the other flags are heturun's
 

@@ -14,7 +14,7 @@ import heturun
 
 parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
 parser.add_argument("--text", type=Path, required=True, help="a UTF-8 text file")
-parser.add_argument("--pretrained", default="HuggingFaceTB/SmolLM2-135M", help="a model on the hub, or in a directory")
+parser.add_argument("--pretrained", default="HuggingFaceTB/SmolLM2-135M", help="Hub model ID or directory")
 parser.add_argument("--length", type=int, default=128, help="tokens per sample")
 parser.add_argument("--output", default="tuned-qlora")
 args, flags = parser.parse_known_args()  # the other flags are heturun's

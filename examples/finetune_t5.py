@@ -13,7 +13,7 @@ import heturun
 
 parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
 parser.add_argument("--text", type=Path, required=True, help="a UTF-8 text file")
-parser.add_argument("--pretrained", default="google-t5/t5-small", help="a name on the hub, or a directory")
+parser.add_argument("--pretrained", default="google-t5/t5-small", help="Hub model ID or directory")
 parser.add_argument("--output", default="tuned-t5")
 args, flags = parser.parse_known_args()  # the other flags are heturun's
 

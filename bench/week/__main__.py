@@ -15,7 +15,7 @@ from heturun.launch.supervisor.recovery import WAIT_S
 def main() -> int:
     parser = argparse.ArgumentParser(description=week.__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--weeks", type=int, default=1000)
-    parser.add_argument("--rates", type=float, nargs="+", default=[1, 10], help="multiples of the published rates")
+    parser.add_argument("--rates", type=float, nargs="+", default=[1, 10], help="multiples of published fault rates")
     parser.add_argument("--max-restarts", type=int, default=20)
     parser.add_argument("--wait-for-hosts", type=float, default=WAIT_S)
     options = parser.parse_args()

@@ -237,7 +237,7 @@ class SimulatedJob:
             self.end_attempt(0.0)
             self.has_launcher = False
         if event.kind == "all silent" and self.pipelines and not survives_silence(len(self.pipelines), duration_s):
-            self.outcome.violations.append(f"a stall of {duration_s:.0f} s has ended the job")
+            self.outcome.violations.append(f"a stall of {duration_s:.0f} s ended the job")
         for number, processes in list(self.pipelines.items()):
             is_hit = event.device in processes.devices
             on_host = [gpu for gpu in processes.devices if gpu.host == event.device.host]
@@ -350,7 +350,7 @@ class SimulatedJob:
     def give_up(self, why: str) -> None:
         self.outcome.ended = why
         if "is used up" not in why and self.longest_outage_s < self.rules.wait_s:
-            self.outcome.violations.append(f"an obstacle of {self.longest_outage_s:.0f} s has ended the job")
+            self.outcome.violations.append(f"an outage of {self.longest_outage_s:.0f} s ended the job")
 
     # --- work
 
@@ -466,7 +466,7 @@ class RestartedJob(SimulatedJob):
         last_intact = max((each.work for each in self.checkpoints if each.is_intact), default=0.0)
         resumed = max((each.work for each in self.visible() if each.is_intact), default=0.0)
         if resumed < last_intact:
-            self.outcome.violations.append("a restart has gone back beyond the last intact checkpoint")
+            self.outcome.violations.append("a restart resumed from before the last intact checkpoint")
         self.outcome.repeated += self.outcome.kept - resumed
         self.outcome.kept = resumed
         self.saved_work = resumed
@@ -564,7 +564,7 @@ class ReplannedJob(SimulatedJob):
         if self.waiting_since < inf:
             self.policy = self.policy.waited(self.now)
         if self.now > self.waiting_since + self.rules.wait_s:
-            self.give_up("no hosts came within --wait-for-hosts")
+            self.give_up("no hosts became available within --wait-for-hosts")
             return
         if launch is None:
             self.waiting_since = min(self.waiting_since, self.now)

@@ -76,7 +76,7 @@ def data_directory(args: ParsedArgs) -> Path:
     """Return the subdirectory of --data_dir named after the data set, as ChocoSGD expects, else --data_dir itself."""
     given = Path(args["data_dir"])
     if not given.is_dir():
-        raise UserError(f"--data_dir {given}: no such directory; give one with {args['data']}/ in it")
+        raise UserError(f"--data_dir {given}: no such directory; pass a directory that contains {args['data']}/")
     inside = given / args["data"]
     return inside if inside.is_dir() else given
 
@@ -95,7 +95,7 @@ def hosts_of(args: ParsedArgs) -> list[str]:
     """Return the host of every process; a worker's subprocesses are adjacent, and this machine is localhost."""
     workers = args["n_mpi_process"]
     if workers < 1:
-        raise UserError(f"--n_mpi_process {workers}: expected 1 or more; give e.g. 4")
+        raise UserError(f"--n_mpi_process {workers}: expected 1 or more; try 4")
     check_limit("--n_mpi_process", workers, MAX_WORKERS)
     check_limit("--n_mpi_process times --n_sub_process is", processes(args), MAX_WORKERS)
     if args["hostfile"] is None:
@@ -213,7 +213,7 @@ def resume_argv(args: ParsedArgs) -> list[str]:
     if index not in found:
         available = ", ".join(str(epoch) for epoch in found if epoch is not None) or "none"
         raise UserError(
-            f"--checkpoint_index {index}: {args['resume']} has checkpoints after epoch {available}; give one"
+            f"--checkpoint_index {index}: {args['resume']} has checkpoints for epochs {available}; choose one"
         )
     return ["--resume", str(found[index])]
 

@@ -42,11 +42,11 @@ def report(error: Exception) -> int:
 
 
 def parse(argv: Sequence[str]) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description="Make lists of images, or RecordIO files of such lists")
+    parser = argparse.ArgumentParser(description="Create image lists, or pack them into RecordIO files")
     parser.add_argument("prefix", type=Path, help="path prefix of the lists and records, or a directory of lists")
     parser.add_argument("root", type=Path, help="directory of the images")
     lists = parser.add_argument_group("lists")
-    lists.add_argument("--list", action="store_true", help="make lists; without it, records of all PREFIX*.lst")
+    lists.add_argument("--list", action="store_true", help="create lists instead of packing all PREFIX*.lst files")
     lists.add_argument("--exts", nargs="+", default=[".jpeg", ".jpg", ".png"], help="image file extensions")
     lists.add_argument("--chunks", type=int, default=1, help="number of lists")
     lists.add_argument("--train-ratio", type=float, default=1.0, help="fraction of images to train on")
@@ -63,21 +63,21 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     records.add_argument("--center-crop", action="store_true", help="crop to the central square")
     records.add_argument("--quality", type=int, default=95, help="JPEG quality, 1 to 100, or PNG compression, 1 to 9")
     records.add_argument("--num-thread", type=int, default=1, help="encoding processes; the order is preserved")
-    records.add_argument("--color", type=int, default=1, choices=[-1, 0, 1], help="1: colour, 0: grey, -1: as it is")
+    records.add_argument("--color", type=int, default=1, choices=[-1, 0, 1], help="1: colour, 0: grey, -1: unchanged")
     records.add_argument("--encoding", default=".jpg", choices=[".jpg", ".png"], help="format of the stored images")
-    records.add_argument("--pack-label", action="store_true", help="store all labels of the list")
+    records.add_argument("--pack-label", action="store_true", help="store all of each image's labels")
     return parser.parse_args(argv)
 
 
 def make_lists(args: argparse.Namespace) -> int:
     if args.chunks < 1:
-        raise UserError(f"--chunks is {args.chunks}; give 1 or more")
+        raise UserError(f"--chunks is {args.chunks}; use 1 or more")
     for option, share in (("--train-ratio", args.train_ratio), ("--test-ratio", args.test_ratio)):
         if not 0 <= share <= 1:
-            raise UserError(f"{option} is {share:g}; give a share from 0 to 1")
+            raise UserError(f"{option} is {share:g}; use a fraction from 0 to 1")
     images, folders = list_images(args.root, [suffix.lower() for suffix in args.exts], recursive=args.recursive)
     if not images:
-        raise UserError(f"{args.root}: no images ({' '.join(args.exts)}) in it; --recursive looks in folders below")
+        raise UserError(f"{args.root}: no images ({' '.join(args.exts)}) found; --recursive searches subdirectories")
     if args.recursive:
         for label, folder in enumerate(folders):
             print(folder, label)
@@ -149,12 +149,12 @@ def pack_list(path: Path, args: argparse.Namespace) -> None:
         if not count:
             why = "it is empty"
             if unreadable:
-                why = f"none of its images can be read; is {args.root} the folder that its paths start from?"
+                why = f"none of its images can be read; are its paths relative to {args.root}?"
             elif malformed:
                 why = f"none of its lines can be read ({malformed[0]})"
             raise UserError(f"{path}: no records were written: {why}")
     if malformed or unreadable:
-        print(f"{path}: packed {count} of {len(images) + len(malformed)} lines; the others are named above")
+        print(f"{path}: packed {count} of {len(images) + len(malformed)} lines; the skipped lines are listed above")
 
 
 if __name__ == "__main__":

@@ -56,13 +56,13 @@ def main(argv: Sequence[str]) -> int:
 def parse(argv: Sequence[str]) -> argparse.Namespace:
     parser = OneLineParser(prog="launch.py", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
-    add("-n", "--num-workers", type=int, required=True, metavar="N", help="workers")
-    add("-s", "--num-servers", type=int, metavar="N", help="servers (default: as many as workers)")
-    add("-H", "--hostfile", type=Path, metavar="FILE", help="one host per line; $PBS_NODEFILE is such a file")
+    add("-n", "--num-workers", type=int, required=True, metavar="N", help="number of workers")
+    add("-s", "--num-servers", type=int, metavar="N", help="number of servers (default: one per worker)")
+    add("-H", "--hostfile", type=Path, metavar="FILE", help="file with one host per line, such as $PBS_NODEFILE")
     add(
         "--sync-dst-dir", type=Path, metavar="DIR", help="copy the working directory to DIR on all hosts, and run there"
     )
-    add("--launcher", choices=("local", "ssh", "mpi", *BATCH_SCHEDULERS), help="default: ssh, or a Slurm job's steps")
+    add("--launcher", choices=("local", "ssh", "mpi", *BATCH_SCHEDULERS), help="default: ssh, or srun in a Slurm job")
     add("-i", "--identity", type=Path, metavar="KEYFILE", help="not in MXNet: ssh key for the other hosts")
     add(
         "--queue-options",
@@ -70,7 +70,7 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
         metavar="OPTIONS",
         help="not in MXNet: options for qsub, sbatch or yarn, as in '-q gpu'",
     )
-    add("command", nargs=argparse.REMAINDER, metavar="COMMAND...", help="what to run, with its own options")
+    add("command", nargs=argparse.REMAINDER, metavar="COMMAND...", help="the command to run, with its options")
     args: argparse.Namespace = parser.parse_args(argv)
     args.num_servers = args.num_workers if args.num_servers is None else args.num_servers
     return args
@@ -89,12 +89,12 @@ def check(args: argparse.Namespace) -> None:
     if not args.command:
         raise UserError("nothing to run; put the command after the flags, e.g. python3 train_imagenet.py")
     if launcher == "ssh" and not files:
-        raise UserError("no hosts given; give --hostfile FILE with one per line, or --launcher local")
+        raise UserError("no hosts given; pass --hostfile FILE with one host per line, or --launcher local")
     if files and launcher not in ("ssh", "mpi"):
         who = "runs on this machine" if launcher == "local" else "gets its hosts from the scheduler"
-        raise UserError(f"--hostfile {args.hostfile}: --launcher {launcher} {who}; leave one of them out")
+        raise UserError(f"--hostfile {args.hostfile}: --launcher {launcher} {who}; remove one of the two options")
     if args.sync_dst_dir is not None and (launcher in ("local", "yarn") or (launcher == "mpi" and not files)):
-        raise UserError(f"--sync-dst-dir {args.sync_dst_dir}: --launcher {launcher} copies nothing; leave it out")
+        raise UserError(f"--sync-dst-dir {args.sync_dst_dir}: --launcher {launcher} copies no files; remove the option")
 
 
 # ---------------------------------------------------------------- local and remote jobs
@@ -111,7 +111,7 @@ def start_on_hosts(args: argparse.Namespace) -> int:
     try:
         turns = read_hosts(read_text(args.hostfile, option="--hostfile"))
     except UnreadableFile as error:
-        raise UserError(f"--hostfile {args.hostfile}: cannot be read ({error.reason}); give a text file") from error
+        raise UserError(f"--hostfile {args.hostfile}: cannot be read ({error.reason}); pass a text file") from error
     jobs = {"servers": args.num_servers, "workers": args.num_workers, "interface": os.environ.get("DMLC_INTERFACE")}
     nodes = parse_cluster(cluster_of(turns, processes={}, **jobs)).nodes
     identity = [] if args.identity is None else ["-i", str(args.identity.absolute())]
@@ -200,9 +200,7 @@ def submit(args: argparse.Namespace) -> int:
     scheduler = BATCH_SCHEDULERS[args.launcher]
     file = Path(f"heturun-{args.launcher}.sh")
     if args.launcher == "yarn" and count_requested_gpus(args.command) > 1:
-        raise UserError(
-            "--launcher yarn: a worker is one process, with one GPU; give -n as many as GPUs, and no --gpus"
-        )
+        raise UserError("--launcher yarn: each worker uses one GPU; set -n to the number of GPUs, and omit --gpus")
     flags = ["-n", str(args.num_workers), "-s", str(args.num_servers)]
     flags += [] if args.identity is None else ["-i", str(args.identity.absolute())]
     flags += [] if args.sync_dst_dir is None else ["--sync-dst-dir", str(args.sync_dst_dir.absolute())]

@@ -69,7 +69,7 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     add("--image-shape", default="3,224,224", help="channels, height, width")
     add("--num-classes", type=int, default=1000)
     add("--optimizer", default="None", help="only None is supported")
-    add("--gc-type", default="none", help="or 2bit, which has a large error after a single exchange")
+    add("--gc-type", default="none", help="none, or 2bit, which has a large error after a single exchange")
     args: argparse.Namespace = parser.parse_args(argv)
     return args
 
@@ -77,7 +77,7 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
 def settings_of(args: argparse.Namespace) -> Settings:
     """Return training settings that select the requested kvstore, with the update rule w <- w - g."""
     if args.optimizer != "None":
-        raise UserError(f"--optimizer {args.optimizer}: only exchanges are measured; leave it out")
+        raise UserError(f"--optimizer {args.optimizer}: only communication is measured; remove the option")
     if args.num_batches < 1 or args.disp_batches < 1:
         raise UserError(f"--num-batches {args.num_batches} --disp-batches {args.disp_batches}: expected 1 or more")
     update: dict[str, Any] = {"optimizer": "sgd", "learning_rate": 1.0, "momentum": 0.0, "weight_decay": 0.0}

@@ -133,7 +133,7 @@ def load(args: MxArgs, job: MxJob) -> Splits:
         classes = args["num_classes"]
         return datasets.load("synthetic", samples=num_samples, image_size=size, num_classes=classes, validation=False)
     if args["data_train"] is None:
-        raise UserError("--data-train: no training data; give FILE.rec, which im2rec.py makes, or --benchmark 1")
+        raise UserError("--data-train: no training data; pass a .rec file created by im2rec.py, or --benchmark 1")
     train = records(args, job, "data_train", Augmentation(**augmentation.for_training(args)))
     if args["data_val"] is None:
         return Splits(train, None)
@@ -145,7 +145,7 @@ def records(args: MxArgs, job: MxJob, name: str, augment: Augmentation) -> Split
     index = args[f"{name}_idx"]
     if index and not Path(index).is_file():
         raise UserError(
-            f"--{name.replace('_', '-')}-idx {index}: no such file; leave it out, since the index is optional"
+            f"--{name.replace('_', '-')}-idx {index}: no such file; omit the option, since the index is optional"
         )
     found = open_records(find_files(args[name]))
     return record_split(found, augment.chain(), seed=job.settings.seed, num_classes=args["num_classes"])

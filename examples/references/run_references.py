@@ -64,7 +64,7 @@ def main(argv: Sequence[str]) -> int:
     data = (args.data or args.out / "data").resolve()
     if not data.is_dir():
         if args.data is not None:
-            print(f"--data {data}: no such directory; without --data, one is generated", file=sys.stderr)
+            print(f"--data {data}: no such directory; omit --data to generate sample data", file=sys.stderr)
             return 2
         small_data.make(data)
     try:
@@ -72,21 +72,21 @@ def main(argv: Sequence[str]) -> int:
     except KeyboardInterrupt:
         print("interrupted; run the same command again to continue")
         return 130
-    print(f"{len(chosen) - len(failed)} of {len(chosen)} commands went well")
+    print(f"{len(chosen) - len(failed)} of {len(chosen)} commands succeeded")
     return 1 if failed else 0
 
 
 def parse(argv: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("names", nargs="*", metavar="NAME", help="a system or a command (default: all)")
-    parser.add_argument("--data", type=Path, metavar="DIR", help="inputs (default: made in --out)")
-    parser.add_argument("--out", type=Path, default=Path("out/references"), metavar="DIR", help="outputs")
-    parser.add_argument("--limit", type=float, default=900.0, metavar="S", help="seconds that a command may take")
+    parser.add_argument("names", nargs="*", metavar="NAME", help="systems or commands to run (default: all)")
+    parser.add_argument("--data", type=Path, metavar="DIR", help="input data (default: generated in --out)")
+    parser.add_argument("--out", type=Path, default=Path("out/references"), metavar="DIR", help="output directory")
+    parser.add_argument("--limit", type=float, default=900.0, metavar="S", help="time limit per command, in seconds")
     args = parser.parse_args(argv)
     known = {name for each in REFERENCES for name in (each.name, each.system)}
     unknown = set(args.names) - known
     if unknown:
-        parser.error(f"{min(unknown)}: no such command; there are {', '.join(sorted(known))}")
+        parser.error(f"{min(unknown)}: no such command; choose from {', '.join(sorted(known))}")
     return args
 
 
@@ -117,13 +117,13 @@ def print_result(result: str, took: str, rest: str) -> None:
 def complaint(reference: Reference, outcome: Outcome) -> str | None:
     """Return why a command failed, or None if it passed."""
     if outcome.status is None:
-        return f"had not ended after {outcome.seconds:.0f} s"
+        return f"timed out after {outcome.seconds:.0f} s"
     if outcome.status:
         return f"status {outcome.status}"
     if outcome.left:
-        return f"{outcome.left} processes outlived it"
+        return f"{outcome.left} processes were left running"
     missing = [each for each in reference.says if not re.search(each, outcome.output)]
-    return f"the output lacks {missing[0]!r}" if missing else None
+    return f"the output does not contain {missing[0]!r}" if missing else None
 
 
 def run(reference: Reference, data: Path, folder: Path, limit_s: float) -> Outcome:

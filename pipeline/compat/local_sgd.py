@@ -133,7 +133,7 @@ class LocalSGD(torch.optim.Optimizer):
         self._node_group = (
             _node_group(peers, [summary["node"] for summary in summaries], arguments) if schedule.host_steps else peers
         )
-        self._group.copy_from_leader([*self._shared(), *self._buffers], "the leader's first model")
+        self._group.copy_from_leader([*self._shared(), *self._buffers], "the leader's initial model")
         self._anchors: list[Tensor] = []  # x_prev and u of the outer step, taken at the first step
         self._velocities: list[Tensor] = []
 
@@ -368,7 +368,7 @@ def _known_arguments(alg: str, given: Mapping[str, Any]) -> dict[str, Any]:
         method = arguments.pop("init_step_method")
         if arguments.setdefault("initial_step_method", method) != method:
             raise UserError(
-                f"init_step_method is {method!r} and initial_step_method {arguments['initial_step_method']!r}; "
+                f"init_step_method is {method!r} but initial_step_method is {arguments['initial_step_method']!r}; "
                 "use only one of them"
             )
     return arguments
@@ -391,7 +391,7 @@ def _schedule(alg: str, arguments: Mapping[str, Any]) -> LocalSteps:
 def _outer_rule(arguments: Mapping[str, Any]) -> OuterRule | None:
     slow, outer = ({name for name in arguments if name.startswith(prefix)} for prefix in ("slowmo_", "outer_"))
     if slow and outer:
-        raise UserError(f"{min(slow)} means SlowMo and {min(outer)} means DiLoCo; use only one of the two")
+        raise UserError(f"{min(slow)} selects SlowMo, but {min(outer)} selects DiLoCo; use only one of the two")
     if slow:
         beta = _float_argument(arguments, "slowmo_beta", 0.5, below=1.0)
         return SlowMo(beta=beta, alpha=_float_argument(arguments, "slowmo_alpha", 1.0))

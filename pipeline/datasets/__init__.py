@@ -55,6 +55,6 @@ def load(
     table = DATASETS[kind]
     if name not in table:
         near = core_registry.did_you_mean(name, table)
-        raise UserError(f"unknown dataset {name!r} of {kind}; choose from {', '.join(table)}{near}")
+        raise UserError(f"unknown dataset {name!r} for {kind}; choose from {', '.join(table)}{near}")
     splits: Splits = core_registry.load(table[name])(load_options)
     return splits

@@ -60,8 +60,8 @@ class BatchAugmentation:
         (inputs,) = readable_samples(train.inputs, 1)
         if len(inputs) != 1 or inputs[0].dim() != 3 or not inputs[0].is_floating_point():
             raise UserError(
-                "--random-erase, --mixup-alpha and --cutmix-alpha need floating-point images of (channels, height, "
-                f"width), but an input is {inputs[0].dtype} {tuple(inputs[0].shape)}; remove these options"
+                "--random-erase, --mixup-alpha and --cutmix-alpha need floating-point images of shape (channels, "
+                f"height, width), but an input is {inputs[0].dtype} {tuple(inputs[0].shape)}; remove these options"
             )
         (targets,) = readable_samples(train.targets, 1)
         label, *others = targets

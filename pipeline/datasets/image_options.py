@@ -53,7 +53,7 @@ def with_image_options(splits: Splits, config: ImageConfig, *, dataset: str) -> 
     train = splits.train
     val = splits.val
     if config.skip_damaged and not (isinstance(train.inputs, Images) and isinstance(train.inputs.read, EncodedImages)):
-        raise _not_applicable("skip_damaged", dataset, "heturun does not decode image files for it")
+        raise _not_applicable("skip_damaged", dataset, "heturun does not decode this data set's images")
     if config.train_crop_size is not None:
         train = _with_train_crop(train, config.train_crop_size, dataset)
     if config.fast_decode:

@@ -144,8 +144,8 @@ class Inventory:
             count = series.stated_count or _spanned_count(sorted(by_number), first.name)
             if len(by_number) != count:
                 self.warn(
-                    f"warning: {series.folder} has {len(by_number)} files named like {first.name}, not {count}; "
-                    "is the download complete?"
+                    f"warning: {series.folder} has {len(by_number)} files named like {first.name}, but should have "
+                    f"{count}; is the download complete?"
                 )
             other = first_of_name.setdefault(series._replace(stated_count=0), first)
             if other != first:

@@ -30,7 +30,7 @@ DATASETS: Mapping[str, dict[str, DatasetEntry]] = {  # kind of sample -> name ->
         ),
         "imagenet-lmdb": DatasetEntry(
             entry_point="pipeline.datasets.vision.imagenet_lmdb:load",
-            help="`--data DIR` with `train.lmdb` and `val.lmdb`, as tensorpack packs them for ChocoSGD",
+            help="`--data DIR` with `train.lmdb` and `val.lmdb`, in the tensorpack format that ChocoSGD uses",
             imagenet_style=True,
         ),
         "imagefolder": DatasetEntry(
@@ -59,7 +59,7 @@ DATASETS: Mapping[str, dict[str, DatasetEntry]] = {  # kind of sample -> name ->
         "synthetic": DatasetEntry(entry_point="pipeline.datasets.synthetic:load_tokens", help=SYNTHETIC_HELP),
         "wiki": DatasetEntry(
             entry_point="pipeline.datasets.nlp.bert_shards:load",
-            help="`--data DIR` of HDF5 shards as NVIDIA's DeepLearningExamples writes them",
+            help="`--data DIR` with HDF5 shards in the format of NVIDIA's DeepLearningExamples",
         ),
         "wikitext2": DatasetEntry(
             entry_point="pipeline.datasets.nlp.language_modeling:load_wikitext2",

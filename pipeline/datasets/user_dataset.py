@@ -145,7 +145,7 @@ def _check_first_sample(plugin: str, data: Any, seed: int, split: int) -> None:
         cause = f"{type(error).__name__}: {error}"
         raise UserError(f"--dataset {plugin} returns {data!r:.60}; {expected} (sample 0: {cause:.200})") from error
     if not all(isinstance(part, Tensor) for part in as_tuple(inputs)):
-        raise UserError(f"--dataset {plugin} gives {data!r:.60}; {expected}")
+        raise UserError(f"--dataset {plugin} returns {data!r:.60}; {expected}")
     try:
         as_tensors(labels)
     except (TypeError, ValueError, RuntimeError) as error:
@@ -162,9 +162,9 @@ def _check_labels_repeat(plugin: str, reader: PairReader) -> None:
         second = reader.read(index)[1]
         if len(first) != len(second) or not all(map(same_values, first, second)):
             raise UserError(
-                f"--dataset {plugin}: sample {index} has a different label each time it is read, but a large update is "
-                "read once for its labels and once for its inputs; in __getitem__, draw from the global generators of "
-                "torch, numpy.random or random, or from a generator that is seeded from them"
+                f"--dataset {plugin}: sample {index} has a different label each time it is read, but heturun reads the "
+                "samples of a large update twice, for labels and for inputs; in __getitem__, draw from the global "
+                "generators of torch, numpy.random or random, or from a generator that is seeded from them"
             )
 
 

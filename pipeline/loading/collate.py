@@ -88,7 +88,7 @@ class Collator:
             raise UserError(f"collate is {collate!r:.60}; pass a function from a list of samples to a batch")
         self._is_of_transformers = (getattr(collate, "__module__", None) or "").startswith("transformers.")
         if self._is_of_transformers and tokenizer_of(collate) is collate:
-            raise UserError(f"collate is a tokenizer, which takes texts and not samples; {_LET_HETURUN_PAD}")
+            raise UserError(f"collate is a tokenizer, which expects texts rather than samples; {_LET_HETURUN_PAD}")
         self._collate = _with_global_generator(collate) if self._is_of_transformers else collate
         self._padding = None
         self.text_columns: list[str] = []

@@ -68,7 +68,7 @@ def text_labels_remedy(text_columns: Sequence[str]) -> str:
     if label_columns:
         return f"{cause}; turn the labels into numbers, as with data.class_encode_column({label_columns[0]!r})"
     return (
-        f"{cause}; add a column `labels` of numbers: classes from data.class_encode_column, or for a language model "
+        f"{cause}; add a numeric `labels` column: class ids from data.class_encode_column or, for a language model, "
         "token ids from the tokenizer"
     )
 

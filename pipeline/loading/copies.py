@@ -56,7 +56,7 @@ def sample_digest(sample: Any) -> int | None:
     try:
         walker.add(sample)
     except Exception as error:  # a sample's own class may raise anything
-        logger.debug("a sample has no checksum: %r", error)
+        logger.debug("cannot compute a sample's checksum: %r", error)
         return None
     return walker.crc if walker.is_whole else None
 

@@ -98,7 +98,7 @@ def checked_count(count: Count, batch: Any) -> float:
         number = math.nan
     if not 0 <= number < math.inf:
         shown = " ".join(repr(value).split())
-        raise UserError(f"count returns {shown:.60}; return one number of 0 or more, such as the batch's token count")
+        raise UserError(f"count returns {shown:.60}; return one non-negative number, such as the batch's token count")
     return number
 
 
@@ -147,7 +147,7 @@ def _observed_count(model: nn.Module, example: Mapping[str, Any], key: str, cond
                 with kept_generators(device):
                     forward(copy.deepcopy(model), batch)
     except Exception as error:  # `cut` reports a model that fails on the real labels, too
-        why_guessed = f"the model fails on trial labels ({type(error).__name__})"
+        why_guessed = f"the model fails in a dry run with dummy labels ({type(error).__name__})"
         logger.debug("%s: %r", why_guessed, error)
     if calls.ctc:
         return None

@@ -214,7 +214,7 @@ class MicrobatchFeed:
         on_read: ReadListener | None = None,
     ) -> None:
         if workers < 0:
-            raise UserError(f"{workers} loader workers; use 0 (read in the training process) or more")
+            raise UserError(f"the number of loader workers is {workers}; use 0 (no loader processes) or more")
         self._normalise: Callable[[Tensor], Tensor] | None = None
         if device is not None and device.type == "cuda" and is_device_normalisable(samples):
             samples, self._normalise = samples.split_normalisation(device) or (samples, None)
@@ -541,7 +541,7 @@ def check_same_shapes(tensors: Sequence[Tensor], indices: Sequence[int], where: 
         if tensor.shape != tensors[0].shape:
             remedy = "use samples of the same shape, or pad them with heturun.fit(..., collate=)"
             if where == "['input_ids']":
-                remedy = "pass processing_class=tokenizer, which pads ids of one dimension, or pad them with collate="
+                remedy = "pass processing_class=tokenizer, which pads one-dimensional ids, or pad them with collate="
             raise UserError(
                 f"sample {indices[0]}{where} has shape {tuple(tensors[0].shape)}, but sample {index}{where} has "
                 f"{tuple(tensor.shape)}; {remedy}"
@@ -646,7 +646,7 @@ class InputSupply:
 
     def __call__(self, microbatch: int) -> Tensors:
         number, tensors = next(self._feed)
-        assert number == microbatch, f"the feed is at micro-batch {number}, but the program is at {microbatch}"
+        assert number == microbatch, f"the feed is at micro-batch {number}, but the schedule is at {microbatch}"
         return tensors
 
 

@@ -155,5 +155,5 @@ class LoadingMonitor:
         return (
             f"{waits}; every pipeline reads the whole stream in its training process, so decode the samples in "
             "heturun.fit's collate=, which runs in the loader processes (--workers), or use heturun.Pipeline with a "
-            "loader that is split by pipe.pipeline, as by split_dataset_by_node"
+            "loader that is sharded by pipe.pipeline, e.g. with split_dataset_by_node"
         )

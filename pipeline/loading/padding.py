@@ -62,8 +62,8 @@ class Padding:
         if inputs and self._needs_mask and "attention_mask" not in rows[0]:
             if self._has_user_loss:
                 raise UserError(
-                    "the samples' input_ids differ in length, and without an attention_mask loss= would treat padding "
-                    "as text; keep the tokenizer's attention_mask in the samples and use it, or pass collate="
+                    "the samples' input_ids differ in length, and without an attention_mask your loss= would treat "
+                    "padding as text; keep the tokenizer's attention_mask in the samples and use it, or pass collate="
                 )
             columns["attention_mask"] = [torch.ones_like(ids) for ids in inputs]
 
@@ -92,8 +92,8 @@ class Padding:
         if name.endswith("input_ids"):
             if self._pad_id is None:
                 raise UserError(
-                    f"the samples' {name} differ in length, but the tokenizer has no pad token that the model knows; "
-                    "set tokenizer.pad_token to a token of the model's vocabulary"
+                    f"the samples' {name} differ in length, but the tokenizer has no pad token in the model's "
+                    "vocabulary; set tokenizer.pad_token to a token from that vocabulary"
                 )
             return self._pad_id
         if name.endswith("token_type_ids"):
@@ -157,5 +157,5 @@ def _labels_do_not_follow(name: str, labels: Sequence[Tensor], inputs: Sequence[
     num_labels, num_tokens = next(pair for pair in lengths if pair[0] != pair[1])
     return UserError(
         f"a sample has {num_tokens} input_ids, but {num_labels} values in {name}; provide one label per token, with "
-        f"{IGNORE_INDEX} for those to ignore, or for a classifier of whole texts one class or one float per class"
+        f"{IGNORE_INDEX} for those to ignore, or, for sequence classification, one class id or one float per class"
     )

@@ -93,8 +93,9 @@ def _default_start_method() -> str:
 def _warn_once_of_ignored_start_method(method: str) -> None:
     if method not in ("fork", _default_start_method()):
         job_logger.warning(
-            f"warning: the program's start method is {method!r}, but heturun forks its loader processes; "
-            f"to change that for a map-style data set, pass multiprocessing_context={method!r} to its DataLoader"
+            f"warning: your script's start method is {method!r}, but heturun forks its loader "
+            f"processes; to change that for a map-style data set, pass multiprocessing_context={method!r} to its "
+            "DataLoader"
         )
 
 
@@ -221,8 +222,8 @@ class LoaderProcesses:
         )
         if process.is_fork_at_lock():
             advice = (
-                "it is waiting for a lock or a thread, and a forked process does not inherit its parent's threads; "
-                f"{_SPAWN_REMEDY}"
+                "one process is waiting for a lock or a thread, and a forked process does not inherit its parent's "
+                f"threads; {_SPAWN_REMEDY}"
             )
         return (
             f"the data loader processes sent nothing for {self._timeout_s:g} s; {self._reader.describe_reads()}; "
@@ -295,7 +296,7 @@ class _Process:
                 raise UserError(
                     f"multiprocessing_context={method!r} has to pickle the data set, its collate and its "
                     f"worker_init_fn, but failed ({first_line(error)}); define them at the top level of a module, and "
-                    "open files at the first read"
+                    "open files lazily, on the first read"
                 ) from error
         self._thread = DeviceThread(target=self._exchange, name=name)
         self._is_set_up = Event()

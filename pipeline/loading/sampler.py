@@ -165,12 +165,12 @@ class TrainSampler:
             return
         if self.batch_sizes and self.size < self._global_batch:
             raise UserError(
-                f"{self.size} training samples are fewer than the {self._global_batch} needed for one batch per "
+                f"there are only {self.size} training samples, but {self._global_batch} are needed for one batch per "
                 "pipeline; use more data, or a smaller --batch-size"
             )
         if self.size < self._global_batch:
             raise UserError(
-                f"{self.size} training samples are fewer than one batch of {self.batch_size} for each of "
+                f"{self.size} training samples are not enough for one batch of {self.batch_size} for each of "
                 f"{self.pipelines} pipelines; use more data, or a smaller --batch-size or fewer pipelines"
             )
 

@@ -115,7 +115,7 @@ class PassCounter:
         if len(found) >= len(expected) and found[: len(expected)] != expected:
             self._expected = None
             logger.warning(
-                "warning: the stream begins the resumed epoch with different samples than before; unless it only "
-                "augments them at random, that epoch misses some and repeats others; add a set_epoch method to the "
-                "stream, and seed its shuffle with the epoch number"
+                "warning: the stream begins the resumed epoch with different samples than before; unless random "
+                "augmentation is the only cause, this epoch will skip some samples and repeat others; add a set_epoch "
+                "method to the stream, and seed its shuffle with the epoch number"
             )

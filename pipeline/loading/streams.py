@@ -340,7 +340,7 @@ class StreamReader:
                 sample = self._take()
             self._loaded = None
         if sample is _END:
-            expected = "pass a non-empty stream" if self._size == ENDLESS else f"its length is {self._size}"
+            expected = "pass a non-empty stream" if self._size == ENDLESS else f"its declared length is {self._size}"
             raise UserError(f"the training stream ends after {self._next} samples; {expected}")
         if self._next < CHECKED_SAMPLES:
             self._counter.note_sample(self._epoch, self._next, _checksum(sample))
@@ -353,7 +353,7 @@ class StreamReader:
 
     def _take(self) -> Any:
         assert self._iterator is not None
-        assert self._is_reading, "the generators must be forked"
+        assert self._is_reading, "the random generators must be forked before the stream is read"
         seed_for_sample(self._seed, TRAIN, (self._epoch, self._next))
         return _copy_of(next(self._iterator, _END))
 
@@ -374,8 +374,8 @@ def validation_samples(stream: Iterable[Any], seed: int) -> list[Any]:
             total += _size_bytes(sample)
             if total > VALIDATION_BYTES:
                 raise UserError(
-                    f"the validation stream is held in memory, and has not ended after {len(samples)} samples; "
-                    "pass a part of it, such as stream.take(1000), or a map-style data set"
+                    f"the validation stream must fit in memory, but exceeds the size limit after {len(samples)} "
+                    "samples; pass a subset, such as stream.take(1000), or a map-style data set"
                 )
     explain_answers()
     return samples
@@ -398,7 +398,7 @@ def _warn_of_batches(stream: Any) -> None:
     if _yields_batches(stream):
         logger.warning(
             "warning: the stream yields batches, each of which counts as one sample; "
-            "remove WebDataset's batched and WebLoader, and pass batch_size="
+            "remove WebDataset's .batched() and WebLoader, and pass batch_size="
         )
 
 

@@ -264,7 +264,7 @@ def _real_batch(source: BatchSource, count: Count | None, kept: list[tuple[tuple
             if count is None or checked_count(count, batch) > 0:
                 return batch
     except Exception as error:  # training may never ask for this size, such as 1 if `collate` mixes pairs
-        logger.debug("there is no batch of %d samples to measure with, so the example is used: %r", size, error)
+        logger.debug("cannot build a batch of %d samples for profiling; using the example batch: %r", size, error)
     return None
 
 
@@ -303,9 +303,9 @@ class _MicrobatchReader:
         for key in self.source.probed_keys():
             if not same_values(self._read([key])[1][0], self._read([key])[1][0]):
                 raise UserError(
-                    f"sample {key[1]} has a different number of counted labels each time it is read, but a large "
-                    "update is read once to count and once to train; in the data set and in collate, draw from the "
-                    "global generators of torch, numpy.random or random"
+                    f"sample {key[1]} has a different number of counted labels each time it is read, but heturun reads "
+                    "the samples of a large update twice, to count the labels and to train; in the data set and in "
+                    "collate, draw from the global generators of torch, numpy.random or random"
                 )
 
     def compared(self, index: int) -> Batch:

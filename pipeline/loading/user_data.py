@@ -79,7 +79,7 @@ def unwrap_loader(data: Any, sampler: Any = None, name: str = "data") -> Loaded:
         )
     batches = data.batch_sampler
     if batches is None:
-        raise UserError(f"{name} is a DataLoader with batch_size=None; pass one that collates single samples")
+        raise UserError(f"{name} is a DataLoader with batch_size=None; use a DataLoader with a batch size")
     _check_sampler(batches)
     if type(batches) is BatchSampler:
         sampler = batches.sampler
@@ -121,21 +121,21 @@ def ignored_options(
     if is_stream(loader.dataset):
         if trains and loader.num_workers and not (has_collate or has_collate_fn):
             of_processes.insert(0, "num_workers")
-        ignored["the training process reads a stream, and loader processes only run collate"] = of_processes
+        ignored["streams are read in the training process, and loader processes only run collate"] = of_processes
     elif not options.following(loader).workers:
         ignored["--workers 0 starts no loader process"] = of_processes
     if loader.drop_last and not trains:
-        ignored["an evaluation covers all samples"] = ["drop_last"]
+        ignored["evaluation always uses all samples"] = ["drop_last"]
     elif loader.drop_last and is_stream(loader.dataset):
-        ignored["a stream's last batch is trained"] = ["drop_last"]
+        ignored["a stream's last batch is always used"] = ["drop_last"]
     if loader.timeout:
-        ignored["--timeout applies"] = ["timeout"]
+        ignored["--timeout applies instead"] = ["timeout"]
     if loader.prefetch_factor not in (None, PREFETCHED):
-        ignored["loader processes stay one update ahead"] = ["prefetch_factor"]
+        ignored["loader processes always prefetch one update"] = ["prefetch_factor"]
     if loader.generator is not None and loader.generator is not getattr(loader.sampler, "generator", None):
-        ignored["the workers' seeds follow --seed"] = ["generator"]
+        ignored["the workers' seeds are derived from --seed"] = ["generator"]
     if not loader.in_order:
-        ignored["batches always come in order"] = ["in_order"]
+        ignored["batches are always delivered in order"] = ["in_order"]
     return [f"{', '.join(names)} ({reason})" for reason, names in ignored.items() if names]
 
 
@@ -192,7 +192,7 @@ def _as_dataset(data: Any, name: str) -> Any:
     if isinstance(data, tuple) and data and all(isinstance(tensor, Tensor) and tensor.dim() for tensor in data):
         if len({len(tensor) for tensor in data}) > 1:
             raise UserError(
-                f"{name} has tensors of {[len(tensor) for tensor in data]} rows; each must have one row per sample"
+                f"{name} has tensors of lengths {[len(tensor) for tensor in data]}; each must have one row per sample"
             )
         return TensorDataset(*data)
     if hasattr(data, "iloc") and hasattr(data, "columns") and 0 not in data.columns:
@@ -274,7 +274,7 @@ class _FlatBatches:
         if not sizes or len(set(sizes[1:])) > 1:
             raise UserError(
                 f"{type(batches).__name__} makes batches of {sorted(set(sizes))[:5]} samples; "
-                "expected one size, apart from the last batch; pass the order as sampler=, with batch_size="
+                "expected one size, apart from the last batch; pass sampler= and batch_size= instead"
             )
         self.batch_size = sizes[-1]
         self._size = sum(sizes)

@@ -82,7 +82,7 @@ class SamplerOrder:
             indices = np.array([index.__index__() for index in drawn], dtype=np.int64)
         except (AttributeError, TypeError):
             raise UserError(
-                f"{self._name} yields {drawn[0]!r:.40}; expected indices; pass a batch sampler to a DataLoader"
+                f"{self._name} yields {drawn[0]!r:.40}; expected indices; a batch sampler belongs in a DataLoader"
             ) from None
         if self._length not in (None, len(indices)):
             raise UserError(
@@ -91,7 +91,7 @@ class SamplerOrder:
             )
         if len(outside := indices[(indices < 0) | (indices >= self._samples)]):
             raise UserError(
-                f"{self._name} yields index {outside[0]}; expected 0 to {self._samples - 1}, as in the data"
+                f"{self._name} yields index {outside[0]}; the data set's indices are 0 to {self._samples - 1}"
             )
         by_index = indices.argsort(kind="stable")
         indices[by_index] += (
@@ -141,7 +141,7 @@ class SamplerOrder:
             if reference(digest) != digest:
                 return (
                     f"{self._name} draws a different order on each rank, and {(unshared[0] + 1) * self.size:,} indices "
-                    "are too many to send; seed its generator identically on all ranks, and do not shard by rank"
+                    "are too many to broadcast; seed its generator identically on all ranks, and do not shard by rank"
                 )
         elif epochs and 2 * self.size <= self._samples + 1 and (self.size + 1) * ranks > self._samples:
             mine = self._draw(epochs[0])

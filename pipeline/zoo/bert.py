@@ -62,7 +62,7 @@ def bert(
     """
     if seq_length > shape.max_position_embeddings:
         raise UserError(
-            f"{name} has positions for {shape.max_position_embeddings} tokens, not {seq_length}; "
+            f"{name} supports at most {shape.max_position_embeddings} tokens per sequence, not {seq_length}; "
             "use shorter sequences or raise max_position_embeddings"
         )
     if shape.hidden_act not in ACT2FN:

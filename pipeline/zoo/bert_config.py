@@ -52,7 +52,8 @@ class BertShape:
             )
         if self.pad_token_id is not None and not 0 <= self.pad_token_id < self.vocab_size:
             raise UserError(
-                f"BERT config: pad_token_id {quoted(self.pad_token_id)} is outside a vocabulary of {self.vocab_size}"
+                f"BERT config: pad_token_id {quoted(self.pad_token_id)} is outside the {self.vocab_size}-token "
+                "vocabulary"
             )
 
 

@@ -47,7 +47,7 @@ class ModelConfig(Config):
     )
     pooling: str | None = flag(
         None,
-        "rounding mode of mxnet-googlenet's max pooling (default: as trained)",
+        "rounding mode of mxnet-googlenet's max pooling (default: the mode used in training)",
         choices=("floor", "ceil"),
         needs=(
             Need.one_of(

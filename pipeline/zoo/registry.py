@@ -60,7 +60,7 @@ MODELS: dict[str, Model] = {
     ),
     "choco-resnet20": Model(
         entry_point="pipeline.zoo.cifar.resnet:choco",
-        help="ChocoSGD's CIFAR ResNet; it has bottleneck blocks from `choco-resnet44` on",
+        help="ChocoSGD's CIFAR ResNet; `choco-resnet44` and deeper use bottleneck blocks",
         task="resnet",
         depths=(6, 2),
         options=("norm",),
@@ -147,7 +147,7 @@ MODELS: dict[str, Model] = {
         ("mxnet-vgg11", "mxnet-vgg13", "mxnet-vgg16", "mxnet-vgg19"),
         Model(
             entry_point="pipeline.zoo.mxnet.alexnet_vgg:vgg",
-            help="MXNet's `vgg`: the paper's, for ImageNet",
+            help="MXNet's `vgg`: the original VGG for ImageNet",
             task="resnet",
         ),
     ),

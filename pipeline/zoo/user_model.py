@@ -144,7 +144,7 @@ def _built(given: str, index: int, build: Callable[[], Any]) -> nn.Module:
         raise UserError(f"--model {given}: block {index} is {module!r:.60}; expected an nn.Module")
     if any(map(is_lazy, (*module.parameters(), *module.buffers()))):
         raise UserError(
-            f"--model {given}: block {index} infers its size from its first input, which comes too late; "
+            f"--model {given}: block {index} infers its size from its first input, but lazy modules are not supported; "
             "specify the size, as in nn.Linear(64, 10)"
         )
     return module
@@ -160,7 +160,7 @@ def _check_is_only_a_container(given: str, made: nn.Module) -> None:
     else:
         return
     raise UncutModel(
-        f"--model {given} returns a {type(made).__name__} with {what}, which cannot be split between its children; "
+        f"--model {given} returns a {type(made).__name__} with {what}, so it cannot be split into its child modules; "
         "use heturun.cut",
         made,
     )

@@ -94,8 +94,8 @@ def neighbourhood_warnings(args: ParsedArgs) -> Iterator[str]:
         sizes = neighbourhoods(args)
         if min(sizes) < max(sizes):
             yield (
-                f"--lr_scaleup_factor graph: workers have neighbourhoods of {min(sizes)} to {max(sizes)}, but all use "
-                f"the learning rate for the mean size, {fmean(sizes):.3g}"
+                f"--lr_scaleup_factor graph: neighbourhood sizes range from {min(sizes)} to {max(sizes)}, but all "
+                f"workers use the learning rate for the mean size, {fmean(sizes):.3g}"
             )
 
 
@@ -144,7 +144,7 @@ def _plateau(args: ParsedArgs, factor: float) -> tuple[str, ...]:
     for name in ("lr_change_epochs", "lr_milestones"):
         if args[name]:
             raise UserError(
-                f"--{name}: a plateau schedule decays by the validation loss, not at fixed epochs; remove it"
+                f"--{name}: a plateau schedule decays when the validation loss stalls, not at fixed epochs; omit it"
             )
     if factor >= 1:
         raise UserError(

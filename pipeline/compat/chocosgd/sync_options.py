@@ -74,7 +74,7 @@ def synchroniser_of(args: ParsedArgs) -> str:
     if not SYNCHRONISERS[name].gossips and not complete:
         raise UserError(f"--optimizer {optimizer}: needs all-to-all communication; use --graph_topology complete")
     if steps > 1 and name not in LOCAL:
-        raise UserError(f"--local_step {steps}: --optimizer {optimizer} exchanges after every step; use 1")
+        raise UserError(f"--local_step {steps}: --optimizer {optimizer} communicates after every step; use 1")
     return name
 
 
@@ -192,9 +192,9 @@ def kept(args: ParsedArgs) -> float:
     dropped = args["compress_ratio"]
     keep = args["keep_ratio"]
     if (dropped is None) == (keep is None):
-        problem = "neither was given" if keep is None else f"--keep_ratio {keep:g} and --compress_ratio {dropped:g}"
+        problem = "no ratio is set" if keep is None else f"got --keep_ratio {keep:g} and --compress_ratio {dropped:g}"
         raise UserError(
-            f"--comm_op {args['comm_op']}: {problem}; set exactly one, as in --keep_ratio 0.01 (which drops 0.99)"
+            f"--comm_op {args['comm_op']}: {problem}; set exactly one ratio, as in --keep_ratio 0.01 (which drops 0.99)"
         )
     part = float(1 - dropped if keep is None else keep)
     if not 0 < part <= 1:
@@ -225,8 +225,8 @@ def sync_flag_effects(args: ParsedArgs) -> Iterator[tuple[str, bool, str]]:
     yield ("local_adam_memory_treatment", not adam or _mixes(args), "workers whose weights are always identical")
     yield ("turn_on_local_step_from", args["local_step"] > 1, "--local_step 1")
     for flag in ("momentum_factor", "use_nesterov"):
-        yield (flag, not votes(args), f"{optimizer}, whose votes have a momentum of 0.9")
-        yield (flag, not adam, f"{optimizer}, which has --adam_beta_1")
+        yield (flag, not votes(args), f"{optimizer}, whose majority vote uses a fixed momentum of 0.9")
+        yield (flag, not adam, f"{optimizer}, which uses --adam_beta_1 instead")
     always_in_sync = name in (ALLREDUCE, "d_psgd") and args["graph_topology"] == "complete"
     yield ("evaluate_consensus", not always_in_sync, "workers whose weights are always identical")
 

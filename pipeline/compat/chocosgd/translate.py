@@ -125,7 +125,7 @@ def processes(args: ParsedArgs) -> int:
     if batch % sub_processes:
         raise UserError(
             f"--n_sub_process {sub_processes}: the sub-processes share --batch_size {batch}; "
-            f"make it a multiple of {sub_processes}"
+            f"use a batch size divisible by {sub_processes}"
         )
     return int(args["n_mpi_process"] * sub_processes)
 
@@ -198,7 +198,7 @@ def _clip(args: ParsedArgs) -> Iterator[str]:
     else:
         max_norm = 0
     if max_norm is None:
-        raise UserError("--clip_grad True: needs the maximum norm too; pass --clip_grad_val 1")
+        raise UserError("--clip_grad True: also needs a maximum norm; pass, for example, --clip_grad_val 1")
     if max_norm:
         global_norm = args["n_mpi_process"] == 1 or synchroniser_of(args) != "dgc"
         yield from ("--clip-grad-norm" if global_norm else "--clip-local-norm", format_value(max_norm))
@@ -249,7 +249,7 @@ def _without_effect(args: ParsedArgs) -> Iterator[str]:
         ("num_epochs", args["stop_criteria"] == "epoch", "--stop_criteria iteration"),
         ("num_iterations", args["stop_criteria"] == "iteration", "--stop_criteria epoch"),
         ("clip_grad_val", args["clip_grad"], "--clip_grad False"),
-        ("clip_grad", not is_text(args), "--arch rnn_lm, which has --rnn_clip"),
+        ("clip_grad", not is_text(args), "--arch rnn_lm, which uses --rnn_clip instead"),
         ("partition_data", not is_text(args), "--arch rnn_lm, whose text is always partitioned contiguously"),
         (
             "reshuffle_per_epoch",
@@ -277,6 +277,6 @@ def _without_effect(args: ParsedArgs) -> Iterator[str]:
         if flag in args.given and (args[flag] or FLAGS[flag].default) and not works:
             reasons.setdefault(f"no effect with {because}", []).append(flag)
     if is_text(args) and args["rnn_use_pretrained_emb"]:
-        yield "--rnn_use_pretrained_emb True: ignored: GloVe is not supported, so embeddings start random"
+        yield "--rnn_use_pretrained_emb True: ignored: GloVe is not supported, so embeddings are initialised randomly"
     for reason, flags in reasons.items():
         yield f"{', '.join(f'--{flag}' for flag in flags)}: {reason}"

@@ -34,9 +34,9 @@ FLAGS: FlagTable = {
     "arch": compat_flag("-a --arch", choices=ARCHITECTURES, help="the network"),
     "depth": compat_flag("--depth", kind=int, help="number of layers (default: as in the zoo's README)"),
     "block_name": compat_flag("--block-name", "BasicBlock", choices=("basicblock", "bottleneck"), kind=str.lower),
-    "cardinality": compat_flag("--cardinality", 8, help="groups of a resnext"),
+    "cardinality": compat_flag("--cardinality", 8, help="number of groups in a resnext"),
     "widen_factor": compat_flag("--widen-factor", 4, help="width of a resnext or wrn; a wrn defaults to 10"),
-    "growth_rate": compat_flag("--growthRate", 12, help="channels that a layer of a densenet adds"),
+    "growth_rate": compat_flag("--growthRate", 12, help="channels added by each densenet layer"),
     "compression_rate": compat_flag(
         "--compressionRate", 2, unsupported="only a compression rate of 2 is supported; use 2"
     ),
@@ -51,7 +51,7 @@ FLAGS: FlagTable = {
     ),
     "workers": compat_flag("-j --workers", 4, help="data loader processes, limited by the available cores"),
     "epochs": compat_flag("--epochs", 300, field="epochs"),
-    "start_epoch": compat_flag("--start-epoch", 0, unsupported="--resume restores the epoch; remove it"),
+    "start_epoch": compat_flag("--start-epoch", 0, unsupported="not supported; use --resume, which restores the epoch"),
     "train_batch": compat_flag("--train-batch", 256, field="batch_size", help="batch size per process"),
     "test_batch": compat_flag("--test-batch", 100, ignored="ignored: testing uses --train-batch, with the same result"),
     "lr": compat_flag("--lr --learning-rate", 0.1, field="learning_rate"),
@@ -69,7 +69,7 @@ FLAGS: FlagTable = {
     "manual_seed": compat_flag("--manualSeed", 0, field="seed", help="seed shared by all processes"),
     "checkpoint": compat_flag("-c --checkpoint", field="checkpoint", help="output directory (default: checkpoint)"),
     "resume": compat_flag("--resume", field="resume", help="resume from the newest checkpoint in this directory"),
-    "evaluate": compat_flag("-e --evaluate", False, help="only test the checkpoint that --resume names"),
+    "evaluate": compat_flag("-e --evaluate", False, help="only evaluate the checkpoint given by --resume"),
     "dist_backend": compat_flag("--dist-backend", "nccl", choices=("nccl", "gloo", "mpi"), ignored=_BACKEND),
     "local_rank": compat_flag("--local_rank --local-rank", 0, help=_LAUNCHER),
 }
@@ -147,7 +147,7 @@ def translate(args: ParsedArgs, *, cores: int, data: str | None = None) -> ZooJo
     """
     resumed = None if not args["resume"] else resume_directory(args["resume"])
     if args["evaluate"] and resumed is None:
-        raise UserError("--evaluate needs --resume DIR to name the weights to test")
+        raise UserError("--evaluate needs --resume DIR to specify the weights to evaluate")
     remarks = check_flags(FLAGS, args.values)
     directory = PurePath(args["checkpoint"] or (run_directory(resumed) if resumed else DEFAULT_DIRECTORY))
     values: dict[str, Any] = settings_fields(FLAGS, args.values) | {

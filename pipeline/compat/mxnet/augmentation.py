@@ -47,6 +47,6 @@ def _colour(args: MxArgs, name: str) -> tuple[float, ...]:
         red, green, blue = map(float, text.split(","))
     except ValueError:
         raise UserError(
-            f"--{name.replace('_', '-')} {text}: expected a number for red, green and blue; try 1,1,1"
+            f"--{name.replace('_', '-')} {text}: expected three numbers, for red, green and blue; try 1,1,1"
         ) from None
     return red, green, blue

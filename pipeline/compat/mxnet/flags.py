@@ -29,7 +29,7 @@ _COMMON: FlagTable = {
     "lr": compat_flag("--lr", 0.1, field="learning_rate", help="initial learning rate"),
     "lr_factor": compat_flag("--lr-factor", 0.1, help="learning-rate decay factor"),
     "lr_step_epochs": compat_flag(
-        "--lr-step-epochs", help="epochs at which to decay, as 30,60; or pow2: quadratic decay to zero"
+        "--lr-step-epochs", help="learning-rate decay epochs, such as 30,60, or pow2 for quadratic decay to zero"
     ),
     "initializer": compat_flag("--initializer", "default", help="xavier, msra, orthogonal, normal, uniform, one, zero"),
     "optimizer": compat_flag(
@@ -37,17 +37,17 @@ _COMMON: FlagTable = {
     ),
     "mom": compat_flag("--mom", 0.9, field="momentum", help="momentum"),
     "wd": compat_flag("--wd", 1e-4, field="weight_decay", help="weight decay; not applied to norms and biases"),
-    "batch_size": compat_flag("--batch-size", 128, help="per machine; split among its GPUs"),
+    "batch_size": compat_flag("--batch-size", 128, help="batch size per machine, split among its GPUs"),
     "disp_batches": compat_flag("--disp-batches", 20, field="disp_batches", help="batches between log lines"),
-    "model_prefix": compat_flag("--model-prefix", help="weights are written to PREFIX-0001.params ..."),
+    "model_prefix": compat_flag("--model-prefix", help="save the weights as PREFIX-0001.params and so on"),
     "save_period": compat_flag("--save-period", 1, minimum=1, help="epochs between checkpoints"),
     "monitor": compat_flag("--monitor", 0, minimum=0, help="log the RMS of outputs and weights every N batches"),
     "load_epoch": compat_flag("--load-epoch", kind=int, help="resume from PREFIX-000N.params"),
     "top_k": compat_flag("--top-k", 0, help="also report top-K accuracy"),
-    "loss": compat_flag("--loss", "", help="also report the loss: ce, nll_loss, or both with a comma"),
+    "loss": compat_flag("--loss", "", help="also report the loss: ce, nll_loss, or both, comma-separated"),
     "test_io": compat_flag("--test-io", 0, help="1: only measure the reading speed"),
-    "dtype": compat_flag("--dtype", "float32", help="or float16"),
-    "gc_type": compat_flag("--gc-type", "none", field="gc_type", help="or 2bit"),
+    "dtype": compat_flag("--dtype", "float32", help="float32 or float16"),
+    "gc_type": compat_flag("--gc-type", "none", field="gc_type", help="gradient compression: none or 2bit"),
     "gc_threshold": compat_flag("--gc-threshold", 0.5, field="gc_threshold", help="threshold of 2bit compression"),
     "macrobatch_size": compat_flag("--macrobatch-size", 0, help="lbsgd: global batch size of an update"),
     "warmup_epochs": compat_flag("--warmup-epochs", 5, help="lbsgd: epochs of learning-rate warm-up"),
@@ -65,18 +65,18 @@ _MNIST_FLAGS: FlagTable = {
     "data_dir": compat_flag("--data-dir", "data", help="not in MXNet: directory with MNIST's four files"),
 }
 _RECORDIO_FLAGS: FlagTable = {  # flags of train_imagenet.py and train_cifar10.py
-    "data_train": compat_flag("--data-train", help="FILE.rec"),
+    "data_train": compat_flag("--data-train", help="training data, as a .rec file"),
     "data_train_idx": compat_flag("--data-train-idx", ""),
-    "data_val": compat_flag("--data-val", help="FILE.rec; without it, validation is skipped"),
+    "data_val": compat_flag("--data-val", help="validation data, as a .rec file (default: no validation)"),
     "data_val_idx": compat_flag("--data-val-idx", ""),
     "data_nthreads": compat_flag(
         "--data-nthreads", 4, minimum=0, help="data loader processes, limited by the available cores"
     ),
-    "benchmark": compat_flag("--benchmark", 0, help="1: 500 synthetic batches per epoch, or --num-examples"),
+    "benchmark": compat_flag("--benchmark", 0, help="1: use synthetic data, 500 batches or --num-examples per epoch"),
     "rgb_mean": compat_flag("--rgb-mean", "123.68,116.779,103.939"),
     "rgb_std": compat_flag("--rgb-std", "1,1,1"),
     "pad_size": compat_flag("--pad-size", 0, help="padding in pixels, added before cropping"),
-    "fill_value": compat_flag("--fill-value", 127, help="value of the padding"),
+    "fill_value": compat_flag("--fill-value", 127, help="pixel value used for padding"),
     "use_imagenet_data_augmentation": compat_flag(
         "--use-imagenet-data-augmentation", 0, help="1: use the ImageNet augmentation of later MXNet versions"
     ),

@@ -60,7 +60,7 @@ def check_description(args: MxArgs) -> None:
     for name, value in description(args).items():
         if name != "dtype" and stored.get(name) != value:
             flag = f"--{name.replace('_', '-')}"
-            raise UserError(f"{flag} {value}: {path} has {stored.get(name)}; use that value, or another --model-prefix")
+            raise UserError(f"{flag} {value}: {path} uses {stored.get(name)}; use that value or another --model-prefix")
 
 
 class ParamsFiles:

@@ -121,7 +121,7 @@ def parse_image_shape(args: MxArgs) -> ImageShape:
     text = args["image_shape"]
     numbers = [int(item) if item.strip().isdecimal() else 0 for item in text.split(",")]
     if len(numbers) != 3 or min(numbers) < 1 or numbers[1] != numbers[2]:
-        raise UserError(f"--image-shape {text}: expected channels, height and the same width; try 3,224,224")
+        raise UserError(f"--image-shape {text}: expected channels,height,width of a square image; try 3,224,224")
     return ImageShape(*numbers)
 
 
@@ -230,7 +230,7 @@ def _kvstore_settings(args: MxArgs) -> dict[str, Any]:
     if args["gc_type"] != "none" and not any(item in store.lower() for item in ("device", "dist")):
         raise UserError(f"--gc-type {args['gc_type']}: not supported for --kv-store {store}; use device or dist_sync")
     if args["gc_type"] == "none" and args["gc_threshold"] != FLAGS["gc_threshold"].default:
-        raise UserError(f"--gc-threshold {args['gc_threshold']:g}: nothing is compressed; also pass --gc-type 2bit")
+        raise UserError(f"--gc-threshold {args['gc_threshold']:g}: compression is off; also pass --gc-type 2bit")
     compensates_delay = args["optimizer"] == "dcasgd" and _synchroniser(args) == "dist_async"
     return {"kvstore": store, "async_rule": "dc-asgd" if compensates_delay else "plain"}
 
@@ -280,7 +280,7 @@ def metrics_of(args: MxArgs) -> tuple[tuple[str, str], ...]:
         raise UserError(f"--top-k {k}: expected 2 or more, since top-1 is always reported; try 5")
     for item in losses:
         if item not in LOSSES:
-            raise UserError(f"--loss {item}: expected ce or nll_loss; use one of them, or both with a comma")
+            raise UserError(f"--loss {item}: expected ce or nll_loss; use either, or both separated by a comma")
     best = ((f"top_k_accuracy_{k}", f"acc{k}"),) if k else ()
     return ("accuracy", "acc"), *best, *((LOSSES[item], "loss") for item in losses)
 

@@ -32,16 +32,16 @@ _BASE_FLAGS: FlagTable = {
     "pretrained": compat_flag("--pretrained", False, help="start from torchvision's pretrained weights"),
     "workers": compat_flag("-j --workers", 4, help="data loader processes, limited by the available cores"),
     "epochs": compat_flag("--epochs", 90, field="epochs"),
-    "start_epoch": compat_flag("--start-epoch", 0, unsupported="--resume restores the epoch; remove it"),
+    "start_epoch": compat_flag("--start-epoch", 0, unsupported="not supported; use --resume, which restores the epoch"),
     "batch_size": compat_flag("-b --batch-size", 256, field="batch_size", help="global batch size"),
-    "lr": compat_flag("--lr --learning-rate", 0.1, field="learning_rate", help="divided by 10 every 30 epochs"),
+    "lr": compat_flag("--lr --learning-rate", 0.1, field="learning_rate", help="LR, divided by 10 every 30 epochs"),
     "momentum": compat_flag("--momentum", 0.9, field="momentum"),
     "weight_decay": compat_flag("--wd --weight-decay", 1e-4, field="weight_decay"),
     "print_freq": compat_flag("-p --print-freq", 10, field="disp_batches", help="batches between log lines"),
     "resume": compat_flag(
         "--resume", help="resume from the newest checkpoint in this directory, or from checkpoint.pth.tar"
     ),
-    "evaluate": compat_flag("-e --evaluate", False, help="only test what --resume or --pretrained names"),
+    "evaluate": compat_flag("-e --evaluate", False, help="only evaluate the --resume or --pretrained weights"),
     "seed": compat_flag("--seed", kind=int, help="seed shared by all processes (default: 0)"),
     "local_sgd": compat_flag("--local-sgd", False, help="average models periodically instead of gradients every step"),
     "local_steps": compat_flag("--local-steps", 8, field="local_steps", help="steps between model averaging rounds"),
@@ -51,7 +51,7 @@ _BASE_FLAGS: FlagTable = {
         METHODS[0],
         choices=METHODS,
         field="initial_step_method",
-        help="what to do in the initial steps: copy one process's model at the end, or average after each step",
+        help="synchronisation of the initial steps: copy one process's model at the end, or average after each step",
     ),
     "multiprocessing_distributed": compat_flag(
         "--multiprocessing-distributed", False, help="start one process per GPU on every node"
@@ -116,10 +116,10 @@ def translate(
     """
     resumed = resume_directory(args["resume"]) if args["resume"] else None
     if args["evaluate"] and resumed is None and not args["pretrained"]:
-        raise UserError("--evaluate needs --resume DIR, or --pretrained to name the weights to test")
+        raise UserError("--evaluate needs --resume DIR or --pretrained to specify the weights to evaluate")
     if args["batch_size"] < processes:
         raise UserError(
-            f"--batch-size {args['batch_size']}: {processes} processes share it; use at least one sample per process"
+            f"--batch-size {args['batch_size']}: too small for {processes} processes; use at least {processes}"
         )
     local = args["local_sgd"] and not args["evaluate"]
     directory = run_directory(resumed) if resumed else PurePath(DEFAULT_DIRECTORY)

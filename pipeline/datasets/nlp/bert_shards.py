@@ -68,9 +68,7 @@ def load(options: Options) -> Splits:
     if options.validation and not val:
         options.warn(f"wiki: no shard in {directory} has _test_ in its name; training continues without validation")
     if (directory / UNFINISHED).exists():
-        options.warn(
-            f"warning: heturun prepare-wiki has not finished {directory}; run the same command again to resume it"
-        )
+        options.warn(f"warning: heturun prepare-wiki has not finished writing {directory}; run it again to resume")
     else:
         options.inventory.check_complete(train)
     splits = Splits(
@@ -177,7 +175,7 @@ class Shards:
     def rows(self, indices: Sequence[int], keys: tuple[str, ...]) -> list[NDArray[np.int64]]:
         """Return the samples' rows under each of `keys`; masked positions and ids are padded to `predictions`."""
         if min(indices) < 0 or max(indices) >= len(self):
-            raise IndexError(f"samples {min(indices)} to {max(indices)} of {len(self)}")
+            raise IndexError(f"indices {min(indices)} to {max(indices)} are out of range for {len(self)} samples")
         widths = dict.fromkeys(INPUT_KEYS, self.sequence_length) | dict.fromkeys(PREDICTION_KEYS, self.predictions)
         arrays = [np.zeros((len(indices), widths.get(key, 1)), np.int64) for key in keys]
         blocks, rows = self.shuffle.locate(indices)
@@ -312,9 +310,9 @@ class WikiTargets(_ShardSamples):
         positions, ids, not_next = shards.rows(indices, TARGET_KEYS)
         shards.read_ahead(keys, TARGET_KEYS)
         for row in _rows_with((positions < 0) | (positions >= length)):
-            raise _damaged(shards.place(indices[row]), f"masked position outside a sequence of {length}")
+            raise _damaged(shards.place(indices[row]), f"a masked position is outside the {length}-token sequence")
         for row in _rows_with((not_next < 0) | (not_next > 1)):
-            raise _damaged(shards.place(indices[row]), f"next sentence label {not_next[row]}, expected 0 or 1")
+            raise _damaged(shards.place(indices[row]), f"next sentence label is {not_next[row]}, expected 0 or 1")
         is_used = positions > 0  # zeros are padding
         for row in _rows_with(is_used & shards.are_unknown(ids)):
             shards.check_ids(ids[row][is_used[row]], shards.place(indices[row]))

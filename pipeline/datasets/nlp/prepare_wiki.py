@@ -107,7 +107,7 @@ class Job:
             fewer = f", or --shards {most} or fewer" if most > 0 else ""
             raise UserError(
                 f"{articles} article{'s' * (articles != 1)} cannot fill {count} shard{'s' * (count != 1)}, which "
-                f"need{'s' * (count == 1)} 2 each; provide more text (articles are separated by a blank line){fewer}"
+                f"need{'s' * (count == 1)} 2 articles each; provide more text (blank lines separate articles){fewer}"
             )
         return replace(self, shards=shards, test_shards=test_shards)
 
@@ -138,7 +138,7 @@ def prepare(
     if processes < 1:
         raise UserError(f"--processes is {processes}; use 1 or more")
     if not 0 < character_coverage <= 1:
-        raise UserError(f"--character-coverage is {character_coverage}; use a fraction above 0, up to 1")
+        raise UserError(f"--character-coverage is {character_coverage}; use a fraction in (0, 1]")
     report = _Report(console or Console(stderr=True))
     vocabulary = None if vocab is None else load_vocabulary(vocab, lowercase=job.lowercase)
     files = input_files(inputs, Inventory(info=report.say, warn=report.say))
@@ -232,8 +232,8 @@ def _read(files: Sequence[Path], work: Path, report: _Report) -> ArticleStore:
     if reader.repeated:
         ((path, count),) = reader.repeated.most_common(1)
         report.say(
-            f"skipped {plural(reader.repeated.total(), 'article')} already found in an earlier file, {count:,} in "
-            f"{path}"
+            f"skipped {plural(reader.repeated.total(), 'article')} already found in an earlier file, including "
+            f"{count:,} in {path}"
         )
     if reader.overlong:
         report.say(
@@ -370,7 +370,7 @@ def parser(prog: str = COMMAND) -> argparse.ArgumentParser:
         "--max-predictions",
         type=int,
         metavar="N",
-        help="maximum number of masked tokens per sequence (default: enough for all)",
+        help="maximum number of masked tokens per sequence (default: enough for --masked-lm-prob)",
     )
     result.add_argument("--masked-lm-prob", type=float, default=SampleConfig.masked_lm_prob, metavar="P")
     result.add_argument("--short-seq-prob", type=float, default=SampleConfig.short_seq_prob, metavar="P")
@@ -382,7 +382,7 @@ def parser(prog: str = COMMAND) -> argparse.ArgumentParser:
         help="number of times that each article is masked",
     )
     result.add_argument(
-        "--shards", type=int, metavar="N", help="number of training shards (default: by the size of the text)"
+        "--shards", type=int, metavar="N", help="number of training shards (default: depends on the text's size)"
     )
     result.add_argument(
         "--test-shards", type=int, metavar="N", help="number of extra validation shards (default: 1 for a large text)"
@@ -443,14 +443,14 @@ def _pair_checks(written: Written, recipe: SampleConfig) -> list[str]:
     whole_articles = "put a whole article in each row, or between two blank lines"
     if not_next > MAX_NOT_NEXT and written.rows >= FEWEST_JUDGED_PAIRS:
         lines.append(
-            f'warning: {not_next:.0%} of the pairs are "not next", expected little more than half: most articles or '
-            f"sequences hold one sentence; {whole_articles}, or --long-sentences split for long sentences"
+            f'warning: {not_next:.0%} of the pairs are "not next" instead of just over half: most articles or '
+            f"sequences contain only one sentence; {whole_articles}, or use --long-sentences split"
         )
     judged_positions = written.rows * min(recipe.sequence_length, JUDGED_POSITIONS)
     if 1 - written.row_tokens / judged_positions > MAX_PADDING:
         lines.append(
-            f"warning: {padding:.0%} of the positions are padding, which takes as long to train as text; "
-            f"{whole_articles}, or a smaller --seq-length or --short-seq-prob"
+            f"warning: {padding:.0%} of the positions are padding, which costs as much compute as text; "
+            f"{whole_articles}, or use a smaller --seq-length or --short-seq-prob"
         )
     return lines
 
@@ -487,7 +487,7 @@ def losses(written: Sequence[Written], *, trained: bool) -> list[str]:
     tokens = max(1, sum(shard.tokens for shard in written))
     unknown = sum(shard.unknown for shard in written) / tokens
     cut = sum(shard.cut for shard in written) / tokens
-    lines = [f"{unknown:.2%} of the tokens are [UNK], {cut:.2%} of the text was cut off and is in no sequence"]
+    lines = [f"{unknown:.2%} of the tokens are [UNK], {cut:.2%} of the text was lost to truncation"]
     if unknown > WARN_ABOVE:
         remedy = "a larger --train-vocab or --character-coverage" if trained else "a vocabulary made for this text"
         lines.append(f"warning: {unknown:.1%} of the tokens are [UNK], which carry no information; use {remedy}")

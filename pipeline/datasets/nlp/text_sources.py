@@ -158,10 +158,10 @@ class ArticleReader:
         path, form = next(iter(self.empty.items()))
         cause = "is empty, or has only titles and headings"
         if form != "text":
-            cause = 'has no record whose "text" holds prose'
+            cause = 'has no record with prose in its "text" field'
         line = f"--input {path} {cause}"
         if len(self.empty) > 1:
-            line += f", and no article is in {plural(len(self.empty) - 1, 'more file')}"
+            line += f", and no articles were found in {plural(len(self.empty) - 1, 'more file')}"
         return f"{line}; check the download or the extraction"
 
     def _record_articles(self, records: Records) -> Iterator[list[str]]:
@@ -237,9 +237,9 @@ def _open_articles(
     content = _decompressed(file)
     start = content.peek(512)
     if _ARCHIVE.match(start):
-        raise UserError(f"{name}: an archive; unpack it, and pass the directory")
+        raise UserError(f"{name}: this is an archive; unpack it, and pass the directory")
     if is_table:
-        raise UserError(f"{name}: a table; {_AS_JSON_LINES}")
+        raise UserError(f"{name}: this is a table; {_AS_JSON_LINES}")
     lines = decoded_lines(content, name)
     leading = []
     for line in lines:
@@ -286,7 +286,7 @@ def _json_records(lines: Iterable[str], name: str) -> Records:
         except (ValueError, RecursionError):
             record = None
         if not isinstance(record, dict):
-            raise UserError(f"{name}: line {number} is not a whole JSON object; {_AS_JSON_LINES}")
+            raise UserError(f"{name}: line {number} is not a complete JSON object; {_AS_JSON_LINES}")
         if record.keys() != {"index"}:  # an "index" line precedes each article in Wikimedia's search dumps
             yield _title_and_text(record, f"{name}: line {number}")
 

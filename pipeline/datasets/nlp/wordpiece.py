@@ -98,7 +98,7 @@ def load_vocabulary(path: Path, *, lowercase: bool | None = None) -> Vocabulary:
     if lowercase is False and stated.get("do_lower_case"):
         raise UserError(f"--cased is set, but the tokenizer of {path} lowercases the text; remove --cased")
     if lowercase is False and is_uncased and _changes_tokens(str.upper, ids):
-        logger.warning(f"warning: --cased is set, but {path} has hardly any capitals, so words with them become [UNK]")
+        logger.warning(f"warning: --cased is set, but {path} is mostly lower case, so capitalised words become [UNK]")
     if lowercase is None:
         lowercase = bool(is_uncased)
     strip_accents = stated.get("strip_accents")

@@ -64,7 +64,7 @@ def frame(record: bytes) -> bytes:
     '0a23d7ce 05000000 68656c6c 6f000000'
     """
     if len(record) > LONGEST:
-        raise UserError(f"a record of {len(record)} bytes; RecordIO allows at most {LONGEST}")
+        raise UserError(f"a record has {len(record)} bytes, but RecordIO allows at most {LONGEST}")
     pieces = list(_cut_at_magic(record))
     flags = [WHOLE] if len(pieces) == 1 else [FIRST, *[MIDDLE] * (len(pieces) - 2), LAST]
     chunks = [HEAD.pack(MAGIC, flag << 29 | len(piece)) + piece for flag, piece in zip(flags, pieces, strict=True)]
@@ -90,7 +90,7 @@ def unframe(data: bytes) -> bytes:
     """
     record_chunks = list(chunks(lambda at, length: data[at : at + length], len(data)))
     if sum(chunk.begins_a_record for chunk in record_chunks) != 1:
-        raise ValueError(f"{len(data)} bytes hold several records, or none")
+        raise ValueError(f"{len(data)} bytes do not contain exactly one record")
     return MAGIC_BYTES.join([data[chunk.start : chunk.stop] for chunk in record_chunks])
 
 

@@ -65,13 +65,13 @@ def read_list(lines: Iterable[str], say: Callable[[str], None]) -> Iterator[List
 
 def _listed(fields: list[str]) -> ListEntry:
     if len(fields) < 3:
-        raise ValueError("expected a number, a label and a path separated by tabs")
+        raise ValueError("expected an index, a label and a path separated by tabs")
     try:
         number = int(fields[0])
         labels = tuple(map(float, fields[1:-1]))
     except ValueError:
         raise ValueError(
-            f"expected a whole number and labels such as 3 or 3.0, without quotes; found {quoted(fields[:-1])}"
+            f"expected an integer index and labels such as 3 or 3.0, without quotes; found {quoted(fields[:-1])}"
         ) from None
     if "\0" in fields[-1]:
         raise ValueError(f"the path {quoted(fields[-1])} contains a NUL character")

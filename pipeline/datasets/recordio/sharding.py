@@ -48,7 +48,7 @@ def _share(size: int, parts: int) -> int:
 
 def _not_empty(first: int, last: int, *, part: int, parts: int, records: int) -> slice:
     if first >= last:
-        raise UserError(f"{records} records split into {parts} parts leave none for part {part}; use fewer workers")
+        raise UserError(f"splitting {records} records into {parts} parts leaves part {part} empty; use fewer workers")
     return slice(first, last)
 
 

@@ -109,8 +109,8 @@ def _read(path: Path, variant: Variant) -> tuple[Tensor, Tensor]:
     labels = np.asarray(content[variant.label_key])
     if pixels.dtype != np.uint8 or pixels.ndim != 2 or pixels.shape[1] != 3072 or labels.shape != pixels.shape[:1]:
         raise UserError(
-            f"{path}: {pixels.dtype} images {pixels.shape} with labels {labels.shape}, expected "
-            f"uint8 (n, 3072) with (n,); unpack {variant.archive} again"
+            f"{path}: found {pixels.dtype} images of shape {pixels.shape} and labels of shape {labels.shape}, expected "
+            f"uint8 (n, 3072) and (n,); unpack {variant.archive} again"
         )
     if len(labels) == 0:
         raise UserError(f"{path}: contains no images; unpack {variant.archive} again")

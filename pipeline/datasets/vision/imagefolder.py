@@ -156,20 +156,20 @@ def _warn_of_numbered_folders(listing: Listing, options: Options, *, is_training
     if moved is None:
         return
     effect = (
-        f"folder {names[moved]} is class {moved}, which is wrong for weights that expect it to be class {stated[moved]}"
+        f"directory {names[moved]} becomes class {moved}, although pretrained weights may expect class {stated[moved]}"
     )
     if stated != sorted(stated):
         shortest = min(reversed(names), key=len)
         padded = shortest.zfill(max(map(len, names)))
         options.warn(
-            f"warning: the numbered folders of {listing.path} are sorted as text, as in torchvision, so {effect}; "
+            f"warning: the numbered directories in {listing.path} are sorted as text, as in torchvision, so {effect}; "
             f"to sort them numerically, pad the names with zeros, as in: mv {shortest} {padded}"
         )
     elif not is_training:
         options.warn(
-            f"warning: the numbered folders of {listing.path} do not count up from 0, so {effect}; to use such "
-            f"weights, list all class numbers in {KAGGLE_CLASSES} in --data DIR, one per line and spelt like the "
-            "folder names"
+            f"warning: the directories in {listing.path} are not numbered consecutively from 0, so {effect}; to use "
+            f"such weights, list all class numbers in {KAGGLE_CLASSES} in --data DIR, one per line and spelt like the "
+            "directory names"
         )
 
 

@@ -48,7 +48,7 @@ def _compare_counts(split: Split, kind: str, directory: Path, options: Options) 
         direction = "more" if split.size > IMAGES[kind] else "fewer"
         found += f" ({abs(split.size - IMAGES[kind]):,} {direction})"
     options.warn(
-        f"warning: ImageNet has {IMAGES[kind]:,} {kind} images of {CLASSES:,} classes, but {directory} has {found} of "
+        f"warning: ImageNet has {IMAGES[kind]:,} {kind} images in {CLASSES:,} classes, but {directory} has {found} in "
         f"{classes:,}; unless that is intended, check the download"
     )
 

@@ -198,7 +198,7 @@ def _kaggle_classes(directory: Path) -> list[str]:
     _check_one_kind(names, path)
     for name, count in Counter(names).items():
         if count > 1:
-            raise UserError(f"{path}: {count} lines begin with {quoted(name)}; begin each with the name of its class")
+            raise UserError(f"{path}: {count} lines begin with {quoted(name)}; list each class only once")
     return names
 
 
@@ -256,4 +256,4 @@ def _from_archive(path: Path, name: str) -> bytes:
     except (OSError, EOFError, tarfile.TarError, zlib.error) as error:
         reason = first_line(error)
         raise UserError(f"{path}: cannot be read ({reason}); download it again") from error
-    raise UserError(f"{path}: no {name} in it; pass {DEVKIT}.tar.gz")
+    raise UserError(f"{path}: does not contain {name}; pass {DEVKIT}.tar.gz")

@@ -118,7 +118,7 @@ def advice_for(directory: Path, words: Sequence[str]) -> str | None:
     if is_split(directory):
         absolute = Path(os.path.abspath(directory))
         if absolute.name in (*TRAIN, *VALIDATION) and find_source(absolute.parent, words):
-            return f"pass --data {absolute.parent}, which holds the splits"
+            return f"pass --data {absolute.parent}, which contains the splits"
         return None
     waiting = [directory]
     arrow_files: list[Path] = []

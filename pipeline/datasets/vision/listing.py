@@ -176,8 +176,8 @@ def in_training_numbers(val: Listing, train: Listing, count: int) -> NDArray[np.
     if train_names is None:
         if len(labels.names) != count:
             raise UserError(
-                f"{val.path} names {len(labels.names)} classes, but {train.path} numbers {count}, so they cannot be "
-                "matched; label both splits in the same way"
+                f"{val.path} has {len(labels.names)} named classes, but {train.path} has {count} numbered classes, so "
+                "they cannot be matched; label both splits in the same way"
             )
         stated = [int(name) for name in labels.names if _NUMBER.fullmatch(name)]
         if sorted(stated) == list(range(count)):  # folders named 0, 1, 2 ... 10, which are sorted as text
@@ -216,5 +216,5 @@ def _matched_by_name(val: Listing, labels: ClassLabels, train_path: Path, train_
     if len(unknown):
         name = labels.names[labels.numbers[unknown[0]]]
         place = val.path / name if (val.path / name).is_dir() else val.images.place(int(unknown[0]))
-        raise UserError(f"{place}: no class {name!r} in {train_path}; remove it, or add it there")
+        raise UserError(f"{place}: no class {name!r} in {train_path}; remove the class, or add it to the training set")
     return renumbered

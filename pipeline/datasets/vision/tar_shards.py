@@ -135,7 +135,7 @@ class _IndexCache:
                 np.save(file, index)
         except UserError as error:
             self._is_writable = False
-            self._warn(f"warning: {error}; every run indexes the tar files again, unless you set XDG_CACHE_HOME")
+            self._warn(f"warning: {error}; set XDG_CACHE_HOME to avoid re-indexing the tar files on every run")
 
 
 @contextmanager

@@ -127,6 +127,6 @@ def _array(reader: _Reader) -> Tensor:
     shape = reader.numbers(f"{dimensions}{'q' if wide else 'I'}")
     *_, kind = reader.numbers("3i")
     if not 0 <= kind < len(TYPES) or min(shape, default=1) < 0:
-        raise ValueError("it has an array of an unknown kind")
+        raise ValueError("it has an array with an unknown dtype or a negative size")
     data = reader.take(math.prod(shape) * TYPES[kind].itemsize)
     return torch.frombuffer(bytearray(data), dtype=TYPES[kind]).view(shape) if data else torch.empty(shape)
