@@ -161,7 +161,7 @@ class GroupBroken(RuntimeError):
     """A member was lost while its group was averaging; the other members keep their own weights."""
 
     def __init__(self, pipeline: int) -> None:
-        super().__init__(f"pipeline {pipeline} was lost while its group averaged")
+        super().__init__(f"pipeline {pipeline} was lost while its group was averaging")
         self.pipeline = pipeline
 
 

@@ -62,7 +62,7 @@ class Device:
 
     def __post_init__(self) -> None:
         if not isinstance(self.host, str) or not self.host:
-            raise UserError(f"device of host {self.host!r}: expected a host's name, as in rgpu('w0', 0)")
+            raise UserError(f"invalid device host {self.host!r}: expected a host name, as in rgpu('w0', 0)")
         if isinstance(self.index, bool) or not isinstance(self.index, int) or self.index < 0:
             raise UserError(
                 f"device {self.index!r} of {self.host}: expected a whole number of at least 0, as in gpu(0)"
@@ -313,7 +313,7 @@ def load_placement(spec: str | None, *, directory: Path) -> Placement:
     source = f"--placement {spec}" if spec else f"layout {name}"
     layouts = {key: value for key, value in tables.items() if not key.startswith("_") and _is_table(value)}
     if name not in tables:
-        raise UserError(f"{source}: {path} has no {name}; it has {', '.join(layouts) or 'no layouts'}")
+        raise UserError(f"{source}: {path} does not define {name}; it defines {', '.join(layouts) or 'no layouts'}")
     if not _is_table(tables[name]):
         raise UserError(
             f"{source}: {name} in {path} is not a table of devices; write rows of devices, as in [[gpu(0)]]"
@@ -336,8 +336,8 @@ def _run_device_list(path: Path) -> dict[str, Any]:
         if not isinstance(error.__cause__, ValueError | IndexError) or b"gethostname" not in path.read_bytes():
             raise
         raise UserError(
-            f"{error}; the file reads this machine's name, {socket.gethostname()}, and SDPipe's expects one like w0; "
-            "write the host names into it, or pass --placement 2x2 to try the command here"
+            f"{error}; the file reads this machine's name, {socket.gethostname()}, but SDPipe's device list expects a "
+            "name like w0; hard-code the host names in the file, or pass --placement 2x2 to try the command here"
         ) from error
 
 
@@ -378,7 +378,7 @@ def spread(shape: Placement, workers: Mapping[str, int]) -> Placement:
     """
     if shape.size > sum(workers.values()):
         raise UserError(
-            f"layout {shape.name}: needs {shape.size} workers, and the cluster file's hosts have "
+            f"layout {shape.name}: needs {shape.size} workers, but the cluster file's hosts have "
             f"{sum(workers.values())}; use a smaller --placement, or add hosts or workers there"
         )
     slots = [rcpu(host, index) for host, number in workers.items() for index in range(number)]
@@ -411,7 +411,7 @@ def check(placement: Placement, hosts: Mapping[str, HostLimits]) -> None:
     if problem is None:
         return
     fitting = [layout.name for layout in placement.siblings if _fit_problem(layout, hosts) is None]
-    choose = f", or --placement with one that fits: {', '.join(fitting)}" if fitting else ""
+    choose = f", or set --placement to a layout that fits: {', '.join(fitting)}" if fitting else ""
     raise UserError(f"layout {placement.name}: {problem}{choose}")
 
 
@@ -468,8 +468,8 @@ def _check_shared(placement: Placement) -> None:
         if uses[device] > 1 and not device.shared:
             call = f"gpu({device.index}" if device.host == LOCAL else f"rgpu({device.host!r}, {device.index}"
             raise UserError(
-                f"layout {placement.name}: {device} is used by {uses[device]} workers; "
-                f"to share it, write {call}, shared=True) in all of them"
+                f"layout {placement.name}: {device} is used by {uses[device]} workers; to share it, write {call}, "
+                "shared=True) for each of them"
             )
 
 

@@ -139,7 +139,7 @@ def merge(layers: Sequence[Layer], build: Callable[[Merged], T]) -> T:
     while True:
         if takes_codecs(merged.values.get):
             name = synchroniser_name(chosen(merged.values.get))
-            problem = f"{name} is uncompressed unless you pass --compressor bf16 or int8 with it"
+            problem = f"{name} sends uncompressed data unless you also pass --compressor bf16 or int8"
             merged.settle(UserError(problem, options=("compressor", SYNCHRONISER)))
         try:
             return build(merged)

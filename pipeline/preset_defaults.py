@@ -134,7 +134,7 @@ def _check_rates(settings: Settings, values: Mapping[str, Any]) -> None:
                 remedy += f", such as {usual_rate:g}"
             raise UserError(
                 f"--optimizer {settings.optimizer} needs learning rates of a different magnitude from {meant_for}, "
-                f"for which --preset {settings.preset} has {as_typed(name, values[name])}",
+                f"for which --preset {settings.preset} sets {as_typed(name, values[name])}",
                 remedy=remedy,
                 options=("optimizer", name),
             )
@@ -190,7 +190,7 @@ def preset_values(preset: Preset, task: str) -> dict[str, Any]:
     try:
         for name in preset.flags:
             if name == "--preset":
-                raise UserError("a preset cannot include another; copy its lines")
+                raise UserError("a preset cannot include another preset; copy that preset's lines instead")
             if name not in known:
                 raise UserError(f"train_{task}.py has no option {name}; {_remedy_for_unknown(name, list(known))}")
         for name, text in preset.flags.items():

@@ -86,7 +86,7 @@ def decode_inner_record(record_class: type[Record], message: Any) -> Record:
     if message is None:
         name = record_class.__name__
         raise UserError(
-            f"the ranks cannot agree: only some of them provide {name}; all must make the same calls in the same order"
+            f"the ranks are out of sync: only some sent {name}; all ranks must make the same calls in the same order"
         )
     return decode_record(record_class, message["values"])
 
@@ -97,7 +97,7 @@ def _folds_of(record_class: type) -> list[str]:
     for name, annotation in get_type_hints(record_class, include_extras=True).items():
         declared = [argument for argument in get_args(annotation) if isinstance(argument, Fold)]
         if len(declared) != 1:
-            raise TypeError(f"{record_class.__name__}.{name} needs one fold, as in Annotated[int, Fold.SUM]")
+            raise TypeError(f"{record_class.__name__}.{name} needs exactly one Fold, as in Annotated[int, Fold.SUM]")
         folds.append(declared[0].value)
     return folds
 

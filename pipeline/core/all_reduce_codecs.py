@@ -84,5 +84,5 @@ def describe_codec(
     where = "the GPUs" if codec == BF16 and nccl else f"{max(compressed)} hosts"
     line = f"--compressor {codec}: {sender} sends {sent or codec} between {where}"
     if len(compressed) < len(hosts_by_section):
-        line += f", in {len(compressed)} of {len(hosts_by_section)} sections; the others' replicas share a host"
+        line += f", in {len(compressed)} of {len(hosts_by_section)} sections of the model; the rest stay on one host"
     return line

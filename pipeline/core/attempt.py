@@ -112,7 +112,7 @@ class Attempt:
         values = parse_json(text)
         names = {declared.name for declared in fields(cls)}
         is_known = isinstance(values, dict) and {"number", "job"} <= values.keys() <= names
-        _expect(is_known, "attempt", values, f"an object of {', '.join(sorted(names))}")
+        _expect(is_known, "attempt", values, f"an object with keys from {', '.join(sorted(names))}")
         arguments = {name: _tuple_if_list(value) for name, value in values.items()}
         if isinstance(arguments.get("partitions"), tuple):
             arguments["partitions"] = tuple(map(_tuple_if_list, arguments["partitions"]))
@@ -132,7 +132,7 @@ def current_attempt(environment: Mapping[str, str]) -> Attempt | None:
     try:
         return Attempt.from_json(environment[VARIABLE]) if environment.get(VARIABLE) else None
     except ValueError as error:
-        raise UserError(f"{VARIABLE}: {error}; unset it, since heturun --replan sets it") from None
+        raise UserError(f"{VARIABLE}: {error}; unset this variable, which only heturun --replan should set") from None
 
 
 def _check_counts(name: str, counts: tuple[int, ...], most: int) -> None:

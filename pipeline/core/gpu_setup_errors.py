@@ -19,8 +19,8 @@ def missing_compiler(error: BaseException | str) -> str | None:
     if _NO_COMPILER.search(str(error)) is None:
         return None
     return (
-        "Triton's GPU kernels, which TRL's losses use, need a C compiler and Python's headers, and this host lacks "
-        "one of them; on Debian and Ubuntu, apt install gcc python3-dev"
+        "Triton's GPU kernels, which TRL's losses use, need a C compiler and Python's headers, but one of them is "
+        "missing on this host; on Debian and Ubuntu, run apt install gcc python3-dev"
     )
 
 

@@ -152,8 +152,8 @@ def explain_answers() -> None:
     _warn_of_a_stored_size()
     if "size" in _streams.asked and _is_first_time("size") and "warning" not in _streams.said and _has_other_ranks():
         logger.info(
-            f"a stream queried {_streams.asked['size']} for the number of processes, and got 1; "
-            "heturun divides its samples among the pipelines"
+            f"the data stream queried {_streams.asked['size']} for the number of processes and got 1, since heturun "
+            "itself divides the samples among the pipelines"
         )
 
 
@@ -256,8 +256,8 @@ def _adapt_group(c10d: ModuleType) -> None:
         """Check the group that a query or a collective was given; all of them call this function."""
         if isinstance(given, c10d.ProcessGroup) and given is not group and is_asked_by_stream():
             raise UserError(
-                "a stream uses a process group that it was given earlier, but every pipeline reads the whole stream, "
-                "each at its own pace; pass group=None"
+                "the data stream uses a process group that was passed to it earlier, but every pipeline reads the "
+                "whole stream, each at its own pace; pass group=None"
             )
         return stock_is_outside(given)
 

@@ -35,7 +35,7 @@ class Loading(NamedTuple):
         """Rebuild a `Loading` from its JSON list; raises `ValueError` or `TypeError` for other values."""
         sample_s, in_processes = values
         if not 0 <= sample_s <= MAX_TIMEOUT_S:
-            raise ValueError(f"a sample takes {sample_s} s to load, expected 0 to {MAX_TIMEOUT_S:g}")
+            raise ValueError(f"the loading time per sample is {sample_s} s; expected 0 to {MAX_TIMEOUT_S:g}")
         return Loading(float(sample_s), in_processes is True)
 
 

@@ -53,7 +53,8 @@ def load_object(given: str, *, option: str) -> Any:
     if name not in defined:
         available = [key for key, value in defined.items() if getattr(value, "__module__", None) == defined["__name__"]]
         raise UserError(
-            f"{option} {given}: {path} has no {name}; it has {', '.join(available) or 'no function or class'}"
+            f"{option} {given}: {path} does not define {name}; it defines "
+            f"{', '.join(available) or 'no function or class'}"
         )
     return defined[name]
 

@@ -155,8 +155,8 @@ def with_split_entry(command: Sequence[str], *, python: str) -> list[str]:
     launcher = launcher_in(with_plain_module_option(command))
     if launcher is not None:
         raise UserError(
-            f"--split: the command starts its own launcher ({launcher}), but heturun starts the stages; "
-            "pass the program as it runs on one device, as in heturun -w 2 --split python3 train.py"
+            f"--split: the command starts its own launcher ({launcher}), but heturun starts the stages; pass the "
+            "command that runs the program on one device, as in heturun -w 2 --split python3 train.py"
         )
     words = with_entry(command, SPLIT_ENTRY, python=python)
     start = words.index(SPLIT_ENTRY) + 1

@@ -92,7 +92,7 @@ def partition_of(partition: str | None, depths: Sequence[int], pipeline: int) ->
         if len(depths) > 4:
             example += "/..."
         raise UserError(
-            f"--partition {partition} has counts for {plural(len(parts), 'pipeline')}, and the layout has "
+            f"--partition {partition} has counts for {plural(len(parts), 'pipeline')}, but the layout has "
             f"{len(depths)}; list the blocks per stage for each pipeline, as in {example}"
         )
     return parts[pipeline]

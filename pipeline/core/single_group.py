@@ -52,8 +52,8 @@ def _tensors_in(value: Any) -> list[Any]:
 
 def _refuse(group: Any, *arguments: Any, **options: Any) -> NoReturn:
     raise UserError(
-        "a stream sends to another rank, receives from one or destroys the process group, but it runs as the only rank "
-        "of a group; check torch.distributed.get_world_size() first"
+        "the data stream tries to communicate with another rank or to destroy the process group, but heturun runs it "
+        "as the only rank of its group; check torch.distributed.get_world_size() first"
     )
 
 

@@ -40,7 +40,9 @@ class Target(NamedTuple):
         """
         match = TARGET.fullmatch(text)
         if match is None:
-            raise UserError(f"--target {text}: expected METRIC=VALUE, as in acc=88.3% or loss=2.5; quote >= and <=")
+            raise UserError(
+                f"--target {text}: expected METRIC=VALUE, as in acc=88.3% or loss=2.5; quote >= and <= in a shell"
+            )
         metric = match["metric"].removeprefix("eval_")
         value = float(match["value"])
         if match["percent"]:
@@ -57,9 +59,7 @@ class Target(NamedTuple):
     def check_metric(self, names: Collection[str], *, whose: str = "the validations") -> None:
         """Raise `UserError` unless the target's metric is among `names`, the metrics of a validation."""
         if self.metric not in names:
-            raise UserError(
-                f"--target {self}: {whose} have {', '.join(names)}; run the command again with one of these"
-            )
+            raise UserError(f"--target {self}: {whose} report only {', '.join(names)}; rerun with one of these metrics")
 
     def check_range(self) -> None:
         """Raise `UserError` if heturun's own metric of this name cannot have the value."""

@@ -281,7 +281,7 @@ def explain_unrecognised(path: Path) -> str:
     if not _is_source_file(path):
         return f"there is no script {path}; check the path, or run heturun init to write the training scripts here"
     if _parse(path) is None:
-        return f"{path} cannot be read as Python; run it to see the error"
+        return f"{path} cannot be parsed as Python; run it to see the error"
     return (
         f"{path} is not a heturun training script: it must call heturun.fit or heturun.Pipeline, use heturun.Trainer, "
         "or pass sys.argv to parse_resnet or parse_bert, as train_resnet.py does; for a stock Trainer, add --trainer"

@@ -33,7 +33,7 @@ class HeteroConfig(Config):
     )
     emulate_blocks: int | None = flag(
         None,
-        "blocks of the emulated model, each with the times and weights of --emulate (default: one per stage)",
+        "number of blocks in the emulated model, each as specified by --emulate (default: one per stage)",
         ge=1,
         needs=(
             Need.given("emulate", "--emulate-blocks needs --emulate FORWARD_MS,BACKWARD_MS, the times of one block"),

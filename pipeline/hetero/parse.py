@@ -206,9 +206,8 @@ def _rules_of_entry(entry: _Entry, read: Read | None, *, directory: PurePath) ->
     kind = _KINDS.get(entry.name)
     if kind is None:
         raise UserError(
-            f"--hetero {entry.text}: no profile is called {quoted(entry.name)}; choose from "
-            f"{', '.join(sorted(_KINDS))}, or from {', '.join(PROFILES)}, or use seconds or a "
-            f"FILE.yml{_suggestion(entry.name)}"
+            f"--hetero {entry.text}: unknown profile {quoted(entry.name)}; choose from {', '.join(sorted(_KINDS))}, or "
+            f"from {', '.join(PROFILES)}, or use seconds or a FILE.yml{_suggestion(entry.name)}"
         )
     arguments = _Arguments(entry, kind)
     if entry.name != "trace":
@@ -265,7 +264,9 @@ class _Arguments:
             raise self.error(f"{key} is {quoted(self.given[key])}, not a number or a range such as 3-5")
         interval = Interval(float(words[0]), float(words[-1]))
         if not (least <= interval.least <= interval.most < math.inf):
-            raise self.error(f"{key} is {_shown(self.given[key])}, not {least:g} or more with the smaller number first")
+            raise self.error(
+                f"{key} is {_shown(self.given[key])}, not a number or ascending range of at least {least:g}"
+            )
         return interval
 
     def rate(self) -> float:
@@ -299,7 +300,7 @@ def _window(a: _Arguments) -> Slow:
     start_s = a.number("start")
     stop_s = a.number("stop")
     if stop_s <= start_s:
-        raise a.error(f"it stops at {stop_s:g} and starts at {start_s:g}")
+        raise a.error(f"stop={stop_s:g} is not later than start={start_s:g}")
     return Slow(a.selector(), a.number("factor", least=1.0), start_s, stop_s)
 
 
@@ -322,7 +323,7 @@ def _lengths(a: _Arguments) -> Lengths:
 def _spells(a: _Arguments) -> SlowPeriods:
     every_s = a.number("every")
     if every_s == 0:
-        raise a.error("every is 0, not a positive number of seconds")
+        raise a.error("every=0 is not a positive number of seconds")
     probability = a.number("probability", most=1.0)
     return SlowPeriods(a.selector(), every_s, probability, a.between("lasts"), a.between("factor", least=1.0))
 

@@ -56,7 +56,7 @@ _SEVERAL_STAGES = Need(
 _STALE = Need.one_of(
     "pipeline",
     STALE_SCHEDULES,
-    "{given} cannot be used with --pipeline {other}, which fixes its batches in flight",
+    "{given} cannot be used with --pipeline {other}, which has a fixed number of batches in flight",
     "remove it, or choose pipedream",
 )
 _PIPEDREAM = Need.one_of(
@@ -65,8 +65,8 @@ _PIPEDREAM = Need.one_of(
 _FLUSHES = Need(
     "pipeline",
     lambda name: name in FLUSHING or is_plugin(name),
-    "{given} cannot be used with --pipeline {other}: "
-    "it gathers the statistics of a batch's micro-batches between flushes",
+    "{given} cannot be used with --pipeline {other}: the option needs a schedule that splits each batch into "
+    "micro-batches and flushes after it",
     "choose gpipe or 1f1b",
 )
 _NO_FLUSH = Need(
@@ -113,8 +113,8 @@ class ScheduleConfig(TrainingConfig):
     flushes_each_batch: bool = False
     extra_in_flight: int = flag(
         0,
-        "under pipedream and hetpipe, batches in flight beyond one per stage: each hides the transfers across one more "
-        "stage boundary, and makes the gradients before it one update staler",
+        "number of batches in flight beyond one per stage, for pipedream and hetpipe; each hides the communication at "
+        "one more stage boundary, but makes the gradients of earlier stages one update staler",
         metavar="N",
         ge=0,
         needs=(_STALE,),
@@ -122,8 +122,8 @@ class ScheduleConfig(TrainingConfig):
     )
     in_flight: int | None = flag(
         None,
-        "under pipedream and hetpipe, batches in flight on the first stage, instead of --extra-in-flight, and at "
-        "least one per stage; three or four per stage absorb short stalls, and need more memory and accumulation",
+        "number of batches in flight on the first stage (at least one per stage), for pipedream and hetpipe; replaces "
+        "--extra-in-flight; three or four per stage absorb short stalls, but need more memory and accumulation",
         metavar="N",
         ge=1,
         needs=(_STALE,),
@@ -131,10 +131,10 @@ class ScheduleConfig(TrainingConfig):
     )
     predict_weights: bool = flag(
         False,
-        "under pipedream and hetpipe, a batch that starts before the previous update computes with a prediction of "
-        "that update, made by a trial step with the gradients that have arrived; offsets most of a delay of one "
-        "update, at the cost of up to two more copies of the weights; hetpipe also estimates the updates that its "
-        "servers still lack",
+        "under pipedream and hetpipe, run a batch that starts before the previous update on predicted weights, "
+        "obtained by a trial step with the gradients so far; this offsets most of a one-update delay, at the cost of "
+        "up to two more copies of the weights; hetpipe also estimates the updates that have not yet reached its "
+        "servers",
         needs=(_PIPEDREAM,),
     )
     batchnorm: str = flag(
@@ -145,9 +145,9 @@ class ScheduleConfig(TrainingConfig):
     )
     norm_rule: str | None = flag(
         None,
-        "how --clip-grad-norm and --amp fp16 get the other stages' gradient norms: exact waits for the current norms; "
-        "lagged uses those from N updates earlier, in a pipeline of N workers (default: lagged under asynchronous "
-        "schedules, but a resumed run that used exact keeps it)",
+        "rule for combining the stages' gradient norms for --clip-grad-norm and --amp fp16: exact waits for the "
+        "current norms; lagged uses those from N updates earlier, in a pipeline of N workers (default: lagged under "
+        "asynchronous schedules, but a resumed run that used exact keeps it)",
         choices=("exact", "lagged"),
         needs=(_NO_FLUSH,),
     )

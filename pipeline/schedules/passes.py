@@ -260,7 +260,7 @@ def with_delayed_weights(order: Iterable[Action], ends_update: Callable[[int], b
         elif action.op.traits.begins_graph:
             if serves > updates + 1:
                 raise UserError(
-                    f"{action} runs {serves - updates} updates ahead, but delayed weights allow 1; "
+                    f"{action} runs {serves - updates} updates ahead, but the weights may be at most 1 update stale; "
                     "use more --microbatches"
                 )
             needed = serves

@@ -472,8 +472,8 @@ def _chosen_shuffle(asked: str | None, resume: ResumeState | None) -> str:
         )
     if asked not in (None, stored) and resume.position.samples:
         logger.warning(
-            f"warning: --shuffle changes from {stored} to {asked} within an epoch, so the rest of it repeats some "
-            "samples and skips others"
+            f"warning: --shuffle changes from {stored} to {asked} within an epoch, so the rest of the epoch repeats "
+            "some samples and skips others"
         )
     return asked or stored
 
@@ -527,7 +527,7 @@ def _epochs_for_steps(settings: Settings, schedule: StepSchedule, *, endless: bo
     warmup = settings.warmup_updates(schedule.updates_per_epoch)
     if warmup > settings.max_steps and not settings.warmup_ratio:
         logger.warning(
-            f"the run ends after {settings.max_steps} of the warm-up's {warmup} steps, so it never reaches its "
+            f"the run ends after {settings.max_steps} of the warm-up's {warmup} steps, so it never reaches the peak "
             "learning rate; use a smaller --warmup-steps",
             extra=STDOUT,
         )
@@ -571,15 +571,15 @@ def _check_batch_sizes(settings: Settings, task: Task, *, pipelines: int) -> Non
         raise _no_whole_batch(task.training_data.size, global_batch)
     if settings.unequal_batches:
         raise UserError(
-            f"{settings.shares_option}: every pipeline has an equal part of the data to itself here (--partition-data, "
-            "or a text read in order); use a single value for all pipelines"
+            f"{settings.shares_option}: each pipeline reads its own equal part of the data (because of "
+            "--partition-data, or a text that is read in order); use a single value for all pipelines"
         )
 
 
 def _no_whole_batch(size: int, global_batch: int) -> UserError:
     return UserError(
-        f"{size} training samples are fewer than one batch of {global_batch} for all pipelines, and each needs whole "
-        "batches of its own data here; use more data, or a smaller --batch-size"
+        f"{size} training samples are fewer than one batch of {global_batch} across all pipelines, and each pipeline "
+        "needs whole batches of its own data; use more data, or a smaller --batch-size"
     )
 
 
@@ -624,9 +624,9 @@ def check_data_partition(settings: Settings, task: Task, *, elastic: bool) -> No
         return
     if elastic and not make_synchroniser(settings).equal_batches:
         raise UserError(
-            f"{partitioned} cannot be used with --sync {settings.synchroniser}: fast pipelines would train on the data "
-            "of others; choose a synchroniser in which all pipelines train on the same number of batches, such as "
-            "d_psgd"
+            f"{partitioned} cannot be used with --sync {settings.synchroniser}: fast pipelines would train on other "
+            "pipelines' data; choose a synchroniser in which all pipelines train on the same number of batches, such "
+            "as d_psgd"
         )
 
 
@@ -651,12 +651,12 @@ def _step_schedule(
     """Return the schedule of the run's validations and checkpoints."""
     if settings.lr_schedule == "plateau" and task.val is None:
         raise UserError(
-            "--lr-schedule plateau follows the validation loss, and these data have none; use --lr-schedule step"
+            "--lr-schedule plateau needs a validation loss, but there is no validation set; use --lr-schedule step"
         )
     validates = task.val is not None and settings.validate_every
     if not validates and settings.validation_options:
         name = settings.validation_options[0]
-        raise UserError(f"{option(name)} needs validations, and this run has none; pass validation data (val=)")
+        raise UserError(f"{option(name)} needs validation, but this run does not validate; pass validation data (val=)")
     may_pause = schedule_of(settings.pipeline).flushes and not syncs_at_epoch_end  # a pause then changes no result
     return StepSchedule(
         batches_per_epoch=data.batches_per_epoch,

@@ -236,7 +236,7 @@ def warn_if_slowdown_unused(slowdowns: Slowdowns, places: Sequence[Place], laste
     first_s = slowdowns.first_s(places)
     if lasted_s < first_s < math.inf:
         rank_zero_logger.warning(
-            f"{name} has done nothing: it begins after {first_s:.3g} s, and training took {lasted_s:.3g} s; "
+            f"{name} has done nothing: it begins after {first_s:.3g} s, but training took only {lasted_s:.3g} s; "
             "train longer, or speed up a named profile, as in bad_worker:scale=600",
             extra=STDOUT,
         )

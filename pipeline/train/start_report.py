@@ -115,7 +115,10 @@ def prediction_line(reasons: Mapping[tuple[int, int], str | None]) -> str:
     if not names_by_reason:
         return "--predict-weights: every stage takes a trial step, except the last, which needs no prediction"
     clauses = [f"on {numbered('stage', names)}, since {reason}" for reason, names in names_by_reason.items()]
-    return f"--predict-weights: the optimiser's last step replaces the trial step {'; '.join(clauses)}"
+    return (
+        "--predict-weights: the prediction repeats the optimiser's last step instead of a trial step "
+        f"{'; '.join(clauses)}"
+    )
 
 
 def _gather(collectives: Collectives, values: Iterable[Any]) -> dict[int, list[Any]]:
@@ -193,6 +196,6 @@ def _write_tables(path: Path, paragraphs: Sequence[str]) -> None:
         with atomic_replace(str(path), path) as temporary:
             temporary.write_text("\n\n".join(paragraphs) + "\n", encoding="utf-8")
     except UserError as error:  # training does not need the file
-        logger.warning(f"warning: {error}; --dry-run prints its tables")
+        logger.warning(f"warning: {error}; use --dry-run to print the tables of blocks and stages")
     else:
         logger.info(f"the tables of blocks and stages are in {path}; --dry-run prints them with a memory estimate")

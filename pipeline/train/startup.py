@@ -422,7 +422,7 @@ def describe_run(plan: RunPlan, world: World) -> str:
     if plan.batch.has_own_counts:
         parts.append(f"{plan.settings.microbatches_text} micro-batches in batches of {plan.settings.batch_size_text}")
     elif spec.microbatches > 1:
-        parts.append(f"{spec.microbatches} micro-batches a batch")
+        parts.append(f"{spec.microbatches} micro-batches per batch")
     if len(set(plan.batch.sizes)) > 1 and not plan.batch.has_own_counts:
         parts.append(f"batches of {plan.settings.batch_size_text}")
     if spec.extra_in_flight or spec.in_flight:
@@ -430,7 +430,7 @@ def describe_run(plan: RunPlan, world: World) -> str:
         parts.append(f"up to {plural(most, 'batch')} in flight")
     if spec.norm:
         depth = max(world.placement.depths)
-        lagged = f"gradient norm with the other stages' parts up to {depth} updates stale"
+        lagged = f"lagged gradient norm: other stages' contributions are up to {depth} updates stale"
         parts.append(lagged if plan.settings.lags_norm(depth) else "exact gradient norm")
     unit = "stage" if per_worker == 1 else "worker"
     if not plan.unequal:
@@ -464,7 +464,7 @@ def set_up_device(settings: Settings, world: World) -> None:
         raise UserError(
             f"a GPU is reserved for rank {world.rank}, but it would train on a CPU of {world.host}; check that "
             "nvidia-smi works there (GKE needs LD_LIBRARY_PATH=/usr/local/nvidia/lib64) and pass --device cuda, or "
-            "print the manifest with --device cpu"
+            "regenerate the manifest with --device cpu"
         )
     if world.device.type == "cuda":
         torch.cuda.set_device(world.device)
@@ -515,4 +515,4 @@ def _describe(compression: str, hosts: Sequence[str], edges: Collection[Edge], *
     flag = f"--activation-compression {compression}"
     if not splits_a_pipeline:
         return f"{flag} does nothing, since each pipeline has all its stages on one host"
-    return f"{flag} on the boundaries between hosts: {sum(crossing)} of {len(crossing)} in pipeline 0"
+    return f"{flag} applies to stage boundaries between hosts: {sum(crossing)} of {len(crossing)} in pipeline 0"

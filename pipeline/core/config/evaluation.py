@@ -19,7 +19,7 @@ class EvaluationConfig(Config):
 
     eval_steps: float | None = flag(
         None,
-        "validate every N optimiser steps instead of after epochs; below 1: that fraction of the run",
+        "validate every N optimiser steps instead of after epochs; a value below 1 is a fraction of the run",
         group="validation",
         metavar="N",
         gt=0,
@@ -30,16 +30,16 @@ class EvaluationConfig(Config):
     )
     greater_is_better: bool | None = flag(
         None,
-        "whether higher values of that metric are better (default: true, unless its name ends in loss)",
+        "treat higher values of --metric-for-best-model as better (default: true, unless its name ends in loss)",
         convert=parse_bool,
         metavar="BOOL",
         const="true",
     )
-    load_best_model_at_end: bool = flag(False, "finish with the weights of the best validation")
+    load_best_model_at_end: bool = flag(False, "load the best-scoring weights at the end of training")
     early_stopping_patience: int | None = flag(None, "stop after N validations in a row without an improvement", ge=1)
     early_stopping_threshold: float = flag(
         0.0,
-        "for early stopping, a change counts as an improvement only if it exceeds this",
+        "threshold that a change must exceed to count as an improvement for early stopping",
         ge=0,
         needs=(
             Need.given(

@@ -54,11 +54,11 @@ class ImageConfig(Config):
         None, "side length of the validation crops (default: --image-size)", ge=1, tasks=_RESNET
     )
     val_resize_size: int | None = flag(
-        None, "shorter side of a validation image before it is cropped (default: 256 for 224)", ge=1, tasks=_RESNET
+        None, "shorter side of validation images before cropping (default: 256 for 224 crops)", ge=1, tasks=_RESNET
     )
     auto_augment: str | None = flag(
         None,
-        "augmentation policy: TrivialAugment, RandAugment, AugMix, or one of AutoAugment's",
+        "augmentation policy: TrivialAugment, RandAugment, AugMix, or an AutoAugment policy",
         choices=("ta_wide", "ra", "augmix", "imagenet", "cifar10"),
         tasks=_RESNET,
     )

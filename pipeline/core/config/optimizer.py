@@ -134,7 +134,7 @@ class OptimizerConfig(TrainingConfig):
         ge=0,
         task_defaults={"bert": 0.01},
     )
-    no_decay_norm_bias: bool = flag(False, "no weight decay on normalisation layers and biases")
+    no_decay_norm_bias: bool = flag(False, "disable weight decay for normalisation layers and biases")
     clip_grad_norm: float | None = flag(None, "clip the gradient to this L2 norm, taken over all stages", gt=0)
     macrobatch_size: int = flag(
         0,
@@ -145,7 +145,7 @@ class OptimizerConfig(TrainingConfig):
     )
     warmup_strategy: str = flag(
         "linear",
-        "how lbsgd scales the learning rate up to the large batch; lars: layer-wise rates instead of a warm-up",
+        "shape of lbsgd's learning-rate warm-up for large batches; lars uses layer-wise rates instead of a warm-up",
         choices=("linear", "power2", "sqrt", "lars"),
         requires_optimizer=("lbsgd",),
     )
@@ -232,7 +232,7 @@ class LearningRateConfig(OptimizerConfig):
     )
     lr_patience: int | None = flag(
         None,
-        "validations without a better loss before the plateau schedule decays (default: 10)",
+        "validations without improvement before the plateau schedule lowers the learning rate (default: 10)",
         ge=0,
         needs=_under_schedule("lr_patience", "plateau"),
     )
@@ -297,7 +297,7 @@ class LearningRateConfig(OptimizerConfig):
                 )
             if (self.lr_factor or 0) >= 1:
                 raise UserError(
-                    f"--lr-factor {self.lr_factor:g}: the learning rate would not fall on a plateau; try 0.1",
+                    f"--lr-factor {self.lr_factor:g}: the learning rate would not decrease on a plateau; try 0.1",
                     options=("lr_factor", "lr_schedule"),
                 )
         if self.lr_schedule == "pieces":

@@ -37,15 +37,18 @@ class CheckpointConfig(Config):
         None, "under --replan, the time between snapshots, such as 30s or 5m (default: 2m)", metavar="TIME"
     )
     grace: float | None = flag(
-        None, "seconds allowed for saving after SIGTERM or SIGUSR1 (default: heturun's, else 25)", metavar="S", ge=0
+        None,
+        "seconds allowed for saving after SIGTERM or SIGUSR1 (default: the launcher's, else 25)",
+        metavar="S",
+        ge=0,
     )
     keep: int = flag(3, "number of checkpoints to keep", metavar="K", ge=1)
     keep_every: int = flag(0, "also keep every Nth checkpoint permanently; 0: none", metavar="N", ge=0)
-    self_contained: bool = flag(False, "store and send frozen weights even though --init has them")
-    stay_split: bool = flag(False, "leave a Trainer's model split after train(), so that no weights are sent")
+    self_contained: bool = flag(False, "save and transfer frozen weights even if --init provides them")
+    stay_split: bool = flag(False, "keep a Trainer's model split after train() instead of gathering its weights")
     checkpoint_errors: str = flag(
         "warn",
-        "if a checkpoint cannot be written: warn and retry at the next sync point, or stop",
+        "action if a checkpoint cannot be written: warn and retry later, or stop",
         choices=("warn", "stop"),
     )
     resume: str | None = flag(

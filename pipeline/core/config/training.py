@@ -56,8 +56,8 @@ class DataConfig(Config):
     )
     workers: int | None = flag(
         None,
-        "data loader processes per rank that reads data (default: for built-in images on GPUs, its share of the host's "
-        "spare cores; for BERT's data on GPUs, 1; on CPUs, 2 where images are decoded; otherwise 0)",
+        "data loader processes per rank that reads data (default: for built-in images on GPUs, the rank's share of "
+        "the host's spare cores; for BERT's data on GPUs, 1; on CPUs, 2 where images are decoded; otherwise 0)",
         ge=0,
     )
     test_io: int = flag(0, "1: only load data and print samples/s, without training", metavar="{0,1}")
@@ -87,7 +87,7 @@ class TrainingConfig(Config):
 
     preset: str | None = flag(
         None,
-        "defaults for all other options: resnet50-imagenet, bert-wikipedia, or your own YAML file of flags",
+        "set of defaults for all other options: resnet50-imagenet, bert-wikipedia, or your own YAML file of flags",
         group="training",
         metavar="NAME|FILE",
         tasks=TASKS,
@@ -128,7 +128,7 @@ class TrainingConfig(Config):
     )
     loss: str | None = flag(
         None,
-        "loss function (model, (input, label)) -> mean, instead of cross-entropy",
+        "custom loss function to use instead of cross-entropy: (model, (input, label)) -> mean loss",
         metavar="FILE.py:NAME",
         path=True,
     )
@@ -138,9 +138,7 @@ class TrainingConfig(Config):
     validate_every: int = flag(1, "epochs between validations; 0: never", ge=0, replaces=("eval_steps",))
     evaluate: bool = flag(False, "only validate the weights of --resume or --init, without training")
     seed: int = flag(0, "random seed for initialisation, shuffling, augmentation and dropout", ge=0)
-    nan: str = flag(
-        "stop", "what to do after three consecutive NaN or infinite losses", choices=("stop", "warn", "off")
-    )
+    nan: str = flag("stop", "action after three consecutive NaN or infinite losses", choices=("stop", "warn", "off"))
 
     @override
     def __post_init__(self) -> None:
@@ -211,28 +209,28 @@ class PlacementConfig(Config):
     attempt: int | None = None
     placement: str | None = flag(
         None,
-        "device layout: a name in device_list.py, FILE.py:NAME, SxP (stages x pipelines), the stages of each pipeline "
-        "as in 1+3, or auto for the choice of heturun plan (default: my_device)",
+        "device layout: a name in device_list.py, FILE.py:NAME, SxP (stages x pipelines), each pipeline's stage count "
+        "as in 1+3, or auto to let heturun plan choose (default: my_device)",
         group="placement and partition",
         path=True,
     )
     device: str | None = flag(
         None,
-        "device type for a layout such as 2x2 (default: CPUs); cuda shares GPUs if there are fewer than workers, auto "
-        "uses them only if every worker gets its own, cpu runs any layout on CPUs",
+        "device type for a layout such as 2x2 (default: CPUs); cuda shares GPUs among workers if there are too few, "
+        "auto uses GPUs only if every worker gets its own, cpu runs any layout on CPUs",
         choices=("cpu", "cuda", "auto"),
     )
     partition: str | None = flag(
         None,
-        "blocks per stage, as in 4,4,4,4 or, for each pipeline, 16/6,5,5; or balanced, or reference (default: "
-        "balanced by measured cost; on CPUs, SDPipe's partition if it has one for the model and layout)",
+        "blocks per stage: a list such as 4,4,4,4, one list per pipeline such as 16/6,5,5, balanced (by measured "
+        "cost), or reference (default: balanced; on CPUs, SDPipe's partition if it has one for the model and layout)",
         metavar="A,B",
     )
     profile: str | None = flag(
         None, "file of measured block costs: read if it exists, else measured and written", metavar="FILE"
     )
     measure: str | None = flag(
-        None, "only profile the blocks on all devices and the links between hosts, into FILE", metavar="FILE"
+        None, "profile the blocks on all devices and the links between hosts, save to FILE and exit", metavar="FILE"
     )
     dry_run: bool = flag(False, "only print the estimated memory of each stage, without training")
     no_memory_check: bool = flag(False, "start even if the job is estimated not to fit in memory")
@@ -255,8 +253,8 @@ class PlacementConfig(Config):
         "hang the job, so test it first with heturun doctor --train",
     )
     no_shared_memory: bool = flag(False, "use sockets, not shared memory, between the replicas and servers of one host")
-    no_encryption: bool = flag(False, "do not encrypt what elastic replicas and servers send to other hosts")
-    require_encryption: bool = flag(False, "refuse a job whose tensors would cross hosts unencrypted, or without a key")
+    no_encryption: bool = flag(False, "do not encrypt the cross-host traffic of elastic replicas and servers")
+    require_encryption: bool = flag(False, "refuse to send tensors between hosts unencrypted or to run without a key")
     timeout: float | None = flag(
         None, "seconds to wait for a peer (default: $HETURUN_TIMEOUT, else 300)", metavar="S", gt=0
     )
@@ -285,11 +283,13 @@ class ComputeConfig(Config):
     tf32: str = flag(
         "auto",
         "TensorFloat-32 for float32 matrix products and convolutions on GPUs; auto: on, unless the script has set "
-        "torch's switches; cudnn: torch's default, in cuDNN only",
+        "torch's TF32 flags; cudnn: only in cuDNN, as is torch's default",
         choices=("auto", "on", "cudnn", "off"),
     )
     cudnn_benchmark: str = flag(
-        "on", "let cuDNN benchmark its convolution algorithms; off: the same choice in every run", choices=("on", "off")
+        "on",
+        "let cuDNN benchmark its convolution algorithms; off: use the same algorithms in every run",
+        choices=("on", "off"),
     )
     recompute: bool = flag(False, "activation checkpointing: keep only each layer's inputs, and recompute the rest")
     chunked_loss: str = flag(

@@ -93,7 +93,7 @@ def _numbers(cells: Sequence[str], count: int, number: int) -> tuple[float, ...]
     except ValueError:
         row = (math.nan,)
     if not all(map(math.isfinite, row)):
-        raise ValueError(f"line {number}: {shorten(','.join(cells))} are not numbers; every column needs a number")
+        raise ValueError(f"line {number}: {shorten(','.join(cells))} is not all numeric; every column needs a number")
     if len(row) != count:
         raise ValueError(f"line {number}: {len(row)} numbers for {count} columns; every column needs one number")
     return row

@@ -30,7 +30,7 @@ def check_format(values: Any, *, newest: int, file: object) -> int:
         raise FormatError(f"{file}: format is {number!r:.40}, expected a whole number from 1 to {newest}")
     if number > newest:
         raise FormatError(
-            f"{file}: has format {number!r:.40}, and this version of heturun reads formats up to {newest}; "
+            f"{file}: has format {number!r:.40}, but this version of heturun reads formats up to {newest}; "
             "upgrade heturun"
         )
     return number

@@ -59,7 +59,7 @@ class _RefusedYaml(ValueError):
 
     def __init__(self, event: yaml.Event, why: str) -> None:
         line = event.start_mark.line + 1 if event.start_mark else 1
-        super().__init__(f"not YAML that heturun accepts, line {line}: {why}")
+        super().__init__(f"unsupported YAML, line {line}: {why}")
 
 
 def load_yaml(text: str, *, as_text: bool = False) -> Any:

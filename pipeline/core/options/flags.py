@@ -230,7 +230,9 @@ def from_values(kind: type[T], values: Mapping[str, Any]) -> T:
     """
     known = {field.name for field in dataclasses.fields(kind)}  # type: ignore[arg-type]
     if mismatched := sorted(values.keys() ^ known):
-        raise UserError(f"the settings come from a different version: {', '.join(mismatched)}")
+        raise UserError(
+            f"the settings come from a different heturun version; mismatched fields: {', '.join(mismatched)}"
+        )
     fields = dict(values)
     for name, value in values.items():
         if isinstance(value, list):

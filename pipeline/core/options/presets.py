@@ -84,6 +84,8 @@ def _flags_in(text: str) -> dict[str, str]:
             raise ValueError(f"{shorten(name, 40)} appears twice; keep one")
         items = value if isinstance(value, list) else [value]
         if not items or not all(isinstance(item, str) for item in items):
-            raise ValueError(f"{shorten(name, 40)} has no plain value; use a number, a word, a list of them, or true")
+            raise ValueError(
+                f"{shorten(name, 40)} has an unsupported value; use a number, a word, a list of them, or true"
+            )
         flags[f"--{name}"] = ",".join(items)
     return flags

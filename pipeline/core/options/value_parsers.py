@@ -105,14 +105,14 @@ def parse_wave(text: str) -> int | str:
     if text == "reference":
         return text
     if not text.isdecimal() or int(text) < 1:
-        raise InvalidValue("--wave", text, "expected a number of updates, 1 or more, or reference")
+        raise InvalidValue("--wave", text, "expected a number of updates (1 or more) or the word reference")
     return int(text)
 
 
 def parse_staleness(text: str) -> float:
     """Parse a number of waves, or "inf"."""
     if text != "inf" and not text.isdecimal():
-        raise InvalidValue("--staleness", text, "expected a whole number of waves, 0 or more, or inf")
+        raise InvalidValue("--staleness", text, "expected a whole number of waves (0 or more) or inf")
     return float(text)
 
 

@@ -26,17 +26,17 @@ TOPOLOGIES: dict[str, TopologyEntry] = {
     "ring": TopologyEntry(entry_point="pipeline.core.topologies.static:ring", help="ring: two neighbours each"),
     "torus": TopologyEntry(
         entry_point="pipeline.core.topologies.static:torus",
-        help="2D torus: up to four neighbours each; any count that is not prime",
+        help="2D torus: up to four neighbours each; the number of replicas must not be prime",
     ),
     "star": TopologyEntry(entry_point="pipeline.core.topologies.static:star", help="star with replica 0 at the centre"),
-    "chain": TopologyEntry(entry_point="pipeline.core.topologies.static:chain", help="path: an open ring, and a tree"),
+    "chain": TopologyEntry(entry_point="pipeline.core.topologies.static:chain", help="path graph: replicas in a line"),
     "binary-trees": TopologyEntry(
         entry_point="pipeline.core.topologies.time_varying:binary_trees",
         help="two alternating binary trees: at most three neighbours per step",
     ),
     "exponential": TopologyEntry(
         entry_point="pipeline.core.topologies.static:exponential",
-        help="directed: each receives from the replicas 1, 2, 4, 8 ... places before it",
+        help="directed graph: each replica receives from the replicas 1, 2, 4, 8 ... places before it",
     ),
     "one-peer-exponential": TopologyEntry(
         entry_point="pipeline.core.topologies.time_varying:one_peer_exponential",
@@ -44,25 +44,25 @@ TOPOLOGIES: dict[str, TopologyEntry] = {
     ),
     "base-k": TopologyEntry(
         entry_point="pipeline.core.topologies.time_varying:base_k",
-        help="finite-time consensus for any count; `base-k:3` has fewer than 3 peers per step, and `base-k` "
-        "means `base-k:2`",
+        help="finite-time consensus for any number of replicas; `base-k:3` has fewer than 3 peers per step, and "
+        "`base-k` means `base-k:2`",
         number=2,
     ),
     "hypercube": TopologyEntry(
         entry_point="pipeline.core.topologies.static:hypercube",
-        help="neighbours' indices differ in one bit; 2^k replicas",
+        help="hypercube: neighbours' indices differ in one bit; needs 2^k replicas",
     ),
     "expander": TopologyEntry(
         entry_point="pipeline.core.topologies.static:expander",
-        help="ring plus an edge to the inverse modulo n; any prime count",
+        help="ring plus an edge from each index to its inverse modulo n; needs a prime number n of replicas",
     ),
     "margulis-expander": TopologyEntry(
         entry_point="pipeline.core.topologies.static:margulis",
-        help="Margulis expander, up to 8 neighbours; k^2 replicas",
+        help="Margulis expander, up to 8 neighbours; needs k^2 replicas",
     ),
     "social": TopologyEntry(
         entry_point="pipeline.core.topologies.static:social",
-        help="Davis Southern Women graph, 2 to 14 neighbours; 32 replicas",
+        help="Davis Southern Women graph, 2 to 14 neighbours; needs 32 replicas",
     ),
     "random-regular": TopologyEntry(
         entry_point="pipeline.core.topologies.static:random_regular",

@@ -99,7 +99,7 @@ class EdgeList:
     def of(self, pipelines: int) -> Matrices:
         if len(self.graph) != pipelines:
             named = f"pipelines 0 to {len(self.graph) - 1}"
-            raise UserError(f"--topology {self.name}: it covers {named}, but the job has {pipelines}")
+            raise UserError(f"--topology {self.name}: the graph covers {named}, but the job has {pipelines}")
         reverse = tuple(
             frozenset(o for o, sources in enumerate(self.graph) if node in sources) for node in range(pipelines)
         )
@@ -177,7 +177,7 @@ def _parse_edges(text: str) -> dict[int, set[int]]:
             continue
         edge = _EDGE.fullmatch(cleaned)
         if edge is None:
-            raise ValueError(f"line {number}: {quoted(line)}: expected two pipelines, as in 0 1 or 0 > 1")
+            raise ValueError(f"line {number}: {quoted(line)}: expected two pipeline indices, as in 0 1 or 0 > 1")
         one = int(edge[1])
         other = int(edge[3])
         sources.setdefault(other, set()).add(one)

@@ -32,10 +32,10 @@ def parse_emulate(text: str) -> Emulation:
         emulation = Emulation(*map(float, text.split(",")))
     except (ValueError, TypeError):
         raise UserError(
-            f"--emulate {text}: expected a profile FILE.json, or milliseconds of a forward and a backward pass, "
-            "optionally followed by megabytes of weights (default: 1), as in 2,3 or 2,3,10"
+            f"--emulate {text}: expected a profile FILE.json, or the forward and backward times in milliseconds, "
+            "optionally followed by the weight size in MB (default: 1), as in 2,3 or 2,3,10"
         ) from None
     if not all(math.isfinite(number) for number in emulation) or min(emulation) < 0 or emulation.param_mb == 0:
-        raise UserError(f"--emulate {text}: expected times of 0 or more and megabytes above 0, as in 2,3 or 2,3,10")
+        raise UserError(f"--emulate {text}: expected times of 0 or more and a size above 0 MB, as in 2,3 or 2,3,10")
     check_limit("--emulate", max(emulation), MAX_EMULATED)
     return emulation

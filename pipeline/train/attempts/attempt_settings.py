@@ -60,7 +60,7 @@ def decided_by(attempt: Attempt, settings: Settings, *, depths: tuple[int, ...])
         return Decided(attempt=attempt.number)
     pipeline_counts = {len(per_pipeline) for per_pipeline in (attempt.partitions, attempt.microbatches) if per_pipeline}
     if (attempt.depths or depths) != depths or pipeline_counts - {len(depths)}:
-        raise UserError(f"--replan: the attempt's layout does not match the pipelines that started, of {depths} stages")
+        raise UserError(f"--replan: the planned layout does not match the running pipelines' depths, {depths}")
     decided = _batches(settings, attempt, _first_batch_sizes(settings, attempt), pipelines=len(depths))
     if settings.emulate is not None and attempt.partitions:  # the model stays as it is, whatever the depth
         decided["emulate_blocks"] = settings.emulate_blocks or sum(attempt.partitions[0])
@@ -146,8 +146,8 @@ def check_options(settings: Settings) -> None:
         )
     if settings.partition_data != "random":
         raise UserError(
-            f"--replan cannot be used with --partition-data {settings.partition_data}: "
-            "each pipeline has its own data, so their number cannot change; use only one of these options"
+            f"--replan cannot be used with --partition-data {settings.partition_data}: each pipeline has its own data, "
+            "so the number of pipelines cannot change; use only one of these options"
         )
 
 
@@ -162,8 +162,8 @@ def check_task(settings: Settings, task: Task, world: World) -> None:
         return
     if reads_in_order(task):
         raise UserError(
-            f"--replan cannot be used with --dataset {settings.dataset}: "
-            "each pipeline reads its own part of it in order, so their number cannot change; remove --replan"
+            f"--replan cannot be used with --dataset {settings.dataset}: each pipeline reads its own part of the data "
+            "in order, so the number of pipelines cannot change; remove --replan"
         )
     if world.earlier_runs and not settings.evaluate:
         raise trains_once()

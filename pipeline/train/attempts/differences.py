@@ -23,7 +23,7 @@ _SCHEDULER = "the scheduler"
 def difference(job: Identity, own: Identity) -> str | None:
     """Return the first difference between a host and the job, with its remedy; None if there is none."""
     if own["version"] != job["version"]:
-        return f"its command has heturun {own['version']}, the job has {job['version']}; install the same version"
+        return f"it runs heturun {own['version']}, but the job runs {job['version']}; install the same version"
     error = model_difference(job, own) or data_difference(job, own) or options_difference(job, own)
     if error is not None:
         return str(error)
@@ -47,15 +47,15 @@ def data_difference(job: Identity, own: Identity) -> UserError | None:
         size, theirs = job["data"].get(name, (0, []))
         own_size, ours = own["data"].get(name, (0, []))
         if own_size != size:
-            problem = f"the data differ: it has {own_size} {name} samples, the job has {size}"
+            problem = f"the data differ: it has {own_size} {name} samples, but the job has {size}"
             return UserError(problem, remedy="use the same data")
         has_same_values = same_values(job.get("values", {}).get(name), own["values"].get(name))
         if not same_samples(theirs, ours) or not has_same_values:
             return UserError(
                 f"the data differ: its {name} samples differ from the job's",
                 remedy="use the same data, in the same order; if the script splits or shuffles them without a seed, "
-                "as with random_split, set a seed and start a new job, with --start-afresh if it has a key file or an "
-                "invitation",
+                "as with random_split, set a seed and start a new job (with --start-afresh if the job uses a key file "
+                "or an invitation)",
             )
     return None
 

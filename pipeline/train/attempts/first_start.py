@@ -75,7 +75,9 @@ def compare_with_first_start(
     run = _runs[-1] + 1 if _runs else 0
     records = list(_records(world, world.rank, run))
     if records and records[0].device_type == "cuda" and world.device.type != "cuda":
-        raise UserError(f"the GPUs of {world.host} cannot be used as they were when the job started; check nvidia-smi")
+        raise UserError(
+            f"the GPUs of {world.host} cannot be used now, but worked when the job started; check nvidia-smi"
+        )
     if not records and world.incarnation:  # this rank was lost before it had written a record
         records = [record for rank in range(world.size) for record in _records(world, rank, run)][:1]
     if not records:
@@ -150,7 +152,7 @@ def _compare(
                 return _Comparison(error=UserError(difference), warning=warning)
             return _Comparison(warning=warning)
 
-    unknown = "what the model computes cannot be compared"
+    unknown = "the model's outputs cannot be compared with those at the job's start"
     is_edited = bool(program.edited_since(earlier))
     if is_edited and rejoins:  # two different networks might be averaged
         return _Comparison(error=UserError(unknown, remedy="undo the edit"))

@@ -459,7 +459,7 @@ def _log_limits(identity: Identity) -> None:
         )
     sampled = [name for name, values in identity["values"].items() if not values["is_whole"]]
     if sampled:
-        logger.info(f"hosts and relaunches compare only a sample of the {' and '.join(sampled)} data")
+        logger.info(f"only a subset of the {' and '.join(sampled)} data is compared across hosts and relaunches")
 
 
 def _answer_probe(identity: Identity, program: Program | None, measure: Measure) -> NoReturn:

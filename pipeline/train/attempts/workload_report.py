@@ -233,7 +233,7 @@ def _costs(settings: Settings, memory: MemoryModel, profile: ProfileCache) -> tu
         with startup_phase("measuring the blocks, to plan other layouts"):
             measured = attempt(lambda: quick_block_costs(settings, replace(task, model=model), device))
         if isinstance(measured, UserError):
-            raise UserError(f"--replan must measure the blocks, even with a --partition: {measured}")
+            raise UserError(f"--replan must profile the model's blocks, even with --partition: {measured}")
         costs = measured
     sizes = None
     if not memory.is_ample(settings) and isinstance(model, CutModel):

@@ -86,8 +86,8 @@ def warn_of_cudnn_batch_norm(blocks: Iterable[nn.Module], who: str) -> None:
         is_cudnn = output.grad_fn is not None and "Cudnn" in output.grad_fn.name()
         if is_cudnn and layer.training and not output.is_contiguous():
             logger.warning(
-                f"warning: {who} has cuDNN's channels-last BatchNorm, which may wait for ever for the early receives "
-                "of --nccl-duplex; remove that option, or train in bfloat16"
+                f"warning: {who} uses cuDNN's channels-last BatchNorm, which can deadlock with the receives that "
+                "--nccl-duplex posts early; remove that option, or train in bfloat16"
             )
             while handles:
                 handles.popitem()[1].remove()

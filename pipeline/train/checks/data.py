@@ -53,7 +53,7 @@ _REMEDY = (
 _STREAM_REMEDY = (
     "all ranks need the same stream, since heturun divides its samples: seed whatever shuffles it (for WebDataset, "
     "pass seed= to the data set and to .shuffle, or use detshuffle), and do not divide it by rank, as "
-    "split_dataset_by_node does; to read only a share on each pipeline, pass the batches of your own loader to "
+    "split_dataset_by_node does; to read only one shard on each pipeline, pass the batches of your own loader to "
     "Pipeline.step"
 )
 _trained: dict[str, list[StoredFingerprint]] = {}  # run id -> the data on which this process has trained the run
@@ -215,13 +215,14 @@ def _warn_of_other_samples(glimpse: list[list[float]], collectives: Collectives,
         if len(mine) != len(theirs) or not np.allclose(mine, theirs, rtol=0, atol=tolerance):
             warning = (
                 f"warning: the training stream begins with different inputs on rank {collectives.world.rank}, though "
-                f"with the same labels; unless it only augments them at random, samples are missed; {_STREAM_REMEDY}"
+                "with the same labels; unless the cause is random augmentation, some samples are skipped; "
+                f"{_STREAM_REMEDY}"
             )
     if has_other_labels:
         warning = (
             f"warning: the training stream begins with different samples on rank {collectives.world.rank}, and only "
-            "the first stage's are trained on; if it only shuffles without a seed, a resume repeats and misses "
-            f"samples, and several pipelines would refuse it; {_STREAM_REMEDY}"
+            "the first stage's samples are trained on; if the cause is unseeded shuffling, a resumed run repeats and "
+            f"skips samples, and a job with several pipelines would reject the stream; {_STREAM_REMEDY}"
         )
     warning = collectives.first_problem(warning)
     if warning is not None and collectives.is_leader:
@@ -278,7 +279,7 @@ def stored_fingerprint(train: Split, samples: int | None = None) -> StoredFinger
         first_reading = [read(index) for index in indices]
         second_reading = [read(index) for index in indices]
     except Exception as error:  # the stage that needs the sample reports the error if it persists
-        logger.debug(f"the training data have no fingerprint: {error!r}")
+        logger.debug(f"cannot fingerprint the training data: {error!r}")
         return None
     first_columns = zip(*first_reading, strict=False)
     second_columns = zip(*second_reading, strict=False)
@@ -337,7 +338,7 @@ def summarise_samples(size: int, read: Callable[[int], SampleColumns]) -> Stored
         values_again, text_again = _summarise_columns(size, read)
     except Exception as error:  # training reports the error if it persists
         warn_of_unread_samples()
-        logger.debug(f"the data have no fingerprint: {error!r}")
+        logger.debug(f"cannot fingerprint the data: {error!r}")
         return []
     if values != values_again:  # the samples are not repeatable
         return [None]

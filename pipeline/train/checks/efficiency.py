@@ -70,7 +70,9 @@ def efficiency_warning(settings: Settings, *, stages: int, pipelines: int, may_p
             remedies.insert(0, "--predict-weights")
     finding = f"the sample efficiency is about {efficiency:.2f} times that of synchronous training"
     if not efficiency_at_start(settings, [depth] * pipelines).is_measured:
-        finding = f"the sample efficiency is not measured, but that of a milder setting is only {efficiency:.2f}"
+        finding = (
+            f"the sample efficiency has not been measured, but even a milder setting reaches only {efficiency:.2f}"
+        )
     return (
         f"warning: under {' and '.join(causes)}, {finding} (an estimate from small models); "
         f"use {', or '.join(remedies)}"

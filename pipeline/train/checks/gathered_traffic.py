@@ -47,12 +47,12 @@ def describe_excess_traffic(settings: SyncConfig, places: Sequence[Place]) -> st
         return ""
 
     excess = (
-        f"--sync {settings.synchroniser} sends the message of each of {replicas} replicas to every other: with "
-        f"{compressor}, about {factor:.3g} times the bytes of uncompressed all-reduce"
+        f"--sync {settings.synchroniser} makes each of {replicas} replicas send to all the others: with {compressor}, "
+        f"that is about {factor:.3g} times the bytes of uncompressed all-reduce"
     )
     if crosses_hosts:
-        return f"warning: {excess} between hosts; --sync allreduce --compressor int8 sends a quarter of those"
-    return f"{excess}; inside one host, pass --sync allreduce without a compressor"
+        return f"warning: {excess} between hosts; --sync allreduce --compressor int8 sends a quarter of that baseline"
+    return f"{excess}; on a single host, pass --sync allreduce without a compressor"
 
 
 def _message_share(name: str, settings: SyncConfig) -> float:

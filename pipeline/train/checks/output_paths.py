@@ -120,5 +120,5 @@ def rescue_weights(
         path = Path(tempfile.mkdtemp(prefix="heturun-weights-", dir=folder)) / file_name
         save_tensors(weights, path, metadata or METADATA)
     except Exception as error:  # safetensors has an error of its own; training is over, and this was the last resort
-        return f"nor could the {what} of stage {stage} be put anywhere else on {host} ({error})"
+        return f"the {what} of stage {stage} could not be saved anywhere else on {host} either ({error})"
     return f"the {what} of stage {stage} are in {path} on {host}"

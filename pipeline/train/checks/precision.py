@@ -160,7 +160,7 @@ def _try_on_16_bits(bound: BoundOptimizer, weights: Weights, narrow: Slot, world
         loses_updates = loses_small_updates(bound.optimizer, narrow.dtype, weights.device)
     if loses_updates:
         logger.warning(
-            f"warning: {narrow.name} is {dtype_name(narrow.dtype)}, so {name} loses every update below about "
+            f"warning: {narrow.name} is {dtype_name(narrow.dtype)}, so {name} loses any update smaller than about "
             f"{torch.finfo(narrow.dtype).eps / 4:.2%} of a weight; choose an optimiser with stochastic rounding, or "
             f"{_float32_remedy(narrow.dtype, world)}"
         )

@@ -43,4 +43,4 @@ def check_weights(settings: Settings, task: Task, *, pipelines: int | None = Non
         _, line = check_initial_weights(
             task.model, source, partial=settings.init_partial, evaluates=settings.evaluate and settings.task == "resnet"
         )
-        logger.info(f"a run would take {line}")
+        logger.info(f"a run would load {line}")

@@ -33,14 +33,16 @@ def check_stages(plan: RunPlan, task: Task, collectives: Collectives | None) -> 
         return
     if plan.spec.stages_per_worker > 1 and model.recipe.plan.carried:
         raise UserError(
-            f"the forward pass keeps {min(model.recipe.plan.carried)} for the next one, which the stages of one worker "
-            f"would share under --pipeline {settings.pipeline}; choose a schedule with one stage per worker"
+            f"the forward pass stores {min(model.recipe.plan.carried)} for the next forward pass, but the stages of "
+            f"one worker would share that value under --pipeline {settings.pipeline}; choose a schedule with one stage "
+            "per worker"
         )
     if plan.spec.stages_per_worker > 1 and model.recipe.plan.outer_changes:
         changes = model.recipe.plan.outer_changes
         logger.warning(
-            f"warning: the forward pass changes {changes[0]}, and under --pipeline {settings.pipeline} does so once "
-            "for each stage of a worker; if its result depends on that, choose a schedule with one stage per worker"
+            f"warning: the forward pass changes {changes[0]}, and --pipeline {settings.pipeline} repeats the change "
+            "for each stage of a worker; if this affects the model's output, choose a schedule with one stage per "
+            "worker"
         )
 
     for counts in partitions:
@@ -48,7 +50,7 @@ def check_stages(plan: RunPlan, task: Task, collectives: Collectives | None) -> 
             attribute = name.rpartition(".")[2]
             if stage and task.optimizer is not None and task.optimizer.hooks_mention(attribute):
                 raise UserError(
-                    f"a hook of the optimiser uses {name}, which the forward pass assigns only from stage {stage} on; "
+                    f"an optimiser hook uses {name}, which the forward pass does not assign until stage {stage}; "
                     "assign it before the first layer, or in the hook"
                 )
 

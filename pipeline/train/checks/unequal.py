@@ -34,12 +34,12 @@ def _problem(settings: Settings) -> str:
         others = any_of(nearest(sync, SECTIONED)[:2])
         return f"{settings.given_synchroniser} cannot synchronise; choose {others}, or equal pipelines"
     if settings.num_stages_per_worker > 1:
-        return f"need one stage per worker, and {schedule} has several; choose 1f1b, gpipe or zb-h1"
+        return f"need one stage per worker, but {schedule} uses several; choose 1f1b, gpipe or zb-h1"
     if settings.team > 1:
         return f"cannot form teams; remove --team {settings.team}"
     if sync != ALLREDUCE:
         return ""
     if not schedule_of(settings.pipeline).flushes and not settings.evaluate:
         remedy = "choose 1f1b or zb-h1, or add --preduce"
-        return f"need a flushed schedule under all-reduce, and {schedule} is not one; {remedy}"
+        return f"need a schedule that flushes under all-reduce, but {schedule} never flushes; {remedy}"
     return ""

@@ -16,7 +16,7 @@ logger = get_logger(__name__, rank_zero_only=True)
 VOLTA = (7, 0)  # the first GPUs with tensor cores
 REASONS = {  # a device that supports a format also supports all earlier entries
     "off": "float32, since a worker has no GPU with tensor cores",
-    "fp16": "fp16, since a GPU lacks bfloat16",
+    "fp16": "fp16, since not all GPUs support bf16",
     "bf16": "bf16",
 }
 
@@ -42,7 +42,7 @@ def choose_amp(
             amp = min(formats, key=list(REASONS).index)
         amp = collectives.broadcast_from_zero(amp)
     if amp == "fp16" and not settings.supports_float16:
-        logger.info(f"--amp auto: float32, since a GPU lacks bfloat16 and {settings.synchroniser} cannot use fp16 here")
+        logger.info(f"--amp auto: float32, since not all GPUs support bf16 and {settings.synchroniser} cannot use fp16")
         return Decided(amp="off")
     logger.info(f"--amp auto: {REASONS[amp]}")
     return Decided(amp=amp)

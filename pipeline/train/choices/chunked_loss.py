@@ -38,9 +38,9 @@ def choose_chunked_loss(settings: ComputeConfig, model: LayeredModel, *, is_shor
     if isinstance(model, CutModel):
         obstacle = model.recipe.chunk_loss()
     else:
-        obstacle = f"{model.name} is given as blocks"
+        obstacle = f"{model.name} is defined as a list of blocks"
     if obstacle is None:
-        reason = "" if is_requested else ", since memory is short"
+        reason = "" if is_requested else ", since memory is tight"
         logger.info(f"the head and the loss are computed in chunks{reason}")
     elif is_requested:
         logger.warning(f"warning: --chunked-loss has no effect, and the full logits are materialised: {obstacle}")

@@ -24,8 +24,8 @@ from pipeline.train.profiling.memory_model import MemoryModel, separate_pipeline
 logger = get_logger(__name__, rank_zero_only=True)
 
 FLUSHES_EACH_BATCH = (
-    "the pipeline drains after each accumulated batch, since the activations of several would not fit in memory; its "
-    "stages would idle less with --recompute or smaller micro-batches, and --no-memory-check tries it anyway"
+    "the pipeline drains after each accumulated batch, since the activations of several batches would not fit in "
+    "memory; use --recompute or smaller micro-batches to reduce idle time, or --no-memory-check to try anyway"
 )
 
 

@@ -46,6 +46,6 @@ def log_global_batch(decisions: Decisions, *, pipelines: int) -> None:
     if asked.global_batch not in (None, samples):
         logger.warning(
             f"warning: --global-batch {asked.global_batch} is rounded to {samples}, a whole number of batches for "
-            "each pipeline; the learning rate is unchanged, and another --batch-size may come closer",
+            "each pipeline; the learning rate is unchanged; another --batch-size may give a closer match",
             extra=STDOUT,
         )

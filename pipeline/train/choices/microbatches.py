@@ -158,7 +158,7 @@ def _count_for_checkpoint_size(settings: Settings, stored: Mapping[str, Any], *,
     count, rest = divmod(count * settings.batch_size, stored["batch_size"])
     if rest or count < _min_count(settings, workers):
         return None
-    return count, "as large as in the checkpoint"
+    return count, "to keep the checkpoint's micro-batch size"
 
 
 def _min_count(settings: Settings, workers: int) -> int:
@@ -171,7 +171,7 @@ def _choose(settings: Settings, memory: MemoryModel) -> Choice:
     if task.needs_single_samples:
         return settings.smallest_batch_size, "since the samples differ in shape"
     if isinstance(model, CutModel) and model.recipe.needs_full_microbatch and not task.keeps_batches_whole:
-        return settings.num_microbatches, "since the model runs on that size, and not on two samples"
+        return settings.num_microbatches, "since the model runs at this micro-batch size but fails on two samples"
     count, reason = _for_speed(
         settings, task, workers=max(memory.world.placement.depths), device=memory.world.device.type
     )
@@ -188,7 +188,7 @@ def _for_speed(settings: Settings, task: Task, *, workers: int, device: str) -> 
     if workers == 1:
         return 1, "since one stage has no pipeline to fill"
     if task.keeps_batches_whole:
-        return _min_count(settings, workers), "since training couples the samples of a batch"
+        return _min_count(settings, workers), "since splitting a batch would change the result"
     batch = task.own_batch_size or settings.batch_size
     fewest = max(settings.num_microbatches, _min_count(settings, workers))
     most = fewest if depends_on_batch(task) else MAX_PER_STAGE * workers
@@ -205,7 +205,7 @@ def _for_speed(settings: Settings, task: Task, *, workers: int, device: str) -> 
         overhead=overhead_samples(task.model, device),
     )
     if count < min(most, workers):
-        return count, "since smaller ones would cost more time than they save"
+        return count, "since smaller micro-batches would cost more time than they save"
     return count, f"to keep {workers} stages busy"
 
 

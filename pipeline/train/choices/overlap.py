@@ -31,7 +31,7 @@ logger = get_logger(__name__, rank_zero_only=True)
 
 Load = Callable[[Settings], float]  # the share of its memory that the fullest device needs under these settings
 AS_GIVEN = "as given"
-HOOKED = "the optimiser has a hook after its step, which may keep the weights in a range"
+HOOKED = "the optimiser has a post-step hook, which may clamp the weights"
 NEED_BLOCKING = ("reset", "quasi-global")  # values of --sync-momentum
 
 
@@ -98,13 +98,13 @@ def _why_rounds_block(
     if "overlap_sync" in settings.typed or not is_parsed:
         return "" if settings.overlap_sync else AS_GIVEN
     if chosen(stored.get) == "preduce" and not stored["overlap_sync"]:
-        return "as in the resumed run; --overlap-sync overlaps them"
+        return "as in the resumed run; --overlap-sync overlaps rounds with training"
     if settings.overlap_sync:
         return ""
     if "overlap_sync" in settings.from_preset:
         return AS_GIVEN
     if settings.wait == "reference":
-        return "since --wait reference is SDPipe's algorithm"
+        return "since --wait reference follows SDPipe's algorithm"
     if settings.sync_momentum in NEED_BLOCKING:
         return f"as --sync-momentum {settings.sync_momentum} requires"
     if settings.replica_transport == "nccl":
@@ -116,7 +116,7 @@ def _why_rounds_block(
     if load is not None:
         overlapped_load = load(with_overlap(settings, overlaps=True))
         if overlapped_load > MAX_LOAD and overlapped_load > load(settings):
-            return "since overlapped ones would not fit in memory; --overlap-sync tries them anyway"
+            return "since overlapped rounds would not fit in memory; pass --overlap-sync to try anyway"
     return ""
 
 
@@ -128,8 +128,8 @@ def with_overlap(settings: Settings, *, overlaps: bool) -> Settings:
 def describe_rounds(why_block: str) -> str:
     """Return the log line for an `Extrapolation.why_block`."""
     if why_block:
-        return f"partial reduce: each update waits for its round, {why_block}"
-    return "partial reduce: rounds overlap training; with --no-overlap-sync, each update would wait for its round"
+        return f"partial reduce: each update waits for its averaging round, {why_block}"
+    return "partial reduce: averaging rounds overlap training; with --no-overlap-sync, each update would wait for them"
 
 
 def _any_rank_has_post_hook(settings: Settings, memory: MemoryModel, collectives: Collectives | None) -> bool:

@@ -45,7 +45,7 @@ def log_speed_advice(plan: RunPlan, memory: MemoryModel, *, profile: ProfileCach
     if not isinstance(gain, UserError) and gain > WORTH_BLOCKING:
         logger.info(
             f"unless its pipelines stall, this run is predicted to make {gain - 1:.0%} more progress with "
-            "--no-overlap-sync: its rounds are short, and overlapping them costs sample efficiency"
+            "--no-overlap-sync: its averaging rounds are short, and overlapping them lowers sample efficiency"
         )
 
 

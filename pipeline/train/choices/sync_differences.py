@@ -33,8 +33,8 @@ def describe_differences(settings: Settings, *, pipelines: int) -> str:
         and settings.initial_step_method == "single_process"
     ):
         differences.append(
-            f"in the {settings.initial_steps} --initial-steps each replica trains alone, and only the first one's "
-            "weights are kept (--initial-step-method multiple_processes averages them)"
+            f"during the {settings.initial_steps} --initial-steps, each replica trains alone, and only the first "
+            "replica's weights are kept (--initial-step-method multiple_processes averages them)"
         )
 
     for name, default in synchroniser_defaults(settings.to_values(), pipelines=pipelines).items():

@@ -53,8 +53,8 @@ class TrainerControl:
     def __setattr__(self, name: str, value: Any) -> None:
         if name not in self.__dataclass_fields__:
             raise UserError(
-                f"a callback sets control.{name}, but fit offers only should_training_stop and should_save; "
-                "set eval_steps= or disp_batches=, or use heturun.Trainer"
+                f"a callback sets control.{name}, but fit supports only should_training_stop and should_save; set "
+                "eval_steps= or disp_batches=, or use heturun.Trainer"
             )
         super().__setattr__(name, value)
 
@@ -92,11 +92,11 @@ def checked_callbacks(callbacks: Any) -> tuple[Any, ...]:
         unsupported = sorted(events - set(EVENTS))
         if unsupported:
             raise UserError(
-                f"the callback {name} has {', '.join(unsupported)}, but fit calls only {', '.join(EVENTS)}; "
-                "use heturun.Trainer, or a custom training loop with heturun.Pipeline"
+                f"the callback {name} defines {', '.join(unsupported)}, but fit calls only {', '.join(EVENTS)}; use "
+                "heturun.Trainer, or a custom training loop with heturun.Pipeline"
             )
         if not events:
-            raise UserError(f"a callback is a {name}; pass an object with some of the methods {', '.join(EVENTS)}")
+            raise UserError(f"{name} is not a callback; pass an object with any of the methods {', '.join(EVENTS)}")
     states_of(instances)  # raises now, rather than at the first checkpoint
     return instances
 
@@ -128,7 +128,7 @@ def states_of(callbacks: Sequence[Any]) -> list[list[Any]]:
         try:
             states.append([name, encode(state, strict=True)])
         except TypeError as error:
-            raise UserError(f"the state of the callback {name}: {error}; return numbers, text or tensors") from None
+            raise UserError(f"cannot save callback {name}'s state: {error}; return numbers, text or tensors") from None
     return states
 
 

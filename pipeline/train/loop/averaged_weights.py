@@ -60,6 +60,6 @@ def describe_average(plan: RunPlan, *, info: Callable[[str], None], warning: Cal
     if span > LONG_SPAN * total and rate < 1:
         decay = max(0.0, 1 - (1 - settings.model_ema_decay) * span / (USUAL_SPAN * total))
         warning(
-            "warning: that average will stay close to the early weights, and it is what the run exports; "
+            "warning: the moving average, which the run exports, will stay close to the early weights; "
             f"--model-ema-decay {decay:.6g} would span {USUAL_SPAN:.0%} of the run"
         )

@@ -259,7 +259,7 @@ def _make_builder(
     sync = make_synchroniser(settings)
     if settings.replica_transport == "nccl" and "parameters" in sync.acts_on and not mixes_on_device("nccl", sync):
         how = "parameter servers" if sync.uses_servers else "a background thread"
-        collectives.report_tcp_fallback(f"{settings.synchroniser}, as configured, mixes through {how}")
+        collectives.report_tcp_fallback(f"{settings.synchroniser}, as configured, averages weights through {how}")
     group = collectives.elastic_group
     local_sections: Sequence[StageSection | None] = sections
     if not sections:

@@ -593,7 +593,7 @@ class FitLoop(Worker):
             self.monitor.loaded(step)
             self.log.info(f"loaded the weights of {source}")
         if best is None or best[1] != self.monitor.best.step:
-            self.log.warning("warning: no checkpoint has the weights of the best validation, so they cannot be loaded")
+            self.log.warning("warning: the best-scoring weights are not in any checkpoint, so they cannot be loaded")
 
     def _predict(self) -> None:
         test = self.task.evaluation.test

@@ -43,7 +43,7 @@ def log_schedule(log: Log, plan: RunPlan, scheduler: LRScheduler | UserLRSchedul
     """Log the length of the run and its learning rates, and warn if they do not fit together."""
     settings = plan.settings
     if isinstance(scheduler, UserLRScheduler):
-        log.info(f"{steps_line(plan.steps)}; the learning rate follows the script's optimiser")
+        log.info(f"{steps_line(plan.steps)}; the script's optimiser controls the learning rate")
         return
     log.info(f"{steps_line(plan.steps)}; {describe_rates(settings, plan.steps, scheduler.planned)}")
     is_timed_trial = is_switched_on(os.environ, TRIAL) and settings.max_steps is not None

@@ -22,7 +22,7 @@ def describe_rates(config: LearningRateConfig, steps: StepSchedule, rate_at: Cal
     text = f"the learning rate peaks at {peak:.4g}"
     text += f" after a warm-up of {plural(warmup, 'step')}" if warmup else ", without a warm-up"
     if config.lr_schedule == "plateau":
-        return f"{text}, and falls on plateaus"
+        return f"{text}, and drops when the validation loss plateaus"
     last = rate_at(length - 1)
     if not warmup and last == peak and config.lr_pieces is None:
         return f"the learning rate stays at {peak:.4g}"
@@ -53,7 +53,7 @@ def warmup_warning(config: LearningRateConfig, steps: StepSchedule) -> str:
     remedy = f"--warmup-steps {round(USUAL_WARMUP_SHARE * length)}"
     if is_cut_short:
         remedy += " --steps-set-length"
-    return f"warning: the warm-up of {plural(warmup, 'step')} takes over half of the run's {length:,}; use {remedy}"
+    return f"warning: the warm-up of {plural(warmup, 'step')} covers most of the run's {length:,} steps; use {remedy}"
 
 
 def unreached_decay_warning(config: LearningRateConfig) -> str:
@@ -70,7 +70,7 @@ def unreached_decay_warning(config: LearningRateConfig) -> str:
         return ""
     if not is_unreached:
         return ""
-    return f"warning: the preset's {flag} extend beyond --epochs {config.epochs}; set {flag} for this length"
+    return f"warning: the preset's {flag} extend beyond --epochs {config.epochs}; set {flag} to fit this run"
 
 
 def _length(steps: StepSchedule) -> int:

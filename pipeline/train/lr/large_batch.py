@@ -92,5 +92,5 @@ def describe_large_batch(settings: LearningRateConfig, step_schedule: StepSchedu
     if settings.warmup_strategy in GROWTH:
         warmup_text = f"{settings.warmup_strategy} warm-up over {updates} updates"
     else:
-        warmup_text = "a rate for every layer (lars)"
+        warmup_text = "layer-wise learning rates (lars)"
     return f"lbsgd: {plural(scale, 'batch')} per update, {warmup_text}"

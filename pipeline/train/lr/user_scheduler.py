@@ -128,7 +128,7 @@ class UserLRScheduler(ValuesOnly):
 
         self.stateful: list[Stateful] = [] if self._scheduler is None else [self]
         if isinstance(self._scheduler, ReduceLROnPlateau) and not plan.steps.validate_every:
-            raise UserError("ReduceLROnPlateau follows the validation loss, and this run has none; pass val=")
+            raise UserError("ReduceLROnPlateau needs a validation loss, but this run has no validation; pass val=")
 
     def __call__(self, update: int) -> float:
         """Set the groups' options for this update, and return the highest rate, which some synchronisers need."""
@@ -154,8 +154,8 @@ class UserLRScheduler(ValuesOnly):
             needed = scheduler.last_epoch + remaining_steps
             if needed > scheduler.total_steps:
                 raise UserError(
-                    f"OneCycleLR has total_steps={scheduler.total_steps}, but this run takes it to step {needed}; "
-                    f"set total_steps={needed}, or fewer epochs or max_steps"
+                    f"OneCycleLR has total_steps={scheduler.total_steps}, but this run needs {needed} steps; set "
+                    f"total_steps={needed}, or reduce epochs or max_steps"
                 )
         with self._guard:
             for update in range(self._update, updates + 1):
@@ -170,12 +170,12 @@ class UserLRScheduler(ValuesOnly):
         collapse = self._collapse.observe(update, max(self._group_rates()))
         if not collapse:
             return
-        remedy = "specify its steps in updates"
+        remedy = "specify its schedule in updates"
         if not self._is_endless:
-            remedy += f", of which an epoch has {self._step_schedule.updates_per_epoch}"
+            remedy += f" ({self._step_schedule.updates_per_epoch} per epoch)"
         logger.warning(
             f"warning: {collapse}; fit steps {type(self._scheduler).__name__} after every update, so if it was meant "
-            f"for epochs, {remedy}"
+            f"to step once per epoch, {remedy}"
         )
 
     def after_validation(self, batches: int, sums: dict[str, float]) -> str:
@@ -264,7 +264,7 @@ class UserLRScheduler(ValuesOnly):
             logger.warning(
                 f"warning: the script builds its {type(self._scheduler).__name__} with {', '.join(changes)}, but the "
                 "stored values take precedence, as in torch; to apply the new ones, set the scheduler's attributes in "
-                "a hook of optimizer.register_step_pre_hook, which may then remove itself"
+                "a one-off hook registered with optimizer.register_step_pre_hook"
             )
 
     def _follow_new_length(self, values: Mapping[str, Any], *, updates_per_epoch: int) -> None:
@@ -300,7 +300,7 @@ class UserLRScheduler(ValuesOnly):
         last_step = self._progress.steps_before(self._step_schedule.total_updates)
         origin = "script" if resized else "checkpoint"
         subject = f"the {origin}'s {type(scheduler).__name__}"
-        course = f"{subject} continues at its step {self._steps}, and this run takes it to step {last_step}"
+        course = f"{subject} resumes at step {self._steps} and will reach step {last_step}"
         if isinstance(scheduler, CosineAnnealingLR) and last_step > scheduler.T_max + 1:
             logger.warning(
                 f"warning: {course}; after T_max={scheduler.T_max} the scheduler raises the learning rate again; "
@@ -312,7 +312,7 @@ class UserLRScheduler(ValuesOnly):
                 f"both the data and the updates: {course}; check that the scheduler's length still fits"
             )
         elif resized or self._progress.steps != self._progress.updates:
-            logger.info(f"at the job's position in the data, {course}")
+            logger.info(f"to match the job's position in the data, {course}")
 
 
 def restore_scheduler(scheduler: Any, state: dict[str, Any]) -> str:

@@ -130,8 +130,8 @@ def _warn_of_unmeasured_gpus(world: World, places: Sequence[tuple[str, str]], co
     warning = None
     if missing is not None:
         warning = (
-            f"warning: the {missing} of {world.host} is not measured; "
-            f"to plan for it, run a worker on each of the {gpus} GPUs"
+            f"warning: the {missing} of {world.host} is not measured; to include it in plans, run a worker on each of "
+            f"the {gpus} GPUs"
         )
     warning = collectives.first_problem(warning)
     if warning is not None:
@@ -262,7 +262,7 @@ def format_profile(profile: Profile) -> str:
         if device.cores is not None:
             spread = device.cores.spread
             rate = device.cores.reduce_bytes_per_s
-            parts.append(f"concurrent workers differ in speed by {spread:.0%}, and all-reduce {rate / 1e6:.4g} MB/s")
+            parts.append(f"concurrent workers differ in speed by {spread:.0%}, and all-reduce at {rate / 1e6:.4g} MB/s")
     for link in profile.links:
         rate = link.sizes[-1] / link.seconds[-1]
         route = f"{link.source} -> {link.target}"

@@ -98,11 +98,11 @@ def log_memory_estimate(plan: RunPlan, memory: MemoryModel, *, profile: ProfileC
     logger.info(f"memory per stage, above that of an idle process, {basis}:\n{table}")
     if world.device.type == "cpu":
         logger.info(
-            f"on a host with room for it, workers use up to {FRAGMENTATION_HEADROOM:g} times as much, which is faster"
+            f"if the host has spare memory, workers use up to {FRAGMENTATION_HEADROOM:g} times this much to run faster"
         )
     if elsewhere:
         logger.info(
-            f"it is not known here whether {world.host} has that much memory; heturun plan checks that, from a profile"
+            f"this dry run cannot check whether {world.host} has enough memory; heturun plan can, given a profile"
         )
     else:
         check_fits(estimates, world, refuses=not settings.no_memory_check)
@@ -132,8 +132,8 @@ def check_memory(plan: RunPlan, memory: MemoryModel, *, profile: ProfileCache) -
         needed = human_bytes(_host_total(estimates, world), binary=True)
         available = human_bytes(host_memory(), binary=True)
         logger.warning(
-            f"memory is scarce on {world.host}: workers need about {needed} of {available}, and return freed memory "
-            f"to the system, which can halve their speed; for more room, {REMEDY}",
+            f"memory is scarce on {world.host}: workers need about {needed} of {available}, so they return freed "
+            f"memory to the system, which can halve their speed; to reduce memory use, {REMEDY}",
             extra=STDOUT,
         )
 
@@ -276,8 +276,8 @@ def check_fits(found: Sequence[WorkerMemory], world: World, *, refuses: bool = T
 
 def _report(shortage: str, condition: str, *, refuses: bool) -> None:
     if refuses:
-        raise UserError(f"{shortage}; --no-memory-check starts it anyway")
-    logger.warning(f"this may not fit: {condition}{shortage}", extra=STDOUT)
+        raise UserError(f"{shortage}; pass --no-memory-check to start anyway")
+    logger.warning(f"memory may run out: {condition}{shortage}", extra=STDOUT)
 
 
 def _shortage(found: Sequence[WorkerMemory], world: World, *, error: float = 0.0) -> str:
@@ -297,4 +297,4 @@ def _shortage(found: Sequence[WorkerMemory], world: World, *, error: float = 0.0
         return ""
     needed_text = human_bytes(needed, binary=True)
     available_text = human_bytes(available, binary=True)
-    return f"{who_needs} about {needed_text} of memory, and {device_name} has {available_text}; {REMEDY}"
+    return f"{who_needs} about {needed_text} of memory, but {device_name} has {available_text}; {REMEDY}"

@@ -260,7 +260,7 @@ class WeightsState:
         for name, home in self._changeable().items():
             if name in shapes:
                 if not home.takes_any_shape and name in targets and shapes[name] != targets[name].shape:
-                    logger.warning(f"the buffer {name} takes its stored shape, {tuple(shapes[name])}")
+                    logger.warning(f"the buffer {name} is resized to its stored shape, {tuple(shapes[name])}")
                 targets.pop(name, None)
                 targets[name] = torch.empty(0, device="meta")
             elif _unset(name) in shapes:

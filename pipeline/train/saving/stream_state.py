@@ -89,7 +89,7 @@ def position_stream(plan: RunPlan, task: Task, collectives: Collectives) -> None
         is_restored = reader.restore(Bookmark(*decode(bookmark)))
         if not is_restored:
             logger.warning(
-                "warning: the stream yields different samples after its stored state than before, so it is re-read "
+                "warning: the stream does not yield the same samples after its state is restored, so it is re-read "
                 "from the start"
             )
     log_at = 0.0
@@ -97,7 +97,7 @@ def position_stream(plan: RunPlan, task: Task, collectives: Collectives) -> None
         samples_left = reader.skip(position.epoch, position.samples, seconds=min(SLICE_S, world.timeout_s / 4))
         report_progress()
         if samples_left and monotonic() >= log_at:
-            logger.info(f"skipping to sample {position.samples} of the stream: {samples_left} are left")
+            logger.info(f"skipping to sample {position.samples} of the stream: {samples_left} left to skip")
             log_at = monotonic() + LOG_EVERY_S
         if collectives.joined_late:
             total_left = sum(gather_values(samples_left, world.pipeline_group()))

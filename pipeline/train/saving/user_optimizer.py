@@ -146,7 +146,7 @@ def overruled_options_warning(states: Mapping[str, Any], bound: BoundOptimizer |
     for (name, value, first_value), numbers in groups_of.items():
         where = "" if len(numbers) == len(in_effect) else f" in {numbered('group', numbers)}"
         changes.append(f"{name}={value}{where} (the run began with {first_value})")
-    place = "a hook of optimizer.register_step_pre_hook, which may then remove itself"
+    place = "a one-off hook registered with optimizer.register_step_pre_hook"
     if has_own_loop:
         place = "your loop after pipe.load, or in a Trainer callback's on_train_begin"
     remedy = f"set them in optimizer.param_groups in {place}"
@@ -212,8 +212,8 @@ class UserOptimizerState:
             return torch.frombuffer(bytearray(text.encode()), dtype=torch.uint8)
         except TypeError as error:
             raise UserError(
-                f"the state of {type(self._optimizer).__name__} for {parameter}: {error}; keep only tensors, numbers "
-                "and containers of them in it"
+                f"cannot save the state of {type(self._optimizer).__name__} for {parameter}: {error}; store only "
+                "tensors, numbers and containers of them"
             ) from None
 
     def values(self) -> dict[str, Any]:
@@ -244,8 +244,8 @@ class UserOptimizerState:
             self._has_warned = True
             logger.warning(
                 f"warning: {type(self._optimizer).__name__} keeps state by name instead of by parameter, so a "
-                "checkpoint has only one stage's, and a resume resets that of the other stages; use one stage to "
-                "resume exactly"
+                "checkpoint stores only one stage's state, and resuming resets the state of the other stages; use one "
+                "stage to resume exactly"
             )
 
     def _options(self) -> list[dict[str, Any]]:
