@@ -239,7 +239,9 @@ def test_default_momentum_and_stepsize_depend_on_the_optimizer() -> None:
     asked = settings(f"{line} beer --momentum_factor 0.5 --consensus_stepsize 0.1")
     assert (asked.momentum, asked.consensus_stepsize) == (0.5, 0.1)
     voting = job("--n_mpi_process 4 --optimizer signum --momentum_factor 0.9 --use_nesterov yes")
-    assert parse_resnet(voting.options).momentum == 0 and "votes have a momentum of 0.9" in " ".join(voting.remarks)
+    assert parse_resnet(voting.options).momentum == 0 and "vote uses a fixed momentum of 0.9" in " ".join(
+        voting.remarks
+    )
 
 
 @pytest.mark.parametrize("optimizer", ["sgd", "sgd --graph_topology ring", "local_sgd", "local_ef_sign_sgd"])
@@ -343,7 +345,7 @@ def test_sub_processes_form_a_team_that_splits_the_batch() -> None:
     alone = settings("--optimizer sgd --n_mpi_process 1 --n_sub_process 2")
     assert (alone.synchroniser, alone.team) == ("allreduce", 1), "they average gradients, which is all there is to do"
     with pytest.raises(
-        UserError, match="--n_sub_process 3: the sub-processes share --batch_size 64; make it a multiple of 3"
+        UserError, match="--n_sub_process 3: the sub-processes share --batch_size 64; use a batch size divisible by 3"
     ):
         job(f"{line} --n_sub_process 3")
 
@@ -365,7 +367,7 @@ def test_adam_uses_the_same_synchronisers_as_sgd(how: str, sync: str, moments: s
     for made in (settings(line), parse_bert(job(f"{line} {LANGUAGE_MODEL}").options)):
         assert (made.optimizer, made.adam_betas, made.adam_eps) == ("adam", (0.8, 0.9), 1e-5)
         assert (made.sync, made.sync_momentum) == (sync, moments)
-    assert "--use_nesterov: no effect with --optimizer adam, which has --adam_beta_1" in job(line).remarks
+    assert "--use_nesterov: no effect with --optimizer adam, which uses --adam_beta_1 instead" in job(line).remarks
 
 
 def test_dgc_warmup_follows_the_given_sparsities() -> None:
@@ -409,7 +411,7 @@ def test_both_flag_families_give_the_same_multistep_schedule() -> None:
         (f"{LANGUAGE_MODEL} --n_sub_process 2", "--n_sub_process 2: not supported for language models; set it to 1"),
         ("--partition_data other", "--partition_data other: expected random, sorted or dirichlet:ALPHA; use random"),
         ("--optimizer lion", "--optimizer lion: expected sgd, ef_sign_sgd, allreduce, "),
-        ("--optimizer d2 --local_step 2", "--local_step 2: --optimizer d2 exchanges after every step; use 1"),
+        ("--optimizer d2 --local_step 2", "--local_step 2: --optimizer d2 communicates after every step; use 1"),
         (
             f"{STRICT},1",
             "--lr_schedule_scheme strict: expected two learning rates and an indicator (0, 1 or 2) for each of "
@@ -418,7 +420,7 @@ def test_both_flag_families_give_the_same_multistep_schedule() -> None:
         ("--lr_scheduler CyclicLR", "--lr_scheduler CyclicLR: expected MultiStepLR, ExponentialLR"),
         (
             "--lr_scheduler ReduceLROnPlateau --lr_milestones 3",
-            "--lr_milestones: a plateau schedule decays by the validation loss",
+            "--lr_milestones: a plateau schedule decays when the validation loss stalls",
         ),
         ("--lr_scheduler ReduceLROnPlateau --lr_decay 10", "--lr_decay 10: the learning rate would not decay"),
         (
@@ -432,7 +434,7 @@ def test_both_flag_families_give_the_same_multistep_schedule() -> None:
             "--optimizer dgc: needs all-to-all communication; use --graph_topology complete",
         ),
         ("--optimizer parallel_choco", "--comm_op None: --optimizer parallel_choco expects one of sign"),
-        (f"{CHOCO} top-k", "--comm_op top-k: neither was given; set exactly one"),
+        (f"{CHOCO} top-k", "--comm_op top-k: no ratio is set; set exactly one"),
         (f"{CHOCO} top-k --compress_ratio 1", "--compress_ratio 1: the fraction kept must be in"),
         ("--graph_topology rng", "--graph_topology rng: choose from "),
         ("--graph_topology margulis_expander", "--graph_topology margulis-expander"),
@@ -448,7 +450,7 @@ def test_irregular_graph_scales_lr_by_the_mean_neighbourhood_size() -> None:
     """Davis' Southern Women graph has 32 nodes and 89 edges."""
     line = "--optimizer sgd --graph_topology social --n_mpi_process 32 --lr 1 --lr_scaleup yes"
     assert settings(line).learning_rate == pytest.approx(1 + 2 * 89 / 32)
-    assert any("neighbourhoods of 3 to 15" in text_line for text_line in job(line).remarks)
+    assert any("sizes range from 3 to 15" in text_line for text_line in job(line).remarks)
 
 
 def test_more_workers_than_cores_use_threads_and_no_loader_processes() -> None:

@@ -74,7 +74,7 @@ def test_gpu_count_comes_from_the_last_gpus_flag() -> None:
         ("-n 0 --launcher local true", "-n 0 -s 0: expected at least 1 worker"),
         ("-n 2 --launcher local", "nothing to run"),
         ("-n 2 --launcher local -H hosts true", "runs on this machine"),
-        ("-n 2 --launcher local --sync-dst-dir x true", "copies nothing"),
+        ("-n 2 --launcher local --sync-dst-dir x true", "copies no files"),
         ("-n 2 -H nowhere true", "--hostfile nowhere: cannot be read"),
         ("-n 2 --launcher sge true", "qsub was not found; submit heturun-sge.sh"),
         ("-n 2 --launcher yarn train --gpus 0,1", "one GPU"),

@@ -51,10 +51,10 @@ def test_commands_refer_to_existing_scripts() -> None:
     ("status", "left", "said", "expected"),
     [
         (0, 0, "Epoch 7", None),
-        (0, 0, "Epoch", "the output lacks 'Epoch .'"),
+        (0, 0, "Epoch", "the output does not contain 'Epoch .'"),
         (3, 0, "Epoch 7", "status 3"),
-        (0, 2, "Epoch 7", "2 processes outlived it"),
-        (None, 1, "Epoch 7", "had not ended after 9 s"),
+        (0, 2, "Epoch 7", "2 processes were left running"),
+        (None, 1, "Epoch 7", "timed out after 9 s"),
     ],
 )
 def test_command_passes_only_with_a_clean_exit_and_the_expected_output(

@@ -107,8 +107,8 @@ def test_learning_rate_decays_every_thirty_epochs() -> None:
 @pytest.mark.parametrize(
     ("line", "expected"),
     [
-        ("--evaluate", "--evaluate needs --resume DIR, or --pretrained"),
-        ("--batch-size 3", "--batch-size 3: 4 processes share it"),
+        ("--evaluate", "--evaluate needs --resume DIR or --pretrained"),
+        ("--batch-size 3", "--batch-size 3: too small for 4 processes"),
         ("--lr -0.5", "--lr -0.5: "),
         ("--print-freq 0", "--print-freq 0: "),
     ],

@@ -33,6 +33,6 @@ def test_compressed_stages_follow_the_uncompressed_losses(tmp_path, monkeypatch,
     monkeypatch.setattr(jobs, "_run_main", _run_on_own_host)
     flags = (*FLAGS, "--activation-compression", compression, "--backend", backend)
     job = simulated_gpu.train(tmp_path, "2x1", *flags, machine=Machine(serial_nccl=True)).check()
-    assert "on the boundaries between hosts: 1 of 1" in job.output
+    assert "applies to stage boundaries between hosts: 1 of 1" in job.output
     assert 1e-6 < difference(job.losses, exact.losses) < 0.03
     assert any("host_staging.py" in key for key in job.pcie) == (backend == "gloo")

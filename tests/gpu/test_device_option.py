@@ -37,7 +37,7 @@ def cpu_losses(tmp_path_factory):
     [
         (2, ("--device", "auto"), "--device auto: 2 workers on 2 GPUs", True),
         (1, ("--device", "cuda"), "--device cuda: 2 workers on 1 GPU", True),
-        (2, (), "2x1 runs on CPUs, although", False),
+        (2, (), "2x1 runs on CPUs, but", False),
     ],
 )
 def test_job_trains_on_the_device_that_its_first_line_reports(tmp_path, cpu_losses, gpus, flags, line, uses_gpu):

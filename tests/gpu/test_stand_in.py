@@ -255,7 +255,7 @@ def test_only_the_option_asks_nccl_for_its_implicit_launch_order(ranks):
 def test_the_option_warns_once_of_each_stage_with_cudnns_channels_last_batch_norm(ranks):
     for stage, rank in enumerate(ranks):
         (warning,) = rank["fp16", "warnings"]
-        assert f"stage {stage} has cuDNN's channels-last BatchNorm" in warning
+        assert f"stage {stage} uses cuDNN's channels-last BatchNorm" in warning
         assert rank["bf16", "warnings"] == rank["default warnings"] == []
 
 

@@ -36,7 +36,7 @@ def test_a_resumed_run_equals_the_uninterrupted_run(tmp_path, layout, launcher, 
     options["words"] = ("--sync", values.get("sync", "allreduce"))
     whole = tmp_path / "whole" / "ck"
     resumed = tmp_path / "resumed" / "ck"
-    assert "gradient norm with the other stages' parts" in heturun(
+    assert "gradient norm: other stages' contributions" in heturun(
         whole.parent, layout, checkpoint=str(whole), **options
     )
     text = heturun(resumed.parent, layout, checkpoint=str(resumed), resume=str(whole / "step-00000004"), **options)

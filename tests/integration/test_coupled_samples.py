@@ -129,7 +129,7 @@ def test_a_trainer_divides_and_warns_if_the_whole_batch_does_not_fit():
     with mock.patch("pipeline.train.profiling.memory_model.host_memory", lambda: 80 << 20):
         trainer, output = train(model)
     assert not is_first_rank() or "to fit in memory" in output
-    assert output.count("so the result differs from the stock class's") == trainer.is_world_process_zero()
+    assert output.count("so the result differs from the stock Trainer's") == trainer.is_world_process_zero()
 
 
 @scenario("2x1")

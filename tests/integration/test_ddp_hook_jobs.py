@@ -255,7 +255,7 @@ def test_shares_that_no_hook_weights_or_that_differ_between_ranks_are_refused():
         state = HookState(model, sampler=sampler)
         batches = iter(DataLoader(data, sampler.batch_size, sampler=sampler))
         DistributedDataParallel(model)(*next(batches)).backward()
-        with pytest.raises(UserError, match=r"unequal shares \[6, 2, 2, 2\], since the hook .* is not registered"):
+        with pytest.raises(UserError, match=r"unequal batch sizes \[6, 2, 2, 2\], since the hook .* is not registered"):
             sgd(model).step()
 
         wrapped = DistributedDataParallel(model)

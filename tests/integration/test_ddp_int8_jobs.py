@@ -84,7 +84,7 @@ def test_a_model_gets_the_hook_in_its_first_training_pass(habit):
             )
         if habit == "copies":
             assert error_of_the_mean(copy.deepcopy(model), rank) < 1e-5
-    assert ["is a copy of a wrapper" in line for line in warnings] == [True] * (habit == "copies" and rank == 0)
+    assert ["is a copy of a DDP wrapper" in line for line in warnings] == [True] * (habit == "copies" and rank == 0)
 
 
 @scenario("2x2")

@@ -223,7 +223,7 @@ def small_model(norm=nn.Identity):
     [
         (True, {"batch_size": 4}, []),
         (False, {}, ["identical batches"]),
-        (True, {"batch_size": (6, 2), "microbatches": 2}, ["--batch-size 6,2 gives pipeline 0 batches of 6"]),
+        (True, {"batch_size": (6, 2), "microbatches": 2}, ["--batch-size 6,2 assigns pipeline 0 a batch size of 6"]),
     ],
 )
 def test_a_loop_is_warned_of_its_own_batches(is_sharded, options, expected):

@@ -158,7 +158,7 @@ def test_with_sync_batch_norm_a_weighed_loss_has_the_gradient_of_one_process_and
 
         refused = DdpOnCpu(make_model(SyncBatchNormOnCpu))
         refused.register_comm_hook(HookState(refused, sampler=ShareSampler(data, SHARES)), comm_hook)
-        with pytest.raises(UserError, match="after the SyncBatchNorm 1 has mixed those of all ranks"):
+        with pytest.raises(UserError, match="after the SyncBatchNorm 1 has already mixed them across ranks"):
             refused(inputs)
     torch.testing.assert_close(*([each.grad for each in either.parameters()] for either in (model, expected)))
 

@@ -539,11 +539,11 @@ def test_coordinator_is_placed_on_the_first_server_or_on_localhost(tmp_path: Pat
     nodes = "{host: far.invalid, workers: 1, chief: true}, {host: w8, servers: 2}, {host: w9, servers: 1}"
     shown = dry_run_output(f"nodes: [{nodes}]", tmp_path)
     assert "1  w8           coordinator" in shown.replace("     w8", "  w8")
-    assert "servers: 3 in the cluster; one of them, on the first such host, is started on w8 once" in shown
+    assert "servers: 3 in the cluster; one of them, on the first such host, is started on w8 if" in shown
     shown = dry_run_output("nodes: [{host: far.invalid, workers: 1, chief: true}]", tmp_path)
     last = shown.splitlines()[-1]
     assert last.split()[:3] == ["1", "localhost", "coordinator"]
-    assert last.endswith("-m pipeline.coordination.server (if the job asks for it)")
+    assert last.endswith("-m pipeline.coordination.server (started on demand)")
 
 
 def two_by_two(*command: str) -> ProcessPlan:

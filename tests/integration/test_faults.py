@@ -216,7 +216,7 @@ def test_pipeline_with_lagged_norms_in_flight_rejoins_after_a_freeze_and_after_a
     options = {"stages": 2, "pipelines": 2, "preduce": True, "clip_grad_norm": 0.1, "restarts": 1}
     with tiny_job(tmp_path, epoch_s=LONG_S, **options) as job:
         job.wait_for_updates(5, within_s=TIMEOUT_S)
-        assert "the other stages' parts up to 2 updates stale" in job.text()
+        assert "other stages' contributions are up to 2 updates stale" in job.text()
         copies = len(job.entries("took"))
         job.freeze(0, stage=1)
         job.wait_until(lambda: "pipeline 0 was declared lost" in job.text(), what="the loss")

@@ -94,7 +94,7 @@ def test_a_loss_that_gathers_its_negatives_is_told_that_it_has_fewer(finished):
     (warning,) = [
         line for line in done.stderr.partition("scenario gathers_negatives")[2].splitlines() if "warning:" in line
     ]
-    assert "a loss that gathers its negatives that way has fewer than it would have with DDP" in warning
+    assert "so it gathers fewer negatives that way than it would with DDP" in warning
     assert "as under DDP" not in warning
 
 

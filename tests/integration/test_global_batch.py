@@ -80,7 +80,7 @@ def test_another_global_batch_continues_at_the_same_sample_and_says_so(
 
 def test_fit_keeps_the_size_of_the_micro_batches(two_pipelines, capsys):
     train("fit", 8, resume=two_pipelines / "fit-False")
-    assert "2 micro-batches per batch, as large as in the checkpoint" in capsys.readouterr().out
+    assert "2 micro-batches per batch, to keep the checkpoint's micro-batch size" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(("size", "warnings"), [(8, 0), (4, 2)])

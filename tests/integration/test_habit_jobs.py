@@ -72,7 +72,7 @@ def test_recomputed_forwards_see_the_state_that_the_forward_saw(tmp_path):
 @pytest.mark.parametrize("schedule", ["interleaved", "zb-h1"])
 def test_hooks_under_other_schedules(tmp_path, schedule):
     names = [*STATELESS, "moving_state_in_layers", "weights_between_steps", "counter_before_the_layers"]
-    refused = {"counter_before_the_layers": "keeps calls for the next one"} if schedule == "interleaved" else {}
+    refused = {"counter_before_the_layers": "stores calls for the next forward"} if schedule == "interleaved" else {}
     assert_as_in_a_plain_loop(run(tmp_path, "loop", names, "2x1", "--pipeline", schedule), 2, refused)
 
 
@@ -92,7 +92,7 @@ def test_changes_between_steps_with_two_pipelines(tmp_path):
 @pytest.mark.parametrize(
     ("name", "layout", "error"),
     [
-        ("patched_forwards", "2x1", "Closures and globals do not reach the copy"),
+        ("patched_forwards", "2x1", "closures and globals still refer to the original"),
         ("patched_forwards", "1x2", "does not carry over to a copy"),
         ("features_in_an_object", "1x2", "launcher threads"),
         ("features_in_a_list", "2x1", "changes seen.*launcher threads"),

@@ -21,7 +21,7 @@ def faults(folder):
 def test_a_device_that_hangs_twice_is_blamed_and_left_out(tmp_path):
     with local_hosts(tmp_path, [*SCRIPT, "--timeout", "10"], HANGS_IN="model") as hosts:
         launcher = hosts.start("home", "-w", "2", "--replan", *hosts.script)
-        launcher.wait_for(r"relaunch 2: device \S+1 is left out .*layout 1x1")
+        launcher.wait_for(r"relaunch 2: device \S+1 is excluded .*layout 1x1")
         launcher.ends_with(0)
     assert len(faults(tmp_path)) == 2
     assert all(re.match(r"rank 1 .* hangs in F\d+, at \S+hanging_script.py", fault) for fault in faults(tmp_path))
@@ -33,7 +33,7 @@ def test_a_rank_that_waits_for_data_is_named_but_keeps_its_device(tmp_path):
         launcher = hosts.start("home", "-w", "2", "--replan", *hosts.script)
         relaunch = launcher.wait_for(r"relaunch 2: .*")[0]
     assert re.match(r"relaunch 2: rank 1 .* is stuck while it waits for data.*layout \d", relaunch)
-    assert "left out" not in relaunch and "layout 1x1" not in relaunch
+    assert "is excluded" not in relaunch and "layout 1x1" not in relaunch
 
 
 @thorough

@@ -159,7 +159,7 @@ def test_a_host_joins_with_its_own_command_and_leaves_while_others_are_refused(s
         members.release(joined.name)
         assert ending(guest) == (0, "heturun: this host has left the job")
         status, line = ending(stranger)
-        assert status == 2 and "refused the key" in line
+        assert status == 2 and "rejected this job's key" in line
         members.finished = True
     assert list((site.root / "tmp").iterdir()) == []
 

@@ -67,7 +67,7 @@ def job(request, tmp_path_factory):
 
 
 def test_a_host_with_another_lora_alpha_is_refused(job):
-    job.mistyped_host.ends_with(2, "what the model computes differs")
+    job.mistyped_host.ends_with(2, "the model's results differ")
 
 
 def test_the_snapshots_hold_no_frozen_weight_and_each_is_stored_once(job):
@@ -84,6 +84,6 @@ def test_a_host_with_the_same_base_keeps_a_copy_of_the_snapshot_without_it(job):
 
 def test_a_script_with_another_base_gets_the_job_s_and_reaches_the_adapter_of_a_plain_loop(job):
     job.second_launcher.ends_with(0)
-    assert "this host differs from the job in" in job.second_launcher.text()
+    assert "this host's model differs from the job's in" in job.second_launcher.text()
     adapter = load_file(job.folder / "tuned/adapter_model.safetensors")
     assert_close(adapter, lora_script.plain_adapter(job.kind), rtol=0, atol=1e-5)

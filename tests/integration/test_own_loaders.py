@@ -102,7 +102,7 @@ def count_warnings(make_loader):
         with contextlib.redirect_stderr(printed):
             for batch in islice(make_loader(pipe), 5):
                 pipe.step(batch)
-        count = torch.tensor(printed.getvalue().count("only the first stage's share is trained"))
+        count = torch.tensor(printed.getvalue().count("only the first stage's shard is trained on"))
         dist.all_reduce(count)
     return int(count)
 

@@ -87,8 +87,8 @@ def test_staleness_reaches_but_never_exceeds_the_bound(tmp_path: Path, overlap: 
         tmp_path, "2x2", launcher="local", servers=1, words=("--sync", "hetpipe"), staleness=1, check_staleness=True,
         overlap_sync=overlap, accumulate=accumulate, **more,
     )  # fmt: skip
-    assert "waves of 2 updates, weights lack at most 4 of another pipeline's updates" in output
-    assert "weights lacked at most 4 updates of another pipeline; the bound is 4" in output
+    assert "waves of 2 updates, with a staleness of at most 4 updates per other pipeline" in output
+    assert "the largest staleness was 4 updates from another pipeline; the bound is 4" in output
 
 
 @thorough
@@ -102,7 +102,7 @@ def test_losing_the_only_server_ends_the_job_and_names_the_last_checkpoint(tmp_p
         status = job.finish(within_s=60)
         assert status != 0 and "the server (localhost) was ended by signal 9" in job.text(), job.text()
         assert f"no other server had a replica of its weights; last checkpoint: {tmp_path / 'ck'}" in job.text()
-        assert "no other has a replica of its weights" in job.text()  # the workers were told, and so had time to save
+        assert "no other server has its weights" in job.text()  # the workers were told, and so had time to save
         assert not job.processes(), job.text()
         (saved,) = checkpoints(tmp_path / "ck")
         assert head_of(saved).step >= 20, job.text()

@@ -70,7 +70,7 @@ def test_a_model_that_fits_only_with_a_friend_waits_for_them_and_both_get_the_we
     with local_hosts(tmp_path, [pooled_script.__file__], PC_BYTES=SMALL_PC) as hosts:
         allow(hosts, 5)
         launcher = invite(hosts, "1")
-        launcher.wait_for(r"cannot hold the model: it needs about .* so they lack [\d.]+ MB; waiting up to")
+        launcher.wait_for(r"cannot fit the model: it needs about .* a shortfall of [\d.]+ MB; waiting up to")
         friend = join(hosts, "friend", "--export", "received")
         friend.wait_for(r"step 5, .*this host: stage [01] of 2, \d+ of \d+ blocks")
         top = hosts.start("friend", "top", "--once", str(friend.process.pid))
@@ -108,7 +108,7 @@ def test_an_edited_model_stops_the_job_with_its_work_saved_and_an_edited_comment
         launcher.wait_for("(?s)warning: mine.py changed since the last attempt.*made step 10 ")
         script.write_text(original.replace(".tanh()", ".relu()"))
         kill_last_worker(launcher)
-        launcher.ends_with(2, "mine.py changed since the last attempt, and what the model computes differs")
+        launcher.ends_with(2, "mine.py changed since the last attempt, and the model's results differ")
         launcher.ends_with(2, "last snapshot: step")
 
         script.write_text(original)
@@ -152,7 +152,7 @@ def test_a_friend_with_a_full_card_is_left_out_and_sent_away_for_other_data_when
     with local_hosts(tmp_path, [pooled_script.__file__]) as hosts:
         launcher, friend = train_as_two_replicas(hosts, monkeypatch, friends_script=[sys.executable, str(script)])
         (tmp_path / "friend.full").touch()
-        step_until(hosts, launcher, r"relaunch 2: host \S+ is left out for \d+ s: .*out of memory")
+        step_until(hosts, launcher, r"relaunch 2: host \S+ is excluded for \d+ s: .*out of memory")
         (tmp_path / "friend.full").unlink()
         script.write_text(original.replace("% 3\n", "% 3\nLABELS[203] = 0\n"))
         friend.wait_for("no work: its worker has failed")
@@ -169,7 +169,7 @@ def test_under_local_sgd_the_others_train_on_while_a_failed_friend_is_left_out(t
     with local_hosts(tmp_path, [pooled_script.__file__, "--local-sgd", "--local-steps", "1"]) as hosts:
         launcher, _ = train_as_two_replicas(hosts, monkeypatch)
         (tmp_path / "friend.full").touch()
-        step_until(hosts, launcher, r"pipeline 1 is lost: .*out of memory.*\n(?s:.*)is left out for")
+        step_until(hosts, launcher, r"pipeline 1 is lost: .*out of memory.*\n(?s:.*)is excluded for")
         (tmp_path / "friend.full").unlink()
         step_until(hosts, launcher, r"relaunch \d: host .* can be retried")
         allow(hosts, sys.maxsize)

@@ -55,7 +55,7 @@ def test_a_restarted_loop_or_trainer_resumes_until_its_script_is_edited(tmp_path
     done = heturun("-w", "2", "--launcher", "local", "--max-restarts", "3", *script, cwd=tmp_path)
     output = done.stdout + done.stderr
     assert done.returncode == 2, output
-    assert "train.py changed since the job's start, and what the model computes differs" in output
+    assert "train.py changed since the job's start, and the model's results differ" in output
     assert (tmp_path / "epochs").read_text().split() == ["1", "2"], output
     assert ("(frozen) where the job has" in output) == (front_end == "loop")
 
@@ -195,5 +195,5 @@ def test_replan_leaves_out_a_broken_gpu_and_uses_the_rest_of_its_pipeline(tmp_pa
         launcher = hosts.start("home", "-w", "3", "--replan", *hosts.script)
         launcher.wait_for(r"(?s)(samples/s, .*?){4}")
         (tmp_path / "broken").touch()
-        launcher.wait_for(r"(?s)device localhost:gpu1 is left out for 600 s.*; layout (1x2|2x1) (.*?samples/s, ){2}")
+        launcher.wait_for(r"(?s)device localhost:gpu1 is excluded for 600 s.*; layout (1x2|2x1) (.*?samples/s, ){2}")
     assert "relaunch 3" not in launcher.text()

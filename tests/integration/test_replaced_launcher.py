@@ -107,7 +107,7 @@ def test_a_preempted_launcher_saves_its_last_update(job: Job) -> None:
 
 def test_a_joined_host_waits_for_a_new_launcher(job: Job) -> None:
     assert "waiting 600 s for a new one" in job.waiting_host.text()
-    job.waiting_host.ends_with(128 + signal.SIGINT, "its snapshots stay in")
+    job.waiting_host.ends_with(128 + signal.SIGINT, "the job's snapshots remain in")
 
 
 def test_the_stopped_job_is_listed_with_its_step(job: Job) -> None:

@@ -249,7 +249,7 @@ def test_an_elastic_job_waits_for_hosts_after_losing_its_coordinator_and_gives_u
     with two_hosts("w2") as net, ReplanJob(tmp_path, command, [["w0", "w1"]], net=net, **options) as job:
         job.wait_until(lambda: list(tmp_path.glob("ck/step-*")), within_s=LIMIT_S)
         net.switch_off("w1")
-        job.wait_for_text(f"cannot hold --min-replicas 2 pipelines; waiting up to {WAIT_S} s for hosts")
+        job.wait_for_text(f"cannot fit --min-replicas 2 pipelines; waiting up to {WAIT_S} s for hosts")
         assert "waiting for hosts" in top(job, net.command("w0", []))
         with job.joined(net, "w2", command) as joined:
             job.wait_for_training(1, 3)

@@ -184,7 +184,7 @@ def test_a_shell_script_is_refused_in_the_words_of_split(tmp_path):
 def test_a_process_group_is_refused_in_one_line(tmp_path):
     done = heturun("-w", "2", "--split", sys.executable, PROGRAM, str(tmp_path / "split.pt"), "ddp")
     assert done.returncode == 2
-    assert "the program uses a process group" in done.stderr
+    assert "the program uses a torch.distributed process group" in done.stderr
     assert "Traceback" not in done.stdout + done.stderr
 
 

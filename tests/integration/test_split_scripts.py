@@ -56,7 +56,7 @@ torch.save(encoder.state_dict(), "result.pt")
 def test_a_second_larger_model_is_split_too(tmp_path):
     output = output_of_equal_run(tmp_path, {"train.py": TWO_MODELS})
     assert output.count("Sequential is split before") == 2
-    assert "over all models" in output
+    assert "across all models" in output
 
 
 NETWORK = """
@@ -101,7 +101,8 @@ def test_a_repeated_start_with_an_edited_file_is_refused(tmp_path):
     done = run_split(tmp_path, {"train.py": script, "network.py": NETWORK})
     assert done.returncode == 2
     assert (
-        "the result of 0 on stage 0 differs from that of the program's own model after the stages re-ran" in done.stderr
+        "the result of 0 on stage 0 differs from that of the script's original model after the stages re-ran"
+        in done.stderr
     )
     assert not (tmp_path / "split/result.pt").exists()
 
@@ -144,7 +145,7 @@ def test_a_setting_that_does_not_reach_a_stage_is_refused_in_one_line(tmp_path):
     done = run_split(tmp_path, {"train.py": ANNEALS_A_SETTING, "settings.py": SETTINGS})
     assert done.returncode == 2
     assert "error: --split: the result of 0 on stage 0 differs" in done.stderr
-    assert "at call 4, and was last equal at call 2, probably because of settings that changed" in done.stderr
+    assert "at call 4, but still matched at call 2, probably because of settings that changed" in done.stderr
     assert "Traceback" not in done.stdout + done.stderr
 
 
@@ -269,7 +270,7 @@ def test_outside_adapters_train_under_a_typed_cut_with_delayed_backwards(tmp_pat
     output = output_of_equal_run(tmp_path, {"train.py": OUTSIDE_ADAPTERS}, HETURUN_ARGS="--partition 2,4")
     assert "Net is split before layers.1;" in output
     assert sum(map(int, re.search(r"hold (\d+)%, (\d+)%", output).groups())) > 100  # the tied weight counts twice
-    assert "the stages overlap while gradients are accumulated" in output
+    assert "the stages overlap during gradient accumulation" in output
     assert re.findall(r"event: (\w+)", output) == ["backward", "returned", *["returned", "backward"] * 2]
 
 

@@ -286,7 +286,7 @@ def append(path, text="SETTING = 'new'\n"):
         (lambda host: append(host.libraries / "second.py"), {}, "second.py has changed"),
         (lambda host: (host.libraries / "new-1.0.dist-info").mkdir(), {}, "a package has been installed or removed"),
         (lambda host: append(host.directory / "script.py"), {}, "script.py has changed"),
-        (lambda host: append(host.directory / "second.py"), {}, "second.py has the name of a library"),
+        (lambda host: append(host.directory / "second.py"), {}, "second.py has the same name as a preloaded module"),
         (lambda host: None, {"OMP_NUM_THREADS": "7"}, "it has a different OMP_NUM_THREADS"),
         (lambda host: None, {"RANK": "1"}, "it has a different RANK"),
     ],

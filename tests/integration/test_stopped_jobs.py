@@ -450,7 +450,7 @@ def test_a_host_whose_disk_fills_up_stays_in_the_job(small_disk: Path, hosts: Lo
 
     # A new attempt changes the job's record, which the guest cannot write.
     launcher = hosts.launcher("first")
-    launcher.wait_for("gets no work until it can write again: the disk is full")
+    launcher.wait_for("is unused until it can write to disk again: the disk is full")
     guest.wait_for("job.json: cannot be written: the disk is full")
     finish_like_a_plain_loop(hosts, launcher)
     guest.ends_with(0, "the job has finished")

@@ -68,7 +68,7 @@ def test_a_resume_equals_the_plain_loop_and_goes_on_in_another_layout(tmp_path):
     assert_exported(tmp_path, plain_training(18, (7,), (4, 4), **AS_SPARSE))
     printed = launch(tmp_path, 3, f"--placement 1x3 {flags} --resume", samples=8 * 30)
     assert "the synchroniser's anchor; reinitialised: the synchroniser's error_memory\n" in printed
-    assert "all residuals start at zero" in printed
+    assert "all error-feedback residuals start at zero" in printed
 
 
 @thorough
@@ -97,7 +97,7 @@ def test_trainer_equals_the_plain_loop_also_after_a_resume(tmp_path):
     model = plain_training(12, (7,), (4, 4), **AS_STREAMING)
     (tmp_path / "train.py").write_text(TRAINER)
     printed = launch(tmp_path, 4, f"--placement 2x2 {STREAMING}", samples=8 * 12, script="train.py")
-    assert printed.count("few rounds, and this one has 1;") == 1
+    assert printed.count("few rounds, and this run has only 1;") == 1
     assert_exported(tmp_path, model)
     (tmp_path / "out" / "model.safetensors").unlink()
     launch(tmp_path, 2, f"--placement 1x2 {STREAMING}", samples=8 * 12, script="train.py", RESUME="out/checkpoint-7")

@@ -57,7 +57,7 @@ def test_no_replica_keeps_its_residual_if_that_of_one_is_missing(tmp_path):
         options = {"sync": "ef_sgd", "checkpoint": str(folder / "ck"), "resume": "", "max_steps": steps}
         with tiny_job(folder, pipelines=2, **options) as job:
             assert job.finish(within_s=TIMEOUT_S) == 0, job.text()
-            assert ("all residuals start at zero" in job.text()) == (name != "first")
+            assert ("all error-feedback residuals start at zero" in job.text()) == (name != "first")
         return dcp.read_weights(dcp.latest(folder / "ck"))
 
     run("first", 5)

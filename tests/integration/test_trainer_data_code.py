@@ -44,7 +44,7 @@ pytest.importorskip("accelerate")
 transformers = pytest.importorskip("transformers", minversion="5.15")
 
 READS_ALL = "reads the whole global batch"
-EVALUATES_ALL = "evaluates all batches"
+EVALUATES_ALL = "evaluates the entire evaluation set"
 RECORD_BYTES = 9000  # more than a file's buffer
 
 
@@ -139,7 +139,7 @@ def test_only_loader_processes_read_data_that_differ_between_the_ranks():
     trainer, lines = trained("1x4", data, dataloader_num_workers=2, num_train_epochs=2)
     assert not noted("in training process")
     assert_close(trainer.model.state_dict(), plain_loop(epochs=2)[0])
-    assert count_on_main_rank("only those of rank 0 are trained on", lines) == (rank() == 0)
+    assert count_on_main_rank("only rank 0's batches are used for training", lines) == (rank() == 0)
 
 
 class Collecting(Rows):
@@ -211,7 +211,7 @@ def test_a_data_set_with_a_generator_of_its_own_trains_the_samples_of_one_proces
     weights, losses, _ = plain_loop(Windows(), epochs=2, workers=workers)
     assert logged(trainer, "loss") == pytest.approx(losses, abs=1e-5)
     assert_close(trainer.model.state_dict(), weights)
-    assert count_on_main_rank("draws from its own generator", lines) == (rank() == 0)
+    assert count_on_main_rank("uses its own random generator", lines) == (rank() == 0)
     assert not [line for line in lines if "warning" in line]
 
 
@@ -219,7 +219,7 @@ def test_a_data_set_with_a_generator_of_its_own_trains_the_samples_of_one_proces
 @thorough
 def test_masks_do_not_hide_such_copies():
     _, lines = trained("2x2", Windows(), collator=collate_with_noise, gradient_accumulation_steps=2)
-    assert count_on_main_rank("draws from its own generator", lines) == (rank() == 0)
+    assert count_on_main_rank("uses its own random generator", lines) == (rank() == 0)
 
 
 @scenario("2x2")

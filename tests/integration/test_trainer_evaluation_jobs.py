@@ -119,7 +119,7 @@ def test_logits_leave_the_last_stage_only_if_the_script_asks_for_them(ranks):
 @pytest.mark.xdist_group("trainer_evaluation_1x2")
 def test_the_pipelines_divide_the_evaluations_of_trl_and_of_generation(finished):
     _, done = finished("1x2")
-    assert done.returncode == 0 and "evaluates all batches" not in done.stdout + done.stderr
+    assert done.returncode == 0 and "evaluates the entire evaluation set" not in done.stdout + done.stderr
 
 
 @in_jobs("own_loss")
@@ -127,12 +127,12 @@ def test_a_job_says_why_the_outputs_go_to_every_stage(finished, job, scenario):
     _, done = finished(job)
     printed = done.stdout + done.stderr
     for reason in (
-        "its code changes self.records",
+        "the evaluation code changes self.records",
         "takes a different path",
         "random numbers",
         "hook keeps activations",
     ):
-        assert len(re.findall(f"every stage gets the outputs of whole batches, since .*{reason}", printed)) == 1
+        assert len(re.findall(f"sends the outputs of whole batches to every stage, since .*{reason}", printed)) == 1
 
 
 @in_jobs(*DPO, jobs=("2x1", "2x1_dpo", "V"))

@@ -65,7 +65,9 @@ def test_a_replaced_fetcher_gets_whole_batches_in_training_and_evaluation(layout
     batches = DataLoader(ROWS, 2, collate_fn=collate)
     expected = sum(plain(**batch)["loss"].item() * len(batch["labels"]) for batch in batches) / SAMPLES
     assert eval_loss == pytest.approx(expected, abs=1e-5)
-    assert sum("replaced torch's fetcher" in line for line in lines) == 2 * (rank() == 0 and data == replaced)
+    assert sum("replaced the DataLoader's batch fetcher" in line for line in lines) == 2 * (
+        rank() == 0 and data == replaced
+    )
     assert not [line for line in lines if line.startswith("warning")]
 
 
@@ -121,5 +123,5 @@ def test_packed_samples_train_as_under_the_stock_class_and_no_start_up_line_is_f
     assert done.returncode == 0, done.stdout + done.stderr
     assert_close(torch.load(tmp_path / "ours.pt"), torch.load(tmp_path / "stock.pt"))
     assert "the loss of a batch is a mean over" in done.stdout
-    assert done.stdout.count("since the program has replaced torch's fetcher") == 4
+    assert done.stdout.count("since the program has replaced the DataLoader's batch fetcher") == 4
     assert done.stderr.count("so some of them idle") == 1 and "multipack_real_batches: true" in done.stderr

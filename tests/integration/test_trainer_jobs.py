@@ -214,16 +214,16 @@ def test_a_term_that_starts_at_zero_keeps_a_batch_in_one_piece(outcome, stock):
     if len(outcome.depths) == 1:
         assert_same(outcome.folder, stock("anchored"), outcome.ranks)
     else:
-        assert "which is not the loss of the global batch" in warning
+        assert "differs from the loss of the global batch" in warning
 
 
 @in_jobs("unseeded_split")
 def test_ranks_with_different_data_use_those_of_the_main_rank_and_say_so(outcome, stock):
     assert_same(outcome.folder, stock("unseeded_split"), outcome.ranks)
     training, evaluation, prediction = outcome.warnings
-    assert "different training samples, so only those of rank 0 are trained on" in training
-    assert "different eval samples" in evaluation and "the metrics of rank 0's samples alone" in evaluation
-    assert "different test samples" in prediction and "the predictions in its order" in prediction
+    assert "different training samples, so only rank 0's batches are used for training" in training
+    assert "different eval samples" in evaluation and "metrics cover only rank 0's samples" in evaluation
+    assert "different test samples" in prediction and "predictions are in that rank's order" in prediction
 
 
 @in_jobs("divided")
@@ -234,14 +234,14 @@ def test_data_divided_by_rank_are_refused_before_the_first_step(outcome):
             refusal, steps = outcomes[name]
             assert steps == 0 and "the training data are divided by rank" in refusal, name
         refusal, steps = outcomes["unequal epochs"]
-        assert steps == 0 and "an epoch ends with step 1 on one" in refusal
+        assert steps == 0 and "an epoch ends at step 1 on one rank" in refusal
 
 
 @in_jobs("divided")
 def test_data_that_may_be_divided_by_rank_train_with_a_warning(outcome):
     assert seen(outcome.folder, 0)["list"] == (None, 3)
     (warning,) = outcome.warnings
-    assert "the ranks have no identical training sample" in warning and "do not divide them by RANK" in warning
+    assert "the ranks have no training sample in common" in warning and "do not divide them by RANK" in warning
 
 
 @in_jobs("gradients")
@@ -269,7 +269,7 @@ def test_under_local_sgd_each_pipeline_keeps_its_data_and_all_get_the_main_ranks
     assert [rank["metrics"] for rank in ranks] == [ranks[0]["metrics"]] * 4
     assert ranks[0]["metrics"]["eval_tokens"] == seen(stock("unseeded_split"), 0)["metrics"]["eval_tokens"]
     assert [len(rank["predictions"]) for rank in ranks] == [8, 8, 4, 4]
-    assert "an epoch may miss or repeat samples" in output and "their own pipeline's first stage" in output
+    assert "an epoch may miss or repeat samples" in output and "order of each pipeline's first stage" in output
 
 
 @thorough

@@ -187,7 +187,7 @@ def test_data_that_differ_only_in_their_last_sample_are_found():
         trainer.train()
         trainer.end()
     assert_close(trainer.model.state_dict(), plain_loop()[0])
-    for text in ("only those of rank 0 are trained on", "each of the 4 pipelines reads the whole global batch"):
+    for text in ("only rank 0's batches are used for training", "each of the 4 pipelines reads the whole global batch"):
         assert sum(text in line for line in lines) == (rank() == 0)
 
 
@@ -390,4 +390,4 @@ def test_an_evaluation_whose_code_does_more_is_made_by_every_pipeline(layout, ha
     assert metrics["eval_loss"] == pytest.approx(loss, abs=1e-5)
     assert trainer.records == pytest.approx(losses[-1:] if habit == "records late" else [], abs=1e-5)
     assert logged(trainer, "inner") == pytest.approx(losses if habit == "logs" else [], abs=1e-5)
-    assert sum(f"all batches of an evaluation, since its code {reason}" in line for line in lines) == (rank() == 0)
+    assert sum(f"evaluation set, since the evaluation code {reason}" in line for line in lines) == (rank() == 0)

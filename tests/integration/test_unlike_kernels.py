@@ -48,7 +48,7 @@ def test_split_trains_a_deep_model_in_bfloat16_until_a_layer_really_differs(tmp_
     status, output = launch(tmp_path, "--split", *SCRIPT, "loop")
     assert status == 2, output
     assert "the result of features.7 on stage 0 differs" in output, output
-    assert "at call 4, and was last equal at call 2" in output, output
+    assert "at call 4, but still matched at call 2" in output, output
     assert "warning: --split" not in output and "re-run the program's start-up code" not in output, output
 
 

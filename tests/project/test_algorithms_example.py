@@ -37,7 +37,7 @@ def test_an_average_that_a_member_lacks_is_an_error():
     model = algorithms.Model([[weights]], lambda batch: weights.sum())
     recipe = algorithms.Recipe(optimizer=torch.optim.SGD, learning_rate=lambda batch: 0.1, in_flight=[1])
     one_sided = algorithms.Averaging({(0, 0): [algorithms.Average("only", 2, slice(0, 3), read=1, added=1)]})
-    with pytest.raises(RuntimeError, match="averages do not match"):
+    with pytest.raises(RuntimeError, match="waiting for different averaging rounds"):
         algorithms.train(model, recipe, [[[0]], [[1]]], one_sided)
 
 

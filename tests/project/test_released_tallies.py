@@ -157,7 +157,7 @@ def test_a_replanned_job_continues_from_its_newest_state_under_a_longer_timeout(
         launcher = hosts.start("home", *tally_command("replan", sys.executable))
         launcher.ends_with(0)
     if snapshots == "lost":
-        launcher.wait_for(r"(?s)costs steps 13 to 15.*resumed from mid_epoch/\S+ after 12 updates")
+        launcher.wait_for(r"(?s)steps 13 to 15 are repeated.*resumed from mid_epoch/\S+ after 12 updates")
     else:
         assert int(launcher.wait_for(RESUMED)[1]) == 15
     weights, released = (load_file(folder / "finished.safetensors") for folder in (tmp_path, job))

@@ -1231,7 +1231,7 @@ class Drawing(Layer):
         return super().forward(x)
 
 
-@habit(refusal="Python's or NumPy's generator")
+@habit(refusal="Python's or NumPy's random generator")
 def a_layer_draws_with_python(folder):
     model = Net()
     model.layers[0] = Drawing()

@@ -30,7 +30,8 @@ def train_and_change(model, change, *, after_calls, steps=4):
 
 @habit(
     "2,1,2",
-    refusal="layers.1 on stage 1 differs from that of the program's own model at call 8, and was last equal at call 4",
+    refusal="layers.1 on stage 1 differs from that of the script's original model at call 8, "
+    "but still matched at call 4",
     alone=True,
 )
 def a_functions_attribute_changes(folder):
@@ -45,7 +46,7 @@ def an_attribute_of_the_model_changes(folder):
     return train_and_change(model, lambda: setattr(model.layers[1], "gain", 0.999), after_calls=5)
 
 
-@habit(refusal="at call 768, and was last equal at call 512", alone=True)
+@habit(refusal="at call 768, but still matched at call 512", alone=True)
 def a_setting_changes_late(folder):
     model = Net()
     model.layers[0] = Annealed()
@@ -74,7 +75,7 @@ class Rounding(TorchFunctionMode):
         return result.bfloat16().float() if function is torch.tanh else result
 
 
-@habit(refusal="at call 5, and was last equal at call 4")
+@habit(refusal="at call 5, but still matched at call 4")
 def validation_runs_under_a_function_mode(folder):
     model = Net()
     train(model)
@@ -95,7 +96,7 @@ def with_local_gain(value):
     return model
 
 
-@habit(refusal="at call 2, and was last equal at call 1")
+@habit(refusal="at call 2, but still matched at call 1")
 def a_thread_local_changes_after_a_repeated_start(folder):
     model = with_local_gain(1.0)
     train_and_change(model, lambda: setattr(model.layers[0].local, "gain", 0.5), after_calls=1)
@@ -144,7 +145,7 @@ class PickyLayer(Layer):
         return Picky.apply(super().forward(x))
 
 
-@habit(says="because the backward pass of Picky fails in a trial (AssertionError: too large)")
+@habit(says="because the backward pass of Picky fails in a trial run (AssertionError: too large)")
 def a_backward_fails_in_every_trial(folder):
     model = Net()
     model.layers[0] = PickyLayer()

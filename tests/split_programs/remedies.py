@@ -201,7 +201,7 @@ class InPlace(Net):
         return super().forward(tokens, features.mul_(2))
 
 
-@refused_unless_advised("pass it a clone")
+@refused_unless_advised("pass a clone of it")
 def the_model_changes_an_input_that_needs_a_gradient(is_advised):
     class Cloning(InPlace):
         def forward(self, tokens, features):
@@ -254,7 +254,7 @@ class Tabled(Layer):
         return super().forward(x) * sum(self.table.values())
 
 
-@refused_unless_advised("as a key; use strings")
+@refused_unless_advised("key cannot be sent; use string keys")
 def a_table_has_objects_as_keys(is_advised):
     model = Net()
     model.layers[0] = Tabled()
@@ -290,7 +290,7 @@ class Counting(Layer):
         return super().forward(x)
 
 
-@refused_unless_advised("the layers of several stages change")
+@refused_unless_advised("is modified by layers on several stages")
 def the_forwards_of_two_stages_count_in_one_table(is_advised):
     first = {"calls": 0}
     second = {"calls": 0} if is_advised else first
@@ -330,7 +330,7 @@ class Probed(Net):
         return Probing.apply(super().forward(tokens, features), self)
 
 
-@refused_unless_advised("call it before the backward")
+@refused_unless_advised("make that call before the backward")
 def a_backward_calls_the_model(is_advised):
     def loss_of(model):
         loss = plain_loss(model)
@@ -356,7 +356,7 @@ def an_argument_cannot_be_sent(is_advised):
     return train(model, lambda model: model(*batch(), [0.5] if is_advised else iter([0.5])).square().mean())
 
 
-@refused_unless_advised("would see a gradient in two parts")
+@refused_unless_advised("would each see only part of the gradient")
 def an_attribute_is_hooked_and_read_by_the_loss(is_advised):
     class Keeping(Net):
         def forward(self, tokens, features):

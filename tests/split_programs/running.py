@@ -183,9 +183,9 @@ def _run_stage(stage: int, stages: int, program, folder: Path):
     output = "".join(path.read_text() for path in sorted(folder.parent.glob("stage */output.txt")))
     assert len(running.drivers) == program.models, f"{len(running.drivers)} models were cut: {output}"
     assert peers.has_repeated == program.repeats, f"repeated start: {peers.has_repeated}: {output}"
-    assert ("runs in the program" in output) == program.calls_locally, output
-    assert output.count("cannot always be compared") == bool(program.says), output
-    assert "rounding may explain" not in output, output
+    assert ("runs in the script's process" in output) == program.calls_locally, output
+    assert output.count("cannot always check the stages") == bool(program.says), output
+    assert "may be rounding differences" not in output, output
     assert program.says in output, output
     return torch.load(folder / "result.pt", weights_only=False)
 

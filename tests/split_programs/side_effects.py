@@ -195,14 +195,14 @@ def every_backward_records_a_norm(folder):
     return train(model, between=lambda: seen.append(list(model.layers[0].norms))), seen
 
 
-@habit(refusal="a backward pass changes layers.0.norms on stage 0, but the first one did not")
+@habit(refusal="a backward pass changes layers.0.norms on stage 0, but the first backward pass did not")
 def only_later_backwards_record_a_norm(folder):
     model = Net()
     model.layers[0] = Recorded([], records=False)
     train(model, between=lambda: setattr(model.layers[0], "records", True))
 
 
-@habit(refusal="the backward passes of several stages change layers.0.norms")
+@habit(refusal="layers.0.norms is modified by backward passes on several stages")
 def the_backwards_of_two_stages_record_in_one_list(folder):
     model = Net()
     norms = []

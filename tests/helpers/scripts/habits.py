@@ -304,7 +304,7 @@ def counter_before_the_layers():
     return Script(Net(body=body))
 
 
-@habit(refused=r"embed to layers.3 are one block, because the forward pass keeps calls for the next one")
+@habit(refused=r"embed to layers.3 cannot be split apart, because the forward pass carries calls over to the next call")
 def counter_after_the_layers():
     def body(net, x):
         x = through(net, x * (0.5 if net.calls > 2 else 1.0))  # which two forwards at the start cannot show
@@ -406,7 +406,7 @@ def buffer_that_is_resized():
     return Script(Net(Observing))
 
 
-@habit(refused=r"because the forward pass changes layers.3.\w+.\w+, and they all use it")
+@habit(refused=r"because the forward pass changes layers.3.\w+.\w+, and all these layers use it")
 def momentum_encoder():
     def body(net, x):
         for slow, fast in zip(net.layers[3].parameters(), net.layers[0].parameters(), strict=True):
@@ -418,7 +418,7 @@ def momentum_encoder():
     return Script(model)
 
 
-@habit(refused=r"because the forward pass changes teacher.\w+, and they all use it")
+@habit(refused=r"because the forward pass changes teacher.\w+, and all these layers use it")
 def teacher_that_the_loss_updates():
     model = Net()
     teacher = copy.deepcopy(model.embed).requires_grad_(False)  # so the first updates change nothing
@@ -551,7 +551,7 @@ def loop_that_reads_what_the_forward_left():
     return script
 
 
-@habit(refused="a hook of the optimiser uses seen, which the forward pass assigns only from stage 1 on")
+@habit(refused="an optimiser hook uses seen, which the forward pass does not assign until stage 1")
 def optimiser_hook_that_reads_what_the_forward_left():
     def body(net, x):
         x = through(net, x)

@@ -63,7 +63,7 @@ def train_in_a_loop():
 
 def refuse_two_stages():
     model, optimizer, _ = wrapped_model()
-    with pytest.raises(UserError, match="2 stages, so data would be lost; use --placement 1x2"):
+    with pytest.raises(UserError, match=r"2 stages, so .* data would be lost; use --placement 1x2"):
         heturun.Pipeline(model, optimizer, placement="2x1")
     with pytest.raises(UserError, match="data would be lost"):
         heturun.fit(model.module, DATA, placement="2x1")

@@ -67,7 +67,7 @@ def test_a_host_joins_others_are_refused_and_it_replaces_the_killed_launcher(
         with net.one_way("w2", "w3"):
             model = join("w1", "model", script(width=9))
             data = join("w1", "data", script(seed=1))
-            join("w1", "key", script(), "wrong.key").ends_with(2, "refused the key")
+            join("w1", "key", script(), "wrong.key").ends_with(2, "rejected this job's key")
             join("w3", "cut off", script()).ends_with(2, "w2 cannot reach w3")
         model.ends_with(2, "the model differs")
         data.ends_with(2, "the data differ")

@@ -67,7 +67,7 @@ def test_required_encryption_refuses_all_reduce_without_a_tunnel(tmp_path):
     with two_hosts() as net:
         launch = Launch(net, tmp_path)
         status, lines, heard = captured_job(launch, "ssh", "beside", arguments=["--require-encryption"])
-        assert status == 2 and "since w0, w1 declared no tunnel" in "\n".join(lines), lines
+        assert status == 2 and "since no tunnel is configured for w0, w1;" in "\n".join(lines), lines
         assert PATTERN not in heard
 
 

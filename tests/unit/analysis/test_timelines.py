@@ -233,7 +233,7 @@ def test_an_average_waits_for_the_replica_that_pauses() -> None:
     (cause, waited_s), *_ = causes_of_waiting(history).items()
     assert cause == Cause(None, "replicas look for partners, or average weights")
     assert 0.02 < waited_s / whole_s < 0.1, "they ask when they are through, and wait for nobody who still computes"
-    assert gains(history, dict.fromkeys(history, "w0"))["no wait for averages"] > 0.02
+    assert gains(history, dict.fromkeys(history, "w0"))["no waiting for averaging"] > 0.02
     assert planned_bubble(history) == pytest.approx(0, abs=1e-9), "those who paused have had fewer batches"
 
 
@@ -247,7 +247,7 @@ def test_what_if_scenarios_are_named_and_ranked_by_their_gain() -> None:
     assert next(iter(found)) == "host w1 as fast as the others"
     assert found["host w1 as fast as the others"] == pytest.approx(faster, rel=0.01)
     assert "host w0 as fast as the others" not in found
-    assert found["evenly partitioned stages"] == pytest.approx(0.0, abs=1e-6) and found["no wait for averages"] > 0
+    assert found["evenly partitioned stages"] == pytest.approx(0.0, abs=1e-6) and found["no waiting for averaging"] > 0
     assert "pipeline 1 as fast as the others" in gains(history, dict.fromkeys(history, "here"))
 
 
@@ -360,7 +360,7 @@ def test_a_job_is_recorded_and_explained(tmp_path: Path, capsys: pytest.CaptureF
     heturun(tmp_path, "local_2x2", launcher="local", epochs=4, trace=str(tmp_path / "trace"))
     assert main(["trace", str(tmp_path / "trace")]) == 0
     text = capsys.readouterr().out
-    assert "clocks agree to " in text and "no wait for averages" in text
+    assert "clocks agree to " in text and "no waiting for averaging" in text
     assert from_values(Settings, read_recordings(tmp_path / "trace")[0].settings or {}).epochs == 4
     for worker_id in ("pipeline 0 stage 0", "pipeline 1 stage 1"):
         assert f"{worker_id}: compute ms per micro-batch" in text

@@ -180,7 +180,7 @@ def test_an_export_does_not_advise_the_vocab_that_a_script_was_given_and_ignored
     monkeypatch.setattr("pipeline.api.bert_task.find_vocabulary", lambda _: None)  # as in the script of 0.3.0
     printed = run("--data bare --vocab shards/vocab.txt --export model.safetensors")
     (line,) = [line for line in printed.splitlines() if "without a tokenizer" in line]
-    assert "put the shards' vocab.txt" in line and "--vocab" not in line
+    assert "copy the data set's vocab.txt" in line and "--vocab" not in line
 
 
 @pytest.mark.parametrize(

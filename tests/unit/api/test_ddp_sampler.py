@@ -90,7 +90,7 @@ def test_a_pass_after_training_has_a_new_order_unless_the_program_sets_the_epoch
 
 def test_a_loader_that_would_give_the_ranks_unequal_numbers_of_batches_is_refused():
     with as_rank(1):
-        with pytest.raises(UserError, match="has batch_size=6, but its share is 2"):
+        with pytest.raises(UserError, match="has batch_size=6, but ShareSampler assigns that rank 2"):
             batches_of(ShareSampler(range(16), [6, 2]), batch_size=6)
         with pytest.raises(UserError, match="drop the last batch on only some ranks"):
             batches_of(ShareSampler(range(15), [6, 2]), drop_last=True)
@@ -159,7 +159,7 @@ def test_shares_without_weights_raise_but_get_one_warning_if_they_may_have_serve
             optimizer.step()
         with pytest.raises(UserError, match=r"the loss is not weighted .* sampler.weigh.* reduction="):
             train(sampler, optimizer, weighs=False)
-    assert len(lines) == 1 and "the loss is not weighted for the unequal shares [6, 2]" in lines[0]
+    assert len(lines) == 1 and "the loss is not weighted for the unequal batch sizes [6, 2]" in lines[0]
 
 
 @pytest.mark.parametrize("reduction", ["mean", "sum"])
@@ -193,7 +193,7 @@ def test_a_resume_without_set_epoch_gets_a_warning(options, sets_epoch):
 def test_a_sum_that_would_count_a_repeated_sample_gets_a_warning(weighs):
     with as_rank(0), logged_lines() as lines:
         train(ShareSampler(range(17), [6, 2], reduction="sum"), make_optimizer(), weighs=weighs)
-    assert ["a repeated sample also counts towards the loss" in line for line in lines] == [True] * (not weighs)
+    assert ["a repeated sample, which counts towards the loss" in line for line in lines] == [True] * (not weighs)
 
 
 def test_a_loss_cannot_get_the_weight_of_both_the_sampler_and_the_hook():

@@ -28,7 +28,7 @@ def test_a_rank_that_is_slow_in_two_windows_is_named_with_the_shares_that_would_
 
 def test_of_a_slow_host_the_slowest_rank_is_named():
     _, line = lines_for([0.21, 0.2, 0.1, 0.1], [0.2, 0.21, 0.1, 0.1])
-    assert "rank 1 (place 1) takes 2.1 times as long to compute as rank 2, the slowest of 2 slow ranks;" in line
+    assert "rank 1 (place 1) takes 2.1 times as long to compute as rank 2 and is the slowest of 2 slow ranks;" in line
 
 
 @pytest.mark.parametrize("batch_size", [0, 1])

@@ -166,7 +166,12 @@ MISTAKES = {
     "text labels": (bert, NAMED, {}, NUMBER_THE_CLASSES),
     "text labels, collator": (bert, NAMED, PADDING_COLLATOR, NUMBER_THE_CLASSES),
     "text labels in val": (bert, CLASSES, {"val": NAMED}, NUMBER_THE_CLASSES),
-    "text in another column": (bert, [{"input_ids": [2], "topic": "bug"}] * 8, {}, r"\(topic\); add a column `labels`"),
+    "text in another column": (
+        bert,
+        [{"input_ids": [2], "topic": "bug"}] * 8,
+        {},
+        r"\(topic\); add a numeric `labels`",
+    ),
     "not encoded": (bert, NOT_ENCODED, {}, ENCODE),
     "not encoded, collator": (bert, NOT_ENCODED, PADDING_COLLATOR, ENCODE),
     "test not encoded": (bert, CLASSES, {"test": [{"body": "a"}]}, ENCODE),

@@ -214,7 +214,7 @@ class Stepping:
     ("options", "message"),
     [
         ({"val": None}, "pass val= or test="),
-        ({"val": None, "compute_metrics": None, "eval_steps": 2}, "--eval-steps needs validations"),
+        ({"val": None, "compute_metrics": None, "eval_steps": 2}, "--eval-steps needs validation, but"),
         ({"val": {"a": HELD_OUT, "b": []}}, r"val\['b'\] has no samples"),
         ({"val": [[1, 2]]}, "val has no labels; pass unlabelled data as test="),
         ({"eval_steps": 2.5}, "expected a whole number"),
@@ -222,7 +222,7 @@ class Stepping:
         ({"greater_is_better": "up"}, "expected true or false"),
         ({"compute_metrics": {"f1": len}}, "pass one function"),
         ({"label_names": ["tags"]}, "a batch has tokens, labels"),
-        ({"callbacks": [Stepping]}, "Stepping has on_step_end, but fit calls only"),
+        ({"callbacks": [Stepping]}, "Stepping defines on_step_end, but fit calls only"),
         ({"callbacks": [print]}, "pass an object with"),
         ({"report_to": ["comet"]}, "choose from wandb, mlflow"),
     ],

@@ -155,7 +155,7 @@ def test_bad_options_raise(keywords, expected):
 
 @pytest.mark.parametrize(
     ("keywords", "expected"),
-    [({"placement": "2x1"}, "pass --placement 2x1"), ({"sync": "adpsgd"}, "pass --sync adpsgd"), ({}, "argv= results")],
+    [({"placement": "2x1"}, "pass --placement 2x1"), ({"sync": "adpsgd"}, "pass --sync adpsgd"), ({}, "argv= selects")],
 )
 def test_options_that_disagree_with_the_launcher_name_the_flag(monkeypatch, keywords, expected):
     Path("my.py").write_text("import heturun\nheturun.fit(model, rows)")

@@ -176,7 +176,7 @@ def test_the_loss_is_chunked_only_if_the_smallest_micro_batches_do_not_fit(limit
                 example={"input_ids": ids[:, :8], "labels": ids[:, :8]},
                 argv=["--dry-run"],
             )
-        assert ("in chunks, since memory is short" in capfd.readouterr().out) == is_chunked
+        assert ("in chunks, since memory is tight" in capfd.readouterr().out) == is_chunked
 
 
 @pytest.mark.parametrize(("stored", "kept"), [(2, 2), (None, 4)])

@@ -226,7 +226,7 @@ def test_a_failure_in_stages_is_one_line_with_its_place():
             return super().forward(x)
 
     with pytest.raises(
-        UserError, match=r"^Net cannot be cut: in stages it fails .*IndexError.*test_start_up.py:\d+\); "
+        UserError, match=r"^Net cannot be cut: when run in stages, it fails .*IndexError.*test_start_up.py:\d+\); "
     ):
         heturun.cut(Net(Appending, body), (X, Y))
 

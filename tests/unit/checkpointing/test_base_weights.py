@@ -148,7 +148,9 @@ def test_a_resume_without_init_finds_the_weights_from_any_directory(monkeypatch,
     monkeypatch.chdir("saved")
     torch.testing.assert_close(fit(net("cpu"), 2, init=None, resume=str(tmp_path / "saved")).weights, expected)
     os.remove(tmp_path / BASE)
-    with pytest.raises(UserError, match=r"not stored, but read from .*base\.safetensors.* set init= to a copy"):
+    with pytest.raises(
+        UserError, match=r"not in the checkpoint, and reading them from .*base\.safetensors.* set init= to a copy"
+    ):
         fit(net("cpu"), 2, init=None, resume=str(tmp_path / "saved"))
 
 

@@ -63,7 +63,7 @@ CRAFTED: dict[str, Callable[[str], Any]] = {
 
 @pytest.mark.parametrize("crafted", CRAFTED.values(), ids=list(CRAFTED))
 def test_malicious_metadata_is_rejected_without_running_code(tmp_path: Path, crafted: Callable[[str], Any]) -> None:
-    assert "which tensor metadata never needs" in read_error(tmp_path / "list", crafted(f"touch {tmp_path}/ran"))
+    assert "which tensor metadata must not" in read_error(tmp_path / "list", crafted(f"touch {tmp_path}/ran"))
     assert not (tmp_path / "ran").exists()
 
 
@@ -163,7 +163,7 @@ def test_malicious_checkpoint_with_valid_checksums_runs_no_code(tmp_path: Path) 
     write_manifest(folder, {"format": 1, "step": 2, "values": {}})
     for read in (checkpoint.read_shapes, lambda path: checkpoint.load(path, {"model.w": torch.zeros(8)})):
         with pytest.raises(
-            UserError, match=r"step-00000002: \.metadata was rejected: it is not valid tensor metadata: it names"
+            UserError, match=r"step-00000002: \.metadata was rejected: it is not valid tensor metadata: it refers to"
         ):
             read(folder)
     assert not (tmp_path / "ran").exists()
@@ -195,7 +195,7 @@ def test_corrupt_checksum_is_blamed_on_the_manifest(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ('{"format": 4}', "checkpoint.json has format 4, and this version reads formats up to 3"),
+        ('{"format": 4}', "checkpoint.json has format 4, but this version of heturun reads formats up to 3"),
         ("[" * 100_000, "checkpoint.json is damaged"),
         ("[]", "checkpoint.json is damaged"),
         ('{"format": 1, "step": 2, "values": {}, "files": []}', "checkpoint.json is damaged"),

@@ -119,7 +119,7 @@ def test_a_pipeline_waits_for_the_saver_as_long_as_a_state_of_its_size_may_take(
             threading.Timer(0.25, saver.release).start()
             assert stack.enter_context(turn)
         else:
-            with pytest.raises(UserError, match="has not answered"):
+            with pytest.raises(UserError, match="has not responded"):
                 stack.enter_context(turn)
 
 
@@ -137,7 +137,7 @@ def test_a_saver_that_has_lost_the_lock_does_not_take_it_again(tmp_path):
     with store.open(), store.turn_to_save_alone(5, may_be_cut_off=False) as has_won:
         (tmp_path / "ck/.lock").unlink()
         assert has_won and save(store, 5) is None
-    assert "another job has taken it over" in store.failure
+    assert "another job has taken over this directory" in store.failure
 
 
 def test_a_job_shows_that_it_lives_after_a_disk_error_and_an_outage(tmp_path, monkeypatch):
@@ -166,7 +166,7 @@ def test_per_replica_state_is_given_up_before_the_grace_period_ends(tmp_path, mo
     with store.open():
         assert save(store, 5) is not None
         store.save_replica(5, **PART)
-    assert "--grace leaves no time for it" in "".join(capfd.readouterr()) and not store.failure
+    assert "not enough time left within --grace" in "".join(capfd.readouterr()) and not store.failure
 
 
 @pytest.mark.parametrize(("grace", "warnings"), [(1e-4, 1), (1000.0, 0)])
@@ -177,4 +177,4 @@ def test_periodic_saves_that_outlast_the_grace_period_warn_once(tmp_path, capfd,
             store.save(step, background=True, **PART)
             store.wait_for_writes(background=False)
             assert store.collect() is not None
-    assert "".join(capfd.readouterr()).count("SIGTERM may end the job without one") == warnings
+    assert "".join(capfd.readouterr()).count("SIGTERM may end the job before it saves") == warnings

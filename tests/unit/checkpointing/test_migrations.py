@@ -63,5 +63,5 @@ def test_an_absent_value_may_depend_on_the_stored_run_and_never_replaces_a_store
 
 
 def test_settings_of_a_later_release_are_refused_by_name():
-    with pytest.raises(UserError, match="a different version: from_the_future"):
+    with pytest.raises(UserError, match="a different heturun version; mismatched fields: from_the_future"):
         restore_settings({**FIRST_RELEASE, "from_the_future": 1})

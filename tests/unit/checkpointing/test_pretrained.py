@@ -145,10 +145,12 @@ def test_mismatched_head_is_reinitialised_only_with_init_partial(tmp_path: Path)
     source = torchvision_resnet(classes=7)
     path = tmp_path / "m.pth"
     torch.save(source.state_dict(), path)
-    with pytest.raises(UserError, match=r"of a different size: fc.weight, fc.bias; --init-partial skips heads$"):
+    with pytest.raises(
+        UserError, match=r"of a different size: fc.weight, fc.bias; pass --init-partial to skip the head$"
+    ):
         start(ours(), (3, 7), path)
     stages, line = start(ours(), (3, 7), path, partial=True)
-    assert line.endswith("120 tensors; of a fresh head: fc.weight, fc.bias")
+    assert line.endswith("120 tensors; newly initialised head: fc.weight, fc.bias")
     state = stages[1].model_state()
     fresh = stages_of(ours(), (3, 7))[1].model_state()
     assert torch.equal(state["model.fc.weight"], fresh["model.fc.weight"])
@@ -174,7 +176,7 @@ def test_init_partial_loads_a_masked_lm_bert_with_fresh_pretraining_heads(tmp_pa
     with pytest.raises(UserError, match=r"missing: .*bert.pooler.dense.weight"):
         start(bert(), (1, 3), tmp_path)
     stages, line = start(bert(), (1, 3), tmp_path, partial=True)
-    assert "of a fresh head: bert.pooler.dense.weight" in line
+    assert "newly initialised head: bert.pooler.dense.weight" in line
     ids, segments, mask = tokens()
     with torch.no_grad():
         theirs = source(input_ids=ids, token_type_ids=segments, attention_mask=mask).logits

@@ -156,7 +156,7 @@ def test_a_host_with_a_full_disk_is_named_once_and_another_takes_the_copy(hosts,
         hosts.keeper.tend()
         assert intact_on(hosts, snapshot, 0) == ["a", "c"]
     (note,) = hosts.notes
-    assert note.startswith("b cannot keep a copy of the snapshot of step 1: the disk is full")
+    assert note.startswith("b cannot store a copy of the snapshot of step 1: the disk is full")
 
 
 def test_a_leaving_host_hands_over_its_only_copies(hosts, monkeypatch):

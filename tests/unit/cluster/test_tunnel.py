@@ -38,7 +38,7 @@ def plan(tmp_path, monkeypatch):
 @pytest.mark.parametrize("where", ["options", "flags"])
 def test_launcher_refuses_a_pipeline_that_crosses_hosts_outside_a_tunnel(plan, where):
     required = {where: ["--require-encryption"]}
-    with pytest.raises(UserError, match=r"^--require-encryption: .* since w1 declared no tunnel; "):
+    with pytest.raises(UserError, match=r"^--require-encryption: .* since no tunnel is configured for w1; "):
         plan("across", w0="tunnel: wg0", w1="interface: wg0", **required)
     assert len(plan("beside", **required).processes) == 2
     first, second = plan("across", w0="tunnel: wg0", w1="tunnel: wg1", **required).processes
@@ -50,12 +50,12 @@ def test_launcher_accepts_elastic_replicas_without_a_layout_or_a_tunnel(plan, tm
     (tmp_path / "train.py").write_text("import heturun\nheturun.fit(model, data)\n")
     arguments = ["-c", "hosts.yml", "--require-encryption", "python3", "train.py"]
     assert len(planned([*arguments, "--local-sgd"])[1].processes) == 2
-    with pytest.raises(UserError, match="declared no tunnel"):
+    with pytest.raises(UserError, match="no tunnel is configured"):
         planned(arguments)
 
 
 def test_interface_beside_another_tunnel_is_refused(plan):
-    with pytest.raises(UserError, match=r"nodes\[1\].interface: eth0 is not the tunnel wg0; remove it"):
+    with pytest.raises(UserError, match=r"nodes\[1\].interface: eth0 differs from tunnel wg0; remove it"):
         plan("across", w1="tunnel: wg0, interface: eth0")
 
 
@@ -92,7 +92,7 @@ def check(monkeypatch, peers, *, elastic=False, key="ab" * 32, tunnel="", launch
         ({"w0": True, "w1": True}, {"tunnel": "wg0"}, None),
         ({"w0": True, "w1": True}, {"tunnel": "wg0", "launcher": "mpirun", "key": ""}, None),
         ({"w0": True}, {"elastic": True, "tunnel": "wg0", "no_encryption": True}, None),
-        ({"w0": True, "w1": False}, {"tunnel": "wg0"}, "since w1 declared no tunnel"),
+        ({"w0": True, "w1": False}, {"tunnel": "wg0"}, "since no tunnel is configured for w1;"),
         ({"w0": False, "w1": False}, {"elastic": True}, "activations of pipeline 0 would cross hosts"),
         ({"w0": False}, {"elastic": True, "no_encryption": True}, "with --no-encryption: weights would leave w0"),
         ({"w0": False}, {"elastic": True, "replica_transport": "nccl"}, "with --replica-transport nccl"),

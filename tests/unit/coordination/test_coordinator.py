@@ -293,7 +293,7 @@ def test_client_without_the_key_gets_no_reply(capfd: pytest.CaptureFixture[str])
 def test_client_with_the_wrong_key_gets_a_clear_error() -> None:
     with coordinator() as server, job(server.address) as work:
         stranger = work.client(0, key=b"x" * 32)
-        with pytest.raises(CoordinatorLost, match="does not know this job's key"):
+        with pytest.raises(CoordinatorLost, match="rejected this job's key"):
             stranger.hello()
 
 

@@ -75,7 +75,7 @@ def test_truncated_record_is_ignored_and_a_corrupt_journal_is_rejected() -> None
     storage.append(list(read_records(whole))[-1].encode()[:-3])
     job.replace()
     assert job.ask(NextBatch(0, 0)) == 0
-    for damaged, text in [(whole.replace(b'"begin"', b'"began"'), "replies that differ"), (b"", "start with a dump")]:
+    for damaged, text in [(whole.replace(b'"begin"', b'"began"'), "not reproduce"), (b"", "start with a state dump")]:
         storage.replace(damaged)
         with pytest.raises(ValueError, match=text):
             job.replace()

@@ -708,7 +708,7 @@ def test_losing_the_newest_weights_promotes_an_older_copy() -> None:
     job.lose(0)
     sources = [job.reply(job.send("state source", pipeline, not_from=0)) for pipeline in (1, 2)]
     assert [state_source and state_source["pipeline"] for state_source in sources] == [2, 2]
-    assert any("pipeline 2 continues with an older copy" in note for note in job.state_machine.take_notes())
+    assert any("pipeline 2 continues from older weights" in note for note in job.state_machine.take_notes())
     assert job.batch_index(2, 0, segment=1)["batch_index"] == 5
 
 

@@ -82,7 +82,7 @@ def test_records_of_different_classes_are_not_mixed() -> None:
 
 
 def test_a_field_without_a_fold_is_named() -> None:
-    with pytest.raises(TypeError, match=r"Undeclared\.steps needs one fold"):
+    with pytest.raises(TypeError, match=r"Undeclared\.steps needs exactly one Fold"):
         encode_record(Undeclared(1))
 
 
@@ -103,5 +103,5 @@ def test_a_record_inside_another_is_folded_by_its_own_fields():
 @pytest.mark.parametrize("other", [None, encode_record(Everything())], ids=["none", "another class"])
 def test_an_inner_record_that_only_some_ranks_give_is_refused(other):
     carried = agreed(Carrier(encode_record(Other(1))), Carrier(other)).record
-    with pytest.raises(UserError, match="only some of them provide Other"):
+    with pytest.raises(UserError, match="only some sent Other"):
         decode_inner_record(Other, carried)

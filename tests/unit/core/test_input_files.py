@@ -136,7 +136,7 @@ def test_trace_accepts_spreadsheet_csv_dialects(save, text):
         ("time_s,speed\n0,1\n20,0,4", "line 3: 3 numbers for 2 columns"),
         ("time_s,speed,Speed\n0,0.5,0.5", "column 'speed' appears twice"),
         ("time_s,speed\n0,1\n#DIV/0!,0.4", "line 3: #DIV/0! is a spreadsheet error"),
-        ("time_s,speed\nnan,1", "line 2: nan,1 are not numbers"),
+        ("time_s,speed\nnan,1", "line 2: nan,1 is not all numeric"),
         ("0,1\ntime_s,speed\n20,0.4", "expected a header line such as time_s,speed"),
     ],
 )
@@ -184,5 +184,5 @@ def test_edge_list_accepts_common_formats(save, text):
 def test_arrows_are_directed_edges_and_edge_weights_are_rejected(save):
     assert read_edges(str(save("e.txt", "0 -> 1\n1>2\n2 > 0"))) == ({2}, {0}, {1})
     for line in ("0 1 {'weight': 3}", "0,1,0.5", "0 -1"):
-        with pytest.raises(UserError, match=r"line 1: .* expected two pipelines"):
+        with pytest.raises(UserError, match=r"line 1: .* expected two pipeline indices"):
             read_edges(str(save("e.txt", line)))

@@ -198,12 +198,12 @@ def test_edge_file_defines_an_undirected_or_directed_topology(tmp_path: Path) ->
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("0 1\n1 x", ", line 2: '1 x': expected two pipelines, as in 0 1 or 0 > 1"),
+        ("0 1\n1 x", ", line 2: '1 x': expected two pipeline indices, as in 0 1 or 0 > 1"),
         ("0 1 2", ", line 1: '0 1 2': expected two"),
         ("0 1\n3 1", ": pipeline 2 has no edge"),
         ("0 1\n2 3", ": pipelines 0 and 2 are not connected in both directions"),
         ("0 1\n1 > 2\n3 1", ": pipelines 0 and 2 are not connected in both directions"),
-        ("0 1\n1 2", ": it covers pipelines 0 to 2, but the job has 4"),
+        ("0 1\n1 2", ": the graph covers pipelines 0 to 2, but the job has 4"),
     ],
 )
 def test_invalid_edge_file_is_rejected_with_the_reason(tmp_path: Path, text: str, words: str) -> None:

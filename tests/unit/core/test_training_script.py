@@ -98,7 +98,7 @@ def test_simulate_predicts_the_same_for_a_renamed_copy(command: list[str], capsy
     ("source", "message"),
     [
         (None, "there is no script mine.py; check the path, or run heturun init"),
-        ("def (", "mine.py cannot be read as Python"),
+        ("def (", "mine.py cannot be parsed as Python"),
         ("print(1)", "mine.py is not a heturun training script"),
         ("import images, text\nimages.main()\ntext.main()", "calls both parse_resnet and parse_bert"),
     ],

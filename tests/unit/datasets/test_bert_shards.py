@@ -323,9 +323,9 @@ def change_row(path: Path, key: str, value: Any) -> None:
         ("segment_ids", 2, "segment_ids holds values other than 0 and 1"),
         ("input_mask", -1, "input_mask holds values other than 0 and 1"),
         ("masked_lm_ids", VOCABULARY, "token id 100 is outside"),
-        ("masked_lm_positions", LENGTH, "masked position outside a sequence of 16"),
-        ("masked_lm_positions", -1, "masked position outside a sequence of 16"),
-        ("next_sentence_labels", 7, "next sentence label 7, expected 0 or 1"),
+        ("masked_lm_positions", LENGTH, "a masked position is outside the 16-token sequence"),
+        ("masked_lm_positions", -1, "a masked position is outside the 16-token sequence"),
+        ("next_sentence_labels", 7, "next sentence label is 7, expected 0 or 1"),
     ],
 )
 @pytest.mark.parametrize("workers", [0, 1])

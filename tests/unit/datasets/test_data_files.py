@@ -120,7 +120,7 @@ def test_a_list_gives_the_same_records_however_it_was_saved(save, separator, pic
 @pytest.mark.parametrize(
     ("text", "why"),
     [
-        (LIST.replace(".jpg", ".png"), "the folder that its paths start from"),
+        (LIST.replace(".jpg", ".png"), "are its paths relative to"),
         (LIST.replace("\t", " "), "separated by tabs"),
         ("-1\t0\ta.jpg\n", "expected a number from 0"),
         ("0\t0,5\ta.jpg\n", "labels such as 3 or 3.0"),

@@ -138,7 +138,7 @@ def test_the_counts_are_stated_with_their_difference_from_imagenets_and_the_rest
     log = capsys.readouterr().out
     assert "32 training images of 4 classes" in log and "12 validation images of 4 classes" in log
     assert f"ignoring {tmp_path}/ILSVRC2012_img_train_t3.tar, {tmp_path}/train/n01440764.tar" in log
-    assert f"1,281,167 training images of 1,000 classes, but {tmp_path}/train has 32 (1,281,135 fewer)" in warnings[0]
+    assert f"1,281,167 training images in 1,000 classes, but {tmp_path}/train has 32 (1,281,135 fewer)" in warnings[0]
     assert "50,000 validation images" in warnings[1] and "12 (49,988 fewer) of 4" in warnings[1]
 
 
@@ -192,13 +192,13 @@ def test_numbered_folders_keep_their_order_with_warnings_whose_remedies_work(tmp
     as_text = sorted(range(12), key=str)
     images, warning = evaluate()
     assert images == expected(photo._replace(label=as_text.index(photo.label)) for photo in photos)
-    assert "folder 10 is class 2" in warning and "mv 9 09" in warning
+    assert "directory 10 becomes class 2" in warning and "mv 9 09" in warning
     for number in range(10):
         (tmp_path / f"val/{number}").rename(tmp_path / f"val/0{number}")
     assert evaluate() == (expected(photos), "")
 
     shutil.rmtree(tmp_path / "val/00")
-    assert "folder 01 is class 0" in evaluate()[1]
+    assert "directory 01 becomes class 0" in evaluate()[1]
     (tmp_path / "LOC_synset_mapping.txt").write_text("\n".join(f"{number:02}" for number in range(12)))
     assert evaluate() == (expected(photos[1:]), "")
 
@@ -393,7 +393,7 @@ def test_missing_and_compressed_shards_are_reported(tmp_path):
     forms.webdataset(tmp_path / "tars", TRAIN, VAL)
     (tmp_path / "tars" / "imagenet1k-train-0002.tar").unlink()
     load(tmp_path / "tars", "imagefolder", warn=warnings.append)
-    assert len(warnings) == 2 and "has 6 files named like imagenet1k-train-0000.tar, not 7" in warnings[1]
+    assert len(warnings) == 2 and "has 6 files named like imagenet1k-train-0000.tar, but should have 7" in warnings[1]
     forms.write_files(tmp_path / "old", {"train_images_0.tar.gz": forms.tar_of(forms.flat(TRAIN), "w:gz")})
     assert_refused(tmp_path / "old", "decompress it")
 

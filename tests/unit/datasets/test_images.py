@@ -153,9 +153,9 @@ def test_loader_workers_yield_the_same_images_as_the_main_process(make: Maker, t
 
 
 def test_an_unknown_name_lists_the_choices() -> None:
-    with pytest.raises(UserError, match=r"unknown dataset 'mnist' of images; choose from cifar10, .*digits"):
+    with pytest.raises(UserError, match=r"unknown dataset 'mnist' for images; choose from cifar10, .*digits"):
         datasets.load("mnist")
-    with pytest.raises(UserError, match="unknown dataset 'digits' of tokens; choose from synthetic, wiki"):
+    with pytest.raises(UserError, match="unknown dataset 'digits' for tokens; choose from synthetic, wiki"):
         datasets.load("digits", kind="tokens")
 
 

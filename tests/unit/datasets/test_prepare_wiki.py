@@ -456,7 +456,7 @@ def test_usage_errors_print_one_line_and_exit_2(
 
 def test_too_few_articles_error_explains_the_blank_line_separator(vocab: Path, tmp_path: Path) -> None:
     (tmp_path / "one.txt").write_text("The cat.\nThe dog.\n")
-    with pytest.raises(UserError, match=r"^1 article cannot fill 1 shard, .*articles are separated by a blank line\)$"):
+    with pytest.raises(UserError, match=r"^1 article cannot fill 1 shard, .*blank lines separate articles\)$"):
         prepare([tmp_path / "one.txt"], tmp_path / "out", Job(recipe=JOB.recipe, shards=1), vocab=vocab, console=QUIET)
 
 
@@ -469,7 +469,7 @@ def test_an_empty_input_beside_another_is_named(text: Path, vocab: Path, tmp_pat
 
 def test_records_whose_texts_are_all_empty_are_refused_as_such(vocab: Path, tmp_path: Path) -> None:
     (tmp_path / "wiki_00").write_text('{"title": "Anarchism", "text": ""}\n' * 3)
-    with pytest.raises(UserError, match=r'wiki_00 has no record whose "text" holds prose; check the download'):
+    with pytest.raises(UserError, match=r'wiki_00 has no record with prose in its "text" field; check the download'):
         prepare([tmp_path / "wiki_00"], tmp_path / "out", JOB, vocab=vocab, console=QUIET)
 
 
@@ -484,7 +484,7 @@ def test_unknown_and_truncated_tokens_are_counted_and_reported(vocab: Path, tmp_
         assert written.unknown / written.tokens == pytest.approx(0.1)
         assert written.cut / written.tokens == pytest.approx(cut)
         lines = losses([written], trained=False)
-        assert lines[0] == f"10.00% of the tokens are [UNK], {cut:.2%} of the text was cut off and is in no sequence"
+        assert lines[0] == f"10.00% of the tokens are [UNK], {cut:.2%} of the text was lost to truncation"
         assert ["--long-sentences split" in line for line in lines[1:]] == [False, True][: len(lines) - 1]
         assert "a vocabulary made for this text" in lines[1]
 

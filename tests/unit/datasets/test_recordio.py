@@ -181,7 +181,7 @@ def test_parts_cover_every_record_exactly_once(records: int, parts: int, length:
             try:
                 found += range(records)[cut(*whole, part=part, parts=parts)]
             except UserError as error:
-                assert f"leave none for part {part}" in str(error)
+                assert f"leaves part {part} empty" in str(error)
         return found
 
     assert taken(part_by_bytes, offsets, size) == taken(part_by_index, records) == list(range(records))
@@ -407,7 +407,7 @@ def test_mismatched_index_is_ignored_or_rejected(tmp_path: Path) -> None:
     assert len(open_records([path])) == 3
     first, _, last = open_records([path]).offsets.tolist()
     index.write_text(f"0\t{first}\n2\t{last}\n")  # both ends fit, and a record between them is missing
-    assert_load_fails(tmp_path, r"train\.rec, record at byte 0: .* several records.*\.idx")
+    assert_load_fails(tmp_path, r"train\.rec, record at byte 0: .* exactly one record.*\.idx")
 
 
 def test_labels_that_are_not_class_indices_are_rejected(tmp_path: Path) -> None:

@@ -117,9 +117,9 @@ REFUSED = {
     "json array": (json.dumps(RECORDS), "one JSON array; use JSON Lines"),
     "indented array": (json.dumps(RECORDS, indent=1), "one JSON array"),
     "array of strings": (json.dumps(["One.", "Two."]), "one JSON array"),
-    "indented object": (json.dumps(RECORDS[0], indent=1), "line 1 is not a whole JSON object"),
+    "indented object": (json.dumps(RECORDS[0], indent=1), "line 1 is not a complete JSON object"),
     "json after a remark": ("Dump of May\n" + JSON_LINES, "has markup or JSON in it"),
-    "cut json": (JSON_LINES[:-9], "line 2 is not a whole JSON object"),
+    "cut json": (JSON_LINES[:-9], "line 2 is not a complete JSON object"),
     "other key": ('{"id": 1, "body": "Text."}', "line 1 has no \"text\" field, only 'id, body'"),
     "list of paragraphs": ('{"text": ["One."]}', '"text" is of type list'),
     "other column": (as_parquet([{"title": "A", "body": "Text."}]), "row 0 has no \"text\" field, only 'title, body'"),
@@ -217,10 +217,13 @@ def test_no_article_is_read_again_through_a_link_a_copy_or_another_format(tmp_pa
     [
         (
             "train-00000-of-00041.parquet train-00001-of-00041.parquet",
-            "2 files named like train-00000-of-00041.parquet, not 41",
+            "2 files named like train-00000-of-00041.parquet, but should have 41",
         ),
-        ("a-0-of-2-ab12.parquet a-1-of-2-cd34.parquet.incomplete", "1 files named like a-0-of-2-ab12.parquet, not 2"),
-        ("AA/wiki_00 AA/wiki_02 AB/wiki_01", "AA has 2 files named like wiki_00, not 3"),
+        (
+            "a-0-of-2-ab12.parquet a-1-of-2-cd34.parquet.incomplete",
+            "1 files named like a-0-of-2-ab12.parquet, but should have 2",
+        ),
+        ("AA/wiki_00 AA/wiki_02 AB/wiki_01", "AA has 2 files named like wiki_00, but should have 3"),
         ("a-0-of-1.json a-0-of-2.json a-1-of-2.json", "different sets of shards"),
         ("a-1-of-2-ab12.json a-2-of-2-cd34.json news_2019.txt news_2023.txt", ""),
     ],

@@ -377,7 +377,7 @@ class Dying(Turned):
     write("Dying()", dying)
     done = job("1x2", "--preduce", "--epochs", "20", launcher_options=("--max-restarts", "1"))
     assert done.returncode == 0, done.stderr
-    assert "pipeline 1 stays out" in done.stderr and "it has 152 training samples, the job has 160" in done.stderr
+    assert "pipeline 1 stays out" in done.stderr and "it has 152 training samples, but the job has 160" in done.stderr
 
 
 def test_the_rows_of_a_tensor_are_read_as_whole_batches():

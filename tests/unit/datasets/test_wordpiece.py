@@ -42,7 +42,7 @@ def test_normalisation_follows_the_config_else_the_tokens(tmp_path, words, confi
 
 def test_cased_contradicts_an_uncased_tokenizer(tmp_path, capsys):
     assert not load_vocabulary(write(tmp_path, UNCASED), lowercase=False).lowercase
-    assert "has hardly any capitals" in capsys.readouterr().err
+    assert "is mostly lower case" in capsys.readouterr().err
     with pytest.raises(UserError, match=r"lowercases the text; remove --cased"):
         load_vocabulary(write(tmp_path, UNCASED, {"do_lower_case": True}), lowercase=False)
 

@@ -242,7 +242,7 @@ def test_the_base_and_the_adapter_are_not_replaced_and_a_moved_base_can_be_named
     result = fit(get_peft_model(pretrained("llama"), lora()), text(4, False), init="base")
     merge_in_every_way(result)
     for source, target in [("run", "base"), ("run", "base/model.safetensors"), ("adapter", "adapter")]:
-        with pytest.raises(UserError, match="holds weights that the merged model is made from"):
+        with pytest.raises(UserError, match="contains source weights of the merge"):
             export([source, target, "--merge"])
     os.rename("base", "moved")
     for source in ("run", "adapter"):

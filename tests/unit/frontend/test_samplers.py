@@ -111,7 +111,7 @@ def test_a_loop_takes_a_batch_sampler_and_resumes_in_its_order():
     [
         (ROWS, {"sampler": DistributedSampler(ROWS, 2, 0)}, "shards the data by rank"),
         (DataLoader(ROWS, sampler=DistributedSampler(ROWS, 2, 0)), {}, "shards the data by rank"),
-        (ROWS, {"sampler": [0, 1, 2, 20], "batch_size": 4}, "yields index 20; expected 0 to 19"),
+        (ROWS, {"sampler": [0, 1, 2, 20], "batch_size": 4}, "yields index 20; the data set's indices are 0 to 19"),
         (ROWS, {"sampler": [[0, 1]] * 4, "batch_size": 4}, "expected indices"),
         (ROWS, {"sampler": 3}, "pass a torch Sampler"),
         (DataLoader(ROWS), {"sampler": [0]}, "has its own"),
@@ -145,7 +145,7 @@ def test_other_ranks_get_the_order_of_the_one_that_draws(monkeypatch):
     assert ([order(20, epoch=epoch, seed=0).tolist() for epoch in range(2)], problem) == (drawer.drawn, None)
     assert "shards the data by rank" in shared_between(range(0, 20, 2), range(1, 20, 2))[1]
     monkeypatch.setattr(user_sampler, "SHARED_INDICES", 30)
-    assert "too many to send" in shared_between(Unseeded(), Unseeded())[1]
+    assert "too many to broadcast" in shared_between(Unseeded(), Unseeded())[1]
     assert shared_between(weighted(), weighted())[1] is None
 
 

@@ -286,7 +286,7 @@ def test_totals_are_read_and_training_that_a_restart_repeats_is_named() -> None:
 @pytest.mark.parametrize(("sync", "lost", "warns"), [("d_psgd", 1, True), ("d_psgd", 0, False), ("preduce", 1, False)])
 def test_totals_that_include_a_skipped_share_are_flagged(sync: str, lost: int, warns: bool) -> None:
     events = [record("settings", 0, 0, sync=sync), record("window", 10, 5), record("train", 10, 5, lost=lost)]
-    assert ["too high" in warning for warning in extract_metrics(events=events, warmup=0).warnings] == [True] * warns
+    assert ["overstated" in warning for warning in extract_metrics(events=events, warmup=0).warnings] == [True] * warns
 
 
 def test_bytes_between_two_sync_points_follow_the_steps_and_not_the_time() -> None:
@@ -402,7 +402,7 @@ def test_no_winner_is_named_within_the_noise() -> None:
     def said(*results: Result) -> str:
         return conclusions(aggregate_results(results))[0]
 
-    tie = "a and b cannot be ranked by speed; no loss at equal time is the lowest beyond the noise."
+    tie = "a and b cannot be ranked by speed; no run's loss at equal time is clearly the lowest."
     assert said(noisy(A, 1, 100, 2.30), noisy(B, 1, 110, 2.33), noisy(A, 2, 100, 2.30), noisy(B, 2, 120, 2.33)) == tie
     steady = [
         noisy(variant, number, *values) for number in (1, 2, 3) for variant, values in ((A, (100, 2)), (B, (110, 3)))
@@ -450,13 +450,13 @@ SCENARIOS = {
         "each pipeline in turn is 3 times slower for 2 s; 1 Gbit/s between stages at stage 0"
     ),
     "flap:bandwidth=1Gbit,every=60,probability=0.5,lasts=5-9,factor=4": (
-        "no stragglers; 1 Gbit/s between stages, 4 times slower for 5 to 9 s of every 60, with a probability of 50 %"
+        "no stragglers; 1 Gbit/s between stages, 4 times slower for 5 to 9 s of every 60 s, with a probability of 50 %"
     ),
     "collect:every=75,seconds=0.1-0.3": "a pause of 0.1 to 0.3 s about every 75 micro-batches",
     "lengths:spread=0.2": "micro-batches vary in length, with a spread of 0.2",
-    "away:stays=90,lasts=5": "a pipeline is killed after about 90 s, for 5 s",
+    "away:stays=90,lasts=5": "a pipeline is killed after about 90 s, down for 5 s",
     "gc:scale=60": "Python garbage-collection pauses (preset gc:scale=60)",
-    "mine.yml+trace:speeds.csv": "the slowdowns of mine.yml; the speeds of speeds.csv",
+    "mine.yml+trace:speeds.csv": "the slowdowns defined in mine.yml; the speeds recorded in speeds.csv",
     "slow:factr=2": "--hetero slow:factr=2",
 }
 

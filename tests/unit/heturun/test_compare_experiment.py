@@ -211,12 +211,12 @@ def test_jobs_that_differ_in_seed_or_stragglers_are_rounds_and_scenarios(tmp_pat
         ("b", "no stragglers", "1 of 1"),
         (
             "a-*",
-            "the last pipeline computes three times as slowly after the first ten minutes (preset bad_worker)",
+            "the last pipeline becomes three times slower after the first ten minutes (preset bad_worker)",
             "1 of 1",
         ),
     ]
     assert "\nb,0,2," in Path("out/compare/validation.csv").read_text(), "it has the seed of the second round"
-    assert "- b (no stragglers): the warm-up of 9 steps takes over half" in printed
+    assert "- b (no stragglers): the warm-up of 9 steps covers most of" in printed
     assert "a-*: --hetero bad_worker has done nothing" in printed and "--seed" not in printed
     assert not read_run(train(tmp_path, out="b", epochs=1), warmup=1).warnings, "a new job forgets the old one's"
 
@@ -253,7 +253,9 @@ def test_a_job_that_diverges_has_missed_and_one_that_crashes_has_failed(tmp_path
     assert "loss <= 0.01 was missed by diverged; there is no result for crashed." in printed
 
 
-@pytest.mark.parametrize(("target", "said"), [("acu=0.5", "the validations have loss, acc"), ("acc=75", "acc=75%")])
+@pytest.mark.parametrize(
+    ("target", "said"), [("acu=0.5", "the validations report only loss, acc"), ("acc=75", "acc=75%")]
+)
 def test_a_trial_ends_at_the_first_validation_that_shows_its_target_wrong(target, said, tmp_path, monkeypatch):
     monkeypatch.setenv("HETURUN_TRIAL_TARGET", target)
     with pytest.raises(UserError, match=said):
@@ -291,7 +293,7 @@ def test_the_traffic_of_parameter_servers_includes_their_replies(tmp_path):
         ("nowhere exact", "nowhere: no such file or directory"),
         ("exact runs", "runs: no training run"),
         ("exact local --rounds 3", "--rounds cannot be used with directories: nothing is trained"),
-        ("exact local --target f1=0.5", "the validations of exact have loss, acc;"),
+        ("exact local --target f1=0.5", "the validations of exact report only loss, acc;"),
         ("exact/summary.json --target acc=0.5", "--target needs the metrics of exact/summary.json"),
         ("--run preduce exact", "exact is a directory, but --run needs a command"),
     ],
@@ -322,7 +324,7 @@ def test_a_setting_that_changes_between_rounds_is_listed_and_equal_runs_are_name
     ]
     assert describe_setups(Comparison(results=results))[1:] == [
         "For b and c, layout: L; devices: D; precision: bfloat16 mixed.",
-        "The files of old do not name the layout, devices and precision.",
+        "The files of old do not record the layout, devices and precision.",
     ]
 
 
@@ -362,7 +364,7 @@ def test_missing_zero_and_small_values_look_different():
         ("--team 2 needs --local-sgd; leave it out", 3),
         ("unknown option --wrong", 3),
         ("HetPipe needs a server; give one", 3),
-        ("stage 0 needs 9 GB; --no-memory-check starts it anyway", 3),
+        ("stage 0 needs 9 GB; pass --no-memory-check to start anyway", 3),
     ],
 )
 def test_a_usage_error_of_the_common_command_ends_the_comparison(error, trials, tmp_path, monkeypatch, no_charts):

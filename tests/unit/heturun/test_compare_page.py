@@ -229,8 +229,8 @@ def test_a_caption_names_a_baseline_and_a_number_of_rounds_only_if_all_bars_have
         even = [result(Trial(variant, "0", number)) for variant in (A, B) for number in (1, 2)]
         return text_of(write_report(tmp_path, {"": Comparison(results=(*even, *more))}).read_text())
 
-    assert re.search("median of 2 rounds.* as fast as a a run is", visible())
-    assert re.search("median of up to 2 rounds.* the first of its scenario", visible(result(Trial(B, SLOW, 1))))
+    assert re.search("median of 2 rounds.* speed-up over a, computed", visible())
+    assert re.search("median of up to 2 rounds.* the first run of its scenario", visible(result(Trial(B, SLOW, 1))))
 
 
 def test_a_band_shows_no_round_before_its_first_point_and_no_survivor_as_the_median() -> None:

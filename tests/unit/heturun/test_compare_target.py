@@ -112,7 +112,7 @@ def test_each_variant_gets_its_costs_to_the_target_and_a_miss_shows(launches, ca
 
 def test_a_wrong_metric_stops_after_one_run_and_another_target_repeats_none(launches, capsys, monkeypatch):
     monkeypatch.setattr("heturun.compare.storage.draw_charts", lambda *_: {})
-    with pytest.raises(UserError, match="the validations of out/trials/001 have loss, acc;"):
+    with pytest.raises(UserError, match="the validations of out/trials/001 report only loss, acc;"):
         run("--target", "accuracy=0.9")
     assert len(launches) == 1
     run("--target", "acc=0.99")
@@ -177,7 +177,7 @@ def test_a_trial_with_a_gap_in_its_metrics_has_not_missed_and_is_run_again(launc
     report = Path("out/table.md").read_text()
     assert report.startswith("This report is partial: 1 incompletely recorded of 3 trials.")
     assert "| plain | 1 incompletely recorded | n/a |" in report and "missed" not in report
-    assert "there is no result for plain" in report and "plain: its metrics lack some records" in report
+    assert "there is no result for plain" in report and "plain: some metric records are missing" in report
     assert Path("out/trials/001/checkpoint").exists()
 
     assert run("--target", "acc=90%", "--rounds", "1") == 0

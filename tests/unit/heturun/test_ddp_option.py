@@ -84,7 +84,7 @@ def test_several_hosts_get_a_line_on_the_variables_that_stay_here(monkeypatch):
         monkeypatch.setenv(name, "1")
     words = ["--env", "PASSED", "--ddp", "python3", "train.py"]
     (note,) = planned(["-c", "cluster.yml", *words])[1].notes
-    assert note.endswith("stay on this host, among them RATE, which the script mentions; forward one with --env NAME")
+    assert note.endswith("are not, including RATE, which the script mentions; to forward a variable, pass --env NAME")
     assert not planned(["-w", "2", *words])[1].notes
 
 

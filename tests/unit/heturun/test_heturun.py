@@ -43,7 +43,7 @@ WRONG_FILES = {
     "zero workers": ("nodes: [{host: a, servers: 1, chief: true}]", ["zero workers", "workers: 4"]),
     "a host with nothing": (
         f"nodes: [{{{A}}}, {{host: b, workers: 0}}]",
-        ["nodes[1].workers", "b has zero", "remove the host"],
+        ["nodes[1].workers", "b has no workers", "remove the host"],
     ),
     "workers in words": ("nodes: [{host: a, workers: eight}]", ["workers", "'eight'", "whole number"]),
     "workers true": ("nodes: [{host: a, workers: true}]", ["workers", "True", "whole number"]),
@@ -221,7 +221,7 @@ def test_a_shape_that_this_machine_cannot_hold_spreads_over_the_cluster(shape, h
 
 
 def test_a_shape_that_exceeds_the_whole_cluster_is_refused() -> None:
-    with pytest.raises(UserError, match="3x3: needs 9 workers, and the cluster file's hosts have 8; use a smaller"):
+    with pytest.raises(UserError, match="3x3: needs 9 workers, but the cluster file's hosts have 8; use a smaller"):
         shape_on_three_hosts("3x3", ["a"])
 
 
@@ -447,7 +447,7 @@ def test_reported_status_takes_precedence_over_the_actual_exit() -> None:
 def test_killed_mpirun_is_the_root_cause_of_its_ranks_exits() -> None:
     ends = [(0.1, Exited(rank, 143, killed=True)) for rank in (0, 1)]
     closed = [(0.2, Closed(rank)) for rank in (0, 1)]
-    reason = "mpirun was ended by signal 9 (SIGKILL) before its processes"
+    reason = "mpirun was ended by signal 9 (SIGKILL) before its processes did"
     assert after(*ends, *closed).verdict(0.2) is None  # they were killed from outside, and the cause may yet arrive
     outcome = after(*ends, *closed, (0.3, Lost((0, 1), reason, status=137)))
     assert outcome.verdict(0.3) == RootCause(0, 137, reason)
@@ -460,5 +460,5 @@ def test_unexplained_agent_loss_waits_for_an_explanation() -> None:
     started = (0.0, Started(0))
     assert after(started, gone, size=1).verdict(0.1) is None
     assert after(started, gone, size=1).verdict(0.1 + SETTLE_S) == RootCause(0, None, "the agent went away")
-    reason = "agent on localhost was ended by signal 9 (SIGKILL) before its processes"
+    reason = "agent on localhost was ended by signal 9 (SIGKILL) before its processes did"
     assert after(started, gone, (0.2, Lost((0,), reason, status=137)), size=1).verdict(0.2) == RootCause(0, 137, reason)

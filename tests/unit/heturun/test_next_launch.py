@@ -125,7 +125,7 @@ def test_the_job_waits_for_the_host_with_its_snapshot_and_then_plans_with_it():
     site.when_waiting = lambda: site.add("b")
     assert site.next_hosts(launch=on("a")) == "ab"
     (note,) = site.notes
-    assert "the hosts that are left (a) have no complete snapshot; waiting up to 30 s" in note
+    assert "the remaining hosts (a) have no complete snapshot; waiting up to 30 s" in note
 
 
 @pytest.mark.parametrize("is_kept", [True, False])

@@ -78,7 +78,7 @@ sys.exit(int(sys.argv[1]))
     [
         (["3", "saves"], ['["ck"]'] * 2, "the job starts again from ck/7 or a later checkpoint (2 of 2 restarts)"),
         (["3", "--checkpoint", "ck"], ["[]"] * 2, "the job starts again from the beginning (1 of 2 restarts)"),
-        (["3"], [], "gave up, since --max-restarts has no --checkpoint"),
+        (["3"], [], "gave up, since --max-restarts needs a --checkpoint"),
         (["2", "--checkpoint", "ck"], [], "exited with status 2"),
     ],
 )

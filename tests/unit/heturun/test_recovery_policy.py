@@ -173,7 +173,7 @@ AFTER_PROGRESS = {"worked_s": 1.0, "saved": True}
         (FRESH, [BUG], AFTER_PROGRESS, [0] * 6, 6, "is used up"),
         (FRESH, [NO_FILE], AFTER_PROGRESS, [0] * 6, 6, "is used up"),
         (FRESH, [Fault(Cause.DIVERGED, "nan")], AFTER_PROGRESS, [], 0, "has diverged"),
-        (FRESH.progressed(), [Fault(Cause.HOST_DIFFERS)], AT_START, [], 0, "that it started with"),
+        (FRESH.progressed(), [Fault(Cause.HOST_DIFFERS)], AT_START, [], 0, "since the job started"),
         # failures without progress
         (FRESH, [BUG], AT_START, [0, 5], 2, "without progress"),
         (FRESH, [BAD_GPU], AT_START, [0, 5], 2, "without progress"),

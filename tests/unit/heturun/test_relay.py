@@ -210,9 +210,9 @@ def test_an_old_attempt_neither_calls_nor_is_called(relay):
     relay.relaunch()
     new_decoy, new_service = relay.exposed("b")
     for name in (old_service.address, new_service.address, str(CONTROL_SERVER)):
-        with pytest.raises(ConnectionRefusedError, match="attempt 1 is not running"):
+        with pytest.raises(ConnectionRefusedError, match="launch 1 of the job is not running"):
             old_client.connect(name)
-    with pytest.raises(ConnectionRefusedError, match="no service 1 in attempt 2"):
+    with pytest.raises(ConnectionRefusedError, match="no service 1 in launch 2"):
         relay.client("a").connect(old_service.address)
     assert not was_dialled(old_decoy)
     assert not was_dialled(new_decoy)

@@ -39,8 +39,8 @@ def test_the_first_layout_needs_neither_a_placement_nor_a_profile() -> None:
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["--replan", "--launcher", "threads", "python3", FIT], "not --launcher threads"),
-        (["--replan", "--launcher", "mpi", "python3", FIT], "not --launcher mpi"),
+        (["--replan", "--launcher", "threads", "python3", FIT], "be used with --launcher threads"),
+        (["--replan", "--launcher", "mpi", "python3", FIT], "be used with --launcher mpi"),
         (["--replan", "--print", "k8s", "python3", FIT], "cannot be combined with --print k8s"),
         (["--wait-for-hosts", "5", "python3", FIT], "only with --replan"),
         (["--replan", "--replan-after", "nan", "python3", FIT], "expected 0 or more seconds"),

@@ -149,7 +149,7 @@ def test_a_host_without_the_job_resumes_the_checkpoint_and_says_which_steps_that
     journal.add(Topic.FAULT, "training had reached step 180")
     journal.end(1, "training had reached step 180")
     run, has_key, notes = found()
-    assert (run, has_key) == (None, False) and "costs steps 101 to 180" in notes
+    assert (run, has_key) == (None, False) and "repeats steps 101 to 180" in notes
 
 
 def test_a_host_with_neither_the_job_nor_a_checkpoint_refuses_unless_the_user_has_deleted_the_job():
@@ -157,7 +157,7 @@ def test_a_host_with_neither_the_job_nor_a_checkpoint_refuses_unless_the_user_ha
     running_job().close(finished=False)
     (state,) = saved_states(KEY)
     state.path.rename("elsewhere")
-    with pytest.raises(UserError, match=r"has no checkpoint.*--start-afresh"):
+    with pytest.raises(UserError, match=r"contains no checkpoint.*--start-afresh"):
         found()
     Path("elsewhere").rename(state.path)
     state.delete()
@@ -319,7 +319,7 @@ def test_the_job_of_a_key_file_of_0_9_0_is_neither_taken_by_another_directory_no
     stopped_job_with_key_file(description={"checkpoint": "ck/step-00000100"})
     with pytest.raises(UserError, match=r"step 175 .*belong to --checkpoint \S+/ck, not \S+/other"):
         searched(FLAGS.replace("ck ", "other "), [], key_file=Path("job.key"))
-    with pytest.raises(UserError, match=r"step 175 .*lacks their key file"):
+    with pytest.raises(UserError, match=r"step 175 .*does not pass their key file"):
         found()
 
 

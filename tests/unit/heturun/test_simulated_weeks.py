@@ -86,14 +86,14 @@ def test_a_damaged_checkpoint_costs_one_more_interval():
 def test_the_invariants_notice_a_restart_that_does_not_look_for_its_checkpoint(monkeypatch):
     monkeypatch.setattr(Save, "is_among", lambda *_: True)
     outcome = RestartedJob([Event(5000.0, "checkpoints away", GPUS[0], 6000.0)], RULES).run()
-    assert outcome.violations == ["a restart has gone back beyond the last intact checkpoint"]
+    assert outcome.violations == ["a restart resumed from before the last intact checkpoint"]
 
 
 @both_jobs
 def test_the_invariants_notice_a_policy_that_does_not_wait(job, monkeypatch):
     monkeypatch.setattr(recovery.Recovery, "_waits_for", lambda *_: False)
     outcome = job([Event(5000.0, "data away", GPUS[0], 6000.0)], RULES).run()
-    assert "has ended the job" in outcome.violations[0]
+    assert "s ended the job" in outcome.violations[0]
 
 
 def test_a_host_that_makes_the_job_slower_is_tried_once():

@@ -31,7 +31,7 @@ def test_a_lasting_straggler_is_answered_once_it_has_outlasted_the_pauses_or_the
 
 def test_spells_shorter_than_the_pauses_get_advice_in_place_of_a_relaunch():
     outcome = run(spells(60, gap_s=60, devices=4), 400, replicas=4, pause_s=60, tick_s=5)
-    assert not outcome.relaunches and "come and go" in outcome.advice["--preduce"]
+    assert not outcome.relaunches and "too brief" in outcome.advice["--preduce"]
 
 
 def test_after_a_spell_that_proved_short_only_a_longer_one_is_answered():
@@ -97,7 +97,7 @@ def test_a_mild_slowdown_is_answered_once_it_has_lasted_and_the_job_says_that_it
     assert at_s > 10 * pause_s
     assert outcome.last_speed > 0.97 * (3 + 1 / 1.2) / SAMPLE_S
     (note,) = outcome.notes
-    assert "rank 0 " in note and "computes 1.2 times slower" in note and "waits until that has lasted" in note
+    assert "rank 0 " in note and "computes 1.2 times slower" in note and "once this change has lasted" in note
 
 
 def test_a_slowdown_that_gains_too_little_is_named_but_not_answered():
@@ -134,7 +134,7 @@ def test_a_recovery_after_a_short_slowdown_waits_only_for_its_own_break_even():
     outcome = run(slow_until(300), 900, replicas=2, pause_s=60, tick_s=5)
     _, (at_s, sizes) = outcome.relaunches
     assert sizes == (64, 64) and at_s == pytest.approx(300 + 1.9 * 60 / 0.5, abs=10)
-    assert "faster than predicted; the job waits until that has lasted 228 s" in outcome.notes[-1]
+    assert "faster than predicted; heturun replans once this change has lasted 228 s" in outcome.notes[-1]
 
 
 def test_a_slowdown_of_half_the_replicas_is_answered_after_a_short_one():

@@ -514,7 +514,7 @@ def test_a_directory_that_names_another_job_resumes_its_checkpoint_rather_than_t
     site.snapshot(300)
     site.delete("b")
     assert site.start(Typed(host="w1", key="job.key")) == 100
-    assert "costs steps 101 to 147" in site.notes and "snapshots of step 300" in site.notes
+    assert "repeats steps 101 to 147" in site.notes and "snapshots of step 300" in site.notes
 
 
 @pytest.mark.parametrize(("checkpoint", "warns"), [(None, True), (146, True), (147, False)])

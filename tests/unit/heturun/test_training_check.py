@@ -124,7 +124,7 @@ def test_the_age_is_always_reported_but_warned_of_only_on_unshared_gpus_of_one_h
     report.read(RESULT_MARK + json.dumps({"scenario": "preduce-busy", "difference": 0.0, "age": age}) + "\n")
     report.finish(1.0)
     printed = capsys.readouterr().out
-    assert f"averages, in updates: {age};" in printed
+    assert f"partial reduce, in updates: {age};" in printed
     assert (f"warning: partial reduce's averages are {age} updates old" in printed) == warns
     assert report.has_passed
 

@@ -106,7 +106,7 @@ def test_a_stream_gives_the_stock_result_or_a_warning_where_the_stock_class_carr
         actual = trained(make(heturun.Trainer, model=llama, rows=Stream(), arguments=arguments))
 
     carries_over = accumulation == 2 and stock.state.epoch > 2  # three batches have made one step instead of two
-    assert sum("the stream ends within an update" in line for line in lines) == carries_over
+    assert sum("the stream ends in the middle of gradient accumulation" in line for line in lines) == carries_over
     if not carries_over:
         assert_close(actual, expected)
 
@@ -315,7 +315,7 @@ def test_a_sampler_that_may_divide_the_data_by_rank_gets_a_warning():
         return data.describe_loop() | data.describe_samples()
 
     halves = [describe(range(rank, 27, 2)) for rank in range(2)]
-    assert "only those of rank 0 are trained on" in judge(halves, source=0, pipelines=2).warning
+    assert "only rank 0's batches are used for training" in judge(halves, source=0, pipelines=2).warning
     assert judge([describe(range(27))] * 2, source=0, pipelines=2).warning is None
 
 
@@ -465,7 +465,7 @@ def test_records_that_the_loss_depends_on_are_undone_and_left_out_of_the_log():
     trainer.seen = []
     with logged_lines() as lines:
         trainer.train()
-    assert sum("warning: the loss depends on what compute_loss records" in line for line in lines) == 1
+    assert sum("warning: the loss depends on values that compute_loss records" in line for line in lines) == 1
     assert not trainer.seen and not any("mean" in entry for entry in trainer.state.log_history)
 
 

@@ -211,7 +211,7 @@ def test_what_a_stream_is_told_is_printed_once(capsys):
     validation_samples(Sharded(of_variables), seed=0)
     validation_samples(Sharded(of_variables), seed=0)
     printed = capsys.readouterr()
-    assert printed.out.count("a stream queried WORLD_SIZE for the number of processes") == 1
+    assert printed.out.count("the data stream queried WORLD_SIZE for the number of processes") == 1
     assert printed.err == ""
 
 
@@ -422,10 +422,10 @@ def test_so_they_do_under_the_trainer_option(has_group, real_collectives, monkey
 def test_a_stream_cannot_reach_the_real_group(real_collectives):
     real = dist.group.WORLD
     for function, problem in [
-        (lambda: dist.all_reduce(torch.ones(1), group=real), "a process group that it was given earlier"),
-        (lambda: dist.get_world_size(real), "a process group that it was given earlier"),
-        (lambda: dist.send(torch.ones(1), dst=1), "runs as the only rank"),
-        (dist.destroy_process_group, "runs as the only rank"),
+        (lambda: dist.all_reduce(torch.ones(1), group=real), "a process group that was passed to it earlier"),
+        (lambda: dist.get_world_size(real), "a process group that was passed to it earlier"),
+        (lambda: dist.send(torch.ones(1), dst=1), "runs it as the only rank"),
+        (dist.destroy_process_group, "runs it as the only rank"),
     ]:
         with pytest.raises(UserError, match=problem):
             validation_samples(Calling(function), seed=0)

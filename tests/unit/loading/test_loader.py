@@ -163,7 +163,7 @@ def test_validation_sees_every_sample_exactly_once_over_uneven_shards(
 @pytest.mark.parametrize(
     ("wrong", "message"),
     [
-        ({"size": 15}, "15 training samples are fewer than one batch of 8 for each of 2 pipelines"),
+        ({"size": 15}, "15 training samples are not enough for one batch of 8 for each of 2 pipelines"),
         ({"microbatches": 9}, "a batch of 8 cannot be split into 9 micro-batches"),
         (
             {"min_samples": 2, "microbatches": 5},
@@ -259,7 +259,7 @@ def test_reading_leaves_the_global_random_state_alone(workers: int) -> None:
 
 
 def test_a_negative_number_of_workers_is_refused() -> None:
-    with pytest.raises(UserError, match="-1 loader workers"):
+    with pytest.raises(UserError, match="loader workers is -1"):
         MicrobatchFeed(Numbers(8), ValidationSampler(size=8, batch_size=2), workers=-1)
 
 

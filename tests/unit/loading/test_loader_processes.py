@@ -455,7 +455,7 @@ def test_the_start_up_collates_a_stream_in_a_loader_process_if_its_samples_can_b
             "num_workers, worker_init_fn, persistent_w",
         ),
         (Numbers, {"worker_init_fn": print}, {"workers": 0}, "worker_init_fn (--workers 0"),
-        (Numbers, {"timeout": 9, "prefetch_factor": 4}, {}, "timeout (--timeout applies); prefetch_factor"),
+        (Numbers, {"timeout": 9, "prefetch_factor": 4}, {}, "timeout (--timeout applies instead); prefetch_factor"),
         (Numbers, {"pin_memory": True, "persistent_workers": True}, {}, None),
     ],
 )

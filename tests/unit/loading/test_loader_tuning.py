@@ -91,7 +91,7 @@ def test_the_warning_comes_once_and_only_when_loading_costs_a_tenth(
 
 
 @pytest.mark.parametrize(
-    ("is_stream", "remedies"), [(False, ["raise --workers"]), (True, ["collate=", "split by pipe.pipeline"])]
+    ("is_stream", "remedies"), [(False, ["raise --workers"]), (True, ["collate=", "sharded by pipe.pipeline"])]
 )
 def test_the_warning_names_remedies_that_work_for_the_data(capsys, is_stream, remedies):
     clock = itertools.count()

@@ -80,7 +80,7 @@ def test_a_batch_like_the_example_is_just_its_tensors_in_the_order_of_the_keys()
         ({"x": ramp(2), "f": lambda: 0}, r"batch\['f'\] is a function that changes between batches"),
         (
             {"x": ramp(2), "f": Slotted(ramp(1), 1)},
-            "is a Slotted, but the first batch did not contain one; pass example=",
+            "is a Slotted, but the first batch did not contain one; pass a batch that contains one as example=",
         ),
         ((ramp(2),), r"tensors at batch\[0\], but the first had tensors at batch\['x'\]"),
     ],

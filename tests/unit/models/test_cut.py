@@ -143,7 +143,7 @@ class Counting(nn.Linear):
 
 def test_cut_rejects_a_model_whose_split_loss_differs():
     with pytest.raises(
-        UserError, match=r"Stack cannot be cut: in stages its training loss is .* changes layers.0.calls"
+        UserError, match=r"Stack cannot be cut: when run in stages, its training loss is .* changes layers.0.calls"
     ):
         cut(Stack(counting_calls, Counting), vectors(2, False))
 

@@ -147,7 +147,7 @@ def test_without_space_for_all_weights_none_is_written(store, monkeypatch):
     with logged_lines() as lines, store.if_space_for(2 * 10**6):
         assert store.map_or_keep(tensor) is tensor
     assert files(store) == []
-    assert len(lines) == 1 and "they need 2 MB" in lines[0] and "set HETURUN_MAPPED_DIR" in lines[0]
+    assert len(lines) == 1 and "the weights need 2 MB" in lines[0] and "set HETURUN_MAPPED_DIR" in lines[0]
     assert is_mapped(store.map(tensor))
 
 

@@ -109,7 +109,7 @@ def test_workers_with_several_stages_have_a_count_for_each():
     with pytest.raises(UserError, match=r"8,8 has 2 counts; this layout needs 4 \(one per stage\)$"):
         choose_partition(RESNET50, "8,8", (1, 1), stages_per_worker=2)
     with pytest.raises(
-        UserError, match=r"8 blocks cannot fill 9 stages; use fewer than 3 --stages-per-worker, a layout"
+        UserError, match=r"8 blocks cannot fill 9 stages; use --stages-per-worker below 3, fewer workers"
     ):
         choose_partition(MLP, None, (1, 1, 1), stages_per_worker=3)
 

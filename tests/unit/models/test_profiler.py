@@ -241,11 +241,11 @@ def test_run_that_exceeds_local_memory_is_rejected_but_remote_hosts_are_not_judg
     assert measured.memory_bytes == host_memory()
     save_profile(file, replace(measured, costs=tuple(replace(c, activation_bytes=1 << 50) for c in measured.costs)))
     for dry_run in (True, False):
-        with pytest.raises(UserError, match="TiB of memory, and"):
+        with pytest.raises(UserError, match="TiB of memory, but"):
             run_here(tmp_path, profile=str(file), dry_run=dry_run)
     monkeypatch.setenv("HETURUN_ELSEWHERE", "1")
     run_here(tmp_path, profile=str(file), dry_run=True)
-    assert "is not known here whether" in capsys.readouterr().out
+    assert "this dry run cannot check whether" in capsys.readouterr().out
 
 
 def run_with_memory(folder: Path, monkeypatch: pytest.MonkeyPatch, nbytes: int, **values: Any) -> None:
@@ -259,7 +259,7 @@ def run_with_memory(folder: Path, monkeypatch: pytest.MonkeyPatch, nbytes: int, 
 def test_a_run_whose_activations_do_not_fit_is_refused_without_a_profile(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with pytest.raises(UserError, match="MiB of memory, and"):
+    with pytest.raises(UserError, match="MiB of memory, but"):
         run_with_memory(tmp_path, monkeypatch, 2_000_000)
     assert list(tmp_path.iterdir()) == []
 
@@ -300,7 +300,7 @@ def test_compiled_run_over_the_memory_estimate_only_warns(
     monkeypatch.setattr("pipeline.train.run.FitLoop", lambda *given: sys.exit("it begins"))  # compiling takes long
     with pytest.raises(SystemExit, match="it begins"):
         run_with_memory(tmp_path, monkeypatch, 2_000_000, compile=True)
-    assert "this may not fit" in capsys.readouterr().out
+    assert "memory may run out" in capsys.readouterr().out
 
 
 def test_synchroniser_state_is_counted_only_with_several_replicas(tmp_path: Path) -> None:
@@ -327,7 +327,7 @@ def test_gpu_too_small_only_for_communication_buffers_warns(monkeypatch: pytest.
     needed = WorkerMemory(weights=200, versions=0, optimiser=200, gradients=200, activations=300, communication=1000)
     with logged_lines() as output:
         memory_check.check_fits([needed], world)
-        assert len(output) == 1 and output[0].startswith("this may not fit")
+        assert len(output) == 1 and output[0].startswith("memory may run out")
         with pytest.raises(UserError, match="V100 of w0 has 1000 B"):
             memory_check.check_fits([replace(needed, activations=500)], world)
 

@@ -272,7 +272,7 @@ def test_plan_prints_a_table_a_device_list_and_a_runnable_command(
     train = ["python3", "train_resnet.py", "--batch-size", "32", "--profile", "p.json", "--sync", "allreduce"]
     assert main(["plan", "-c", "c.yml", "--", *train]) == 0
     output = capsys.readouterr().out
-    assert "unused, since the job is faster without them: w1:gpu1" in output and "its devices compute" in output
+    assert "unused, since the job is faster without them: w1:gpu1" in output and "its devices are busy" in output
     command = shlex.split(output.splitlines()[-1])
     layout = load_placement(command[command.index("--placement") + 1], directory=folder)
     assert {str(device) for row in layout.rows for device in row} == {"w0:gpu0", "w0:gpu1", "w1:gpu0"}

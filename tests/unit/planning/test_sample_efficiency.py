@@ -198,7 +198,7 @@ def test_rarer_averages_than_were_measured_warn_with_the_measured_figure():
     settings = settings_with("--pipeline dp --local-sgd --local-steps 32")
     warning = efficiency_warning(settings, stages=1, pipelines=64)
     figure = measured(replicas=16, updates_per_round=16)
-    assert f"not measured, but that of a milder setting is only {figure:.2f}" in warning
+    assert f"not been measured, but even a milder setting reaches only {figure:.2f}" in warning
     assert warning.endswith("use --sync allreduce")
     assert not efficiency_warning(settings, stages=1, pipelines=4)
 

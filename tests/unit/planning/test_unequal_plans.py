@@ -199,7 +199,7 @@ def test_simulate_flushes_and_refuses_as_training_does(capsys):
     output = capsys.readouterr().out
     assert output.startswith("1f1b, 2 pipelines of 1+3 stages") and "\n       1     2 " in output
     assert main([*command, "--pipeline", "pipedream"]) == 2
-    assert "need a flushed schedule" in capsys.readouterr().err
+    assert "need a schedule that flushes" in capsys.readouterr().err
     assert main(["simulate", "--plot", "a.png", *command[1:]]) == 2
     assert "--plot varies the number of pipelines" in capsys.readouterr().err
     with pytest.raises(UserError, match="has 3 counts"):

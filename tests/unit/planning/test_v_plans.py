@@ -63,7 +63,7 @@ def ranked(speeds, efficiencies, **options):
 def test_plans_are_ranked_by_progress_and_an_inexact_one_needs_fifteen_percent_more(speeds, winner) -> None:
     plans, first = ranked(speeds, [EXACT, Efficiency(0.8), Efficiency(0.5)])
     assert first == winner
-    assert ("too little to accept" in reason(problem([1.0], [1.0, 1.0], [FAIR]), plans)) == (winner == 0)
+    assert ("too little to justify" in reason(problem([1.0], [1.0, 1.0], [FAIR]), plans)) == (winner == 0)
 
 
 @pytest.mark.parametrize(("cut", "cost"), [((1, 2), "unequal pipelines"), ((2, 1), "micro-batches of several sizes")])
@@ -75,7 +75,7 @@ def test_a_faster_plan_is_blamed_only_for_what_the_first_does_without(cut, cost)
         return SimulatedPlan(proposal=proposal, global_batch=8, busy=1.0, memory_bytes=(), memory="", **figures)
 
     plans = [plan(cut, 100), plan((2, 1), 101, batch_sizes=(5, 3))]
-    assert reason(problem([1.0] * 3, [1.0] * 4, [FLUSHED]), plans).endswith(f"too little to accept {cost}")
+    assert reason(problem([1.0] * 3, [1.0] * 4, [FLUSHED]), plans).endswith(f"too little to justify {cost}")
 
 
 def test_an_unmeasured_plan_is_first_only_if_the_user_has_chosen_what_makes_it_inexact() -> None:

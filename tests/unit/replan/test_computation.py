@@ -91,7 +91,7 @@ def trainer(model, loss=None, rows=ROWS, kind=None, workers=0, **options):
 )
 def test_a_model_of_the_same_shapes_is_refused_by_the_first_module_that_differs(identity, script, change, where):
     refusal = problem(identity(script, llama()), identity(script, llama(**change)))
-    assert refusal.startswith("what the model computes differs") and f"{where} differs from" in refusal
+    assert refusal.startswith("the model's results differ") and f"{where} differs from" in refusal
 
 
 @pytest.mark.parametrize("script", [fit, trainer])

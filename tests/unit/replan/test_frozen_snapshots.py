@@ -222,7 +222,9 @@ def test_another_base_without_an_intact_copy_is_refused_and_nothing_is_deleted(j
     damaged = job.frozen_files("a")[0]
     damaged.write_bytes(damaged.read_bytes()[:-4] + b"oops")
     before = set(job.hosts["a"].directory.rglob("*"))
-    with pytest.raises(UserError, match=r"the frozen \S+ of this host differs from the job's, .* snapshots are kept"):
+    with pytest.raises(
+        UserError, match=r"the frozen weight \S+ on this host differs from the job's, .* snapshots are kept"
+    ):
         job.run("a", lora(seed=1))
     job.hosts.keeper.tend()
     assert before <= set(job.hosts["a"].directory.rglob("*"))

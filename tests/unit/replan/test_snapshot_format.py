@@ -99,7 +99,7 @@ def test_only_the_host_that_has_a_checkpoint_unpickles_it(hosts, tmp_path):
         ({"file": "../__0_0.safetensors"}, "is not valid tensor metadata"),
         ({"dtype": "load"}, "is not valid tensor metadata"),
         ({"shape": [-24]}, "is not valid tensor metadata"),
-        ({"shape": [25]}, "does not hold the 100 bytes"),
+        ({"shape": [25]}, "does not contain the 100 bytes"),
         (None, "__0_0.safetensors was rejected"),
     ],
 )
@@ -134,7 +134,7 @@ def with_old_snapshot(host, kind="fit"):
 
 def test_an_old_snapshot_is_not_taken_from_another_host(hosts):
     snapshot = with_old_snapshot(hosts["a"])
-    with pytest.raises(PeerLost, match=r"format of heturun 0\.2\.0.*run this version on that host"):
+    with pytest.raises(PeerLost, match=r"heturun 0\.2\.0's pickle format.*run this version of heturun on that host"):
         fetch(hosts, snapshot)
     assert contents(hosts["b"].store.folder(snapshot)) == {}
 

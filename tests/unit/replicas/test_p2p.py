@@ -195,7 +195,9 @@ def test_reader_thread_error_is_raised_in_the_waiting_call_and_disconnects_peers
 
     with communicators(3, timeout_s=10 * PATIENCE_S) as made:  # longer than `averages` waits for its threads
         made[1]._take = out_of_memory  # type: ignore[method-assign]
-        with pytest.raises(RuntimeError, match=r"pipeline 1 could not read what others sent: MemoryError"):
+        with pytest.raises(
+            RuntimeError, match=r"pipeline 1 could not read a message from another replica: MemoryError"
+        ):
             # chunked: 0 and 2 wait for the chunk that 1 reduces
             made_of_three = {p: torch.ones(100_000) for p in range(3)}
             averages(made, made_of_three, 0)

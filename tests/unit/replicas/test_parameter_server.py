@@ -407,7 +407,7 @@ def test_two_bit_compression_matches_mxnet_and_keeps_the_residual() -> None:
         ("--pipeline hetpipe --staleness 1.5", "--staleness: expected a whole number of waves, 0 or more, or inf"),
         (
             "--pipeline hetpipe --async-rule dc-asgd",
-            "--async-rule dc-asgd cannot be used with hetpipe: its servers see updates, not",
+            "--async-rule dc-asgd cannot be used with hetpipe: its servers receive updates, not",
         ),
         (
             "--sync hetpipe --pipeline gpipe",

@@ -95,7 +95,7 @@ def test_servers_skip_a_parameter_in_the_updates_that_do_not_use_it(tmp_path):
 
 def test_ordered_data_are_refused_if_one_pipeline_could_take_the_batches_of_another(tmp_path):
     x, labels = samples(48)
-    with pytest.raises(UserError, match="fast pipelines would train on the data of others"):
+    with pytest.raises(UserError, match="fast pipelines would train on other pipelines' data"):
         trained(tmp_path, x, labels, sync="dist_async", pipelines=2)
 
 

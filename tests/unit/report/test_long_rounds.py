@@ -52,7 +52,7 @@ def test_a_job_on_a_slow_link_warns_once_and_its_summary_counts_whole_rounds(tmp
     link = {"hetero": "link:between=replicas,bandwidth=100kbit", "heartbeat_timeout": 60}
     train_here(tmp_path, pipelines=2, task={"train_size": 240, "val_size": 2}, out=str(tmp_path), **job, **link)
     output = capsys.readouterr().out
-    (warning,) = re.findall("warning: the rounds are long.*", output)
+    (warning,) = re.findall("warning: averaging is slow.*", output)
     assert "--compressor int8" in warning
     ranks = json.loads((tmp_path / "summary.json").read_text())["ranks"]
     longest = max(rank["mixing"]["updates_per_round"] for rank in ranks)

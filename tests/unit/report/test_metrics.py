@@ -247,8 +247,8 @@ def test_a_failed_writer_is_tried_again_while_the_job_runs_and_at_its_end(tmp_pa
         hopeless.write("window", {})
         hopeless.close()
     assert said == [
-        "warning: the file cannot be written at the moment (File exists); its records are kept",
-        "warning: a file cannot be written at the moment (Is a directory); its records are kept",
+        "warning: the file cannot be written at the moment (File exists); buffering its records",
+        "warning: a file cannot be written at the moment (Is a directory); buffering its records",
         "warning: a file cannot be written (Is a directory); its last records are lost",
     ]
 

@@ -90,7 +90,7 @@ def test_circular_wait_is_reported_with_the_blocked_actions() -> None:
 
 def test_out_of_order_message_is_reported() -> None:
     programs = {(0, 0): iter(parse("SA1 SA0")), (0, 1): iter(parse("RA0 RA1"))}
-    with pytest.raises(DeadlockError, match="stage 1 at RA0 finds SA1 of stage 0"):
+    with pytest.raises(DeadlockError, match="stage 1 at RA0 receives the mismatched message SA1 from stage 0"):
         simulate(programs)
 
 
@@ -106,7 +106,7 @@ def test_messages_of_two_stages_may_be_received_in_any_order() -> None:
 
 
 def test_unreceived_message_is_reported() -> None:
-    with pytest.raises(DeadlockError, match="nobody receives SA0 of stage 0"):
+    with pytest.raises(DeadlockError, match="no worker receives SA0 from stage 0"):
         simulate({(0, 0): iter(parse("SA0")), (0, 1): iter(parse("F0"))})
 
 

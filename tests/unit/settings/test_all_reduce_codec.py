@@ -59,7 +59,7 @@ def test_all_reduce_drops_the_compressor_of_a_preset_and_says_so(tmp_path, line,
     settings = parse_resnet(["--preset", str(tmp_path / "mine.yml"), *flags.split()])
     assert (settings.synchroniser, settings.compressor) == ("allreduce", None)
     assert any(
-        note.startswith("dropped --compressor int8: all-reduce is uncompressed") for note in settings.preset_notes
+        note.startswith("dropped --compressor int8: all-reduce sends uncompressed") for note in settings.preset_notes
     )
 
 

@@ -404,5 +404,5 @@ def test_settings_round_trip_through_json() -> None:
     settings = parse_resnet(arguments.split())
     text = json.dumps(settings.to_values(), allow_nan=False)
     assert from_values(Settings, json.loads(text)) == settings and settings.staleness == math.inf
-    with pytest.raises(UserError, match="settings come from a different version: staleness"):
+    with pytest.raises(UserError, match="settings come from a different heturun version; mismatched fields: staleness"):
         from_values(Settings, {name: value for name, value in json.loads(text).items() if name != "staleness"})

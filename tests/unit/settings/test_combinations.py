@@ -56,16 +56,16 @@ def test_under_diloco_the_compressor_still_takes_the_changes_of_the_weights():
         ),
         (
             "--local-sgd --compressor bf16 --microbatches 3,5",
-            "with --local-sgd cannot be used with --microbatches 3,5, under which",
+            "with --local-sgd cannot be used with --microbatches 3,5, which requires",
         ),
         (
             "--local-sgd --compressor int8 --team 2",
-            "with --local-sgd cannot be used with --team 2, under which all replicas must",
+            "with --local-sgd cannot be used with --team 2, which requires exactly the same",
         ),
         ("--local-sgd --compressor int8 --outer slowmo", "remove one of the two options, or use --outer diloco"),
         (
             "--preduce --compressor int8 --sync-momentum quasi-global",
-            "cannot be used with --sync-momentum quasi-global, under which",
+            "cannot be used with --sync-momentum quasi-global, which requires",
         ),
         ("--preduce --microbatches 3,5", "--microbatches 3,5 cannot be used with --preduce: "),
         ("--sync d_psgd --compressor sign", "with --sync d_psgd; remove it, or choose --sync parallel_choco or"),

@@ -88,7 +88,7 @@ def test_unequal_rows_are_refused() -> None:
 def test_a_device_needs_a_number_and_a_host() -> None:
     with pytest.raises(UserError, match=r"expected a whole number of at least 0, as in gpu\(0\)"):
         gpu(-1)
-    with pytest.raises(UserError, match="expected a host's name"):
+    with pytest.raises(UserError, match="expected a host name"):
         rgpu("", 1)
 
 
@@ -131,13 +131,13 @@ def test_layout_loads_from_a_custom_file_that_imports_sibling_modules(tmp_path: 
 @pytest.mark.parametrize(
     ("text", "spec", "expected"),
     [
-        ("a = [[cpu(0)]]\nb = 3", "c", r"--placement c: .*device_list.py has no c; it has a$"),
+        ("a = [[cpu(0)]]\nb = 3", "c", r"--placement c: .*device_list.py does not define c; it defines a$"),
         ("a = [[cpu(0)]]\nb = 3", "b", r"b in .*device_list.py is not a table of devices; write rows"),
         ("b = [cpu(0), cpu(1)]", "b", r"is not a table of devices"),
         ("b = [", "b", r"device_list.py, line 2: SyntaxError: "),
         ("\nb = [[nix(0)]]", "b", r"device_list.py, line 3: NameError: name 'nix' is not defined"),
         ("b = [[gpu('x')]]", "b", r"device_list.py: device 'x' of localhost: expected a whole number"),
-        ("b = [[gpu(0)]]", None, r"layout my_device: .* has no my_device; it has b"),
+        ("b = [[gpu(0)]]", None, r"layout my_device: .* does not define my_device; it defines b"),
         ("b = [[gpu(0)]]", "other.py:b", r"--placement other.py:b: there is no file .*other.py; use --placement"),
         ("b = [[gpu(0)]]", "other.py", r"there is no file .*other.py"),
     ],
@@ -187,5 +187,7 @@ def test_a_device_list_that_needs_a_host_named_like_w0_says_so(tmp_path: Path, m
     monkeypatch.setattr("socket.gethostname", lambda: "w2")
     assert load_placement(None, directory=tmp_path).hosts == ("w2",)
     monkeypatch.setattr("socket.gethostname", lambda: "laptop")
-    with pytest.raises(UserError, match="name, laptop, and SDPipe's expects one like w0; write the host names"):
+    with pytest.raises(
+        UserError, match="name, laptop, but SDPipe's device list expects a name like w0; hard-code the host"
+    ):
         load_placement(None, directory=tmp_path)

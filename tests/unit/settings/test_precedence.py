@@ -108,7 +108,7 @@ def test_a_flag_displaces_the_same_options_of_every_source(options, flags, expec
     ("keywords", "flags", "message"),
     [
         ({"adpsgd": True}, "--overlap-sync", "--overlap-sync needs --preduce"),
-        ({"pipeline": "1f1b"}, "--extra-in-flight 2", "fixes its batches in flight"),
+        ({"pipeline": "1f1b"}, "--extra-in-flight 2", "fixed number of batches in flight"),
         ({"overlap_sync": True}, "--epochs 2", "--overlap-sync needs --preduce"),
         ({"adpsgd": True, "overlap_sync": True}, "", "--overlap-sync needs --preduce"),
     ],
@@ -135,7 +135,7 @@ def test_a_displaced_keyword_gets_a_line_and_does_not_contradict_the_launcher():
     options = resolve_options({**OVERLAPPED, "min_replicas": 2}, ["--sync", "allreduce"])
     assert [note.split()[1] for note in options.notes] == ["--preduce:", "--min-replicas", "--overlap-sync:"]
     _check_started_for(options, {"sync": "allreduce", "server_replicas": 1, "min_replicas": 1})
-    with pytest.raises(UserError, match="argv= results in --sync allreduce"):
+    with pytest.raises(UserError, match="argv= selects --sync allreduce"):
         _check_started_for(options, {"sync": "preduce", "server_replicas": 1, "min_replicas": 1})
 
 
@@ -224,5 +224,5 @@ def test_a_manifest_refuses_a_checkpoint_directory_that_a_pod_would_expand():
     from heturun.launch.backends.kubernetes import _check_written_out
 
     _, plan = planned(["-w", "1", "python3", SCRIPT, "--placement", "1x1", "--checkpoint", "~/saved"])
-    with pytest.raises(UserError, match="write the full path"):
+    with pytest.raises(UserError, match="pass the full path"):
         _check_written_out(plan.options.written_checkpoint)

@@ -217,7 +217,7 @@ def test_a_users_file_is_read_as_people_write_it(encoding):
         ("epochs: many", "--epochs many: expected a whole number"),
         ("epochs: 1e-1", "expected a whole number"),
         ("no-nesterov: true", "write `nesterov: false`"),
-        ("epochs:", "epochs has no plain value"),
+        ("epochs:", "epochs has an unsupported value"),
         ("extra-in-flight: -1", "expected 0 or more"),
         ("label-smoothing: 3", "--label-smoothing 3"),
         ("nesterov: 3", "expected true or false"),

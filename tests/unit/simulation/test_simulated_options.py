@@ -157,7 +157,7 @@ def test_the_report_says_if_the_layout_allows_no_local_servers(simulate):
     even = simulate("--pipeline hetpipe")
     local = simulate("--pipeline hetpipe --server-balance local")
     assert local["samples_per_s"] == even["samples_per_s"]
-    assert local["notes"][0].startswith("--server-balance local needs a server on the host where all replicas")
+    assert local["notes"][0].startswith("--server-balance local needs all replicas of the stage and a server")
 
 
 def test_unequal_pipelines_keep_a_presets_schedule_and_replace_only_the_default(simulate):

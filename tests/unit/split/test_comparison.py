@@ -71,7 +71,7 @@ def test_a_backward_that_fails_on_one_side_differs(order):
 
 def test_a_backward_that_fails_on_both_sides_does_not_count_as_equal():
     failed = results(failed_backwards={"Scaling": "KeyError"})
-    assert verdict(failed, failed) == Verdict(obstacle="the backward pass of Scaling fails in a trial (KeyError)")
+    assert verdict(failed, failed) == Verdict(obstacle="the backward pass of Scaling fails in a trial run (KeyError)")
 
 
 @pytest.mark.parametrize(

@@ -182,7 +182,7 @@ def test_a_step_hook_keeps_all_stages_on_the_last_step(tmp_path):
     expected = plain_loop(model, points, accumulate=4, hook=clamp_gradients)[-1]
     torch.testing.assert_close(exported, expected, atol=1e-6, rtol=0)
     (line,) = lines
-    assert line.endswith("replaces the trial step on stages 0, 1, since the optimiser has a step hook")
+    assert line.endswith("last step instead of a trial step on stages 0, 1, since the optimiser has a step hook")
 
 
 @pytest.mark.parametrize("is_hooked", ["True", "not _is_rank_zero.get()"], ids=["all_ranks", "later_ranks"])
@@ -202,7 +202,7 @@ def test_under_a_hook_after_the_step_a_job_trains_as_without_prediction(tmp_path
     expected = plain_loop(model, points, accumulate=1, predicts=False)[-1]
     torch.testing.assert_close(exported, expected, atol=1e-6, rtol=0)
     (line,) = lines
-    assert "no stage predicts its weights, since the optimiser has a hook" in line
+    assert "no stage predicts its weights, since the optimiser has a post-step hook" in line
 
 
 def moving_average(history, *, global_batch):

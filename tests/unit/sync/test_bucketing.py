@@ -70,5 +70,5 @@ def test_synchronisers_without_bucketing_reject_the_flag(name: str) -> None:
 
 
 def test_bucketing_rejects_low_rank_compression() -> None:
-    with pytest.raises(UserError, match="no rows and columns; remove one of them"):
+    with pytest.raises(UserError, match="the buckets are flat; remove one of them"):
         Settings(sync="ef_sgd", compressor="low-rank:2", compress_together=100)

@@ -168,7 +168,7 @@ def test_custom_compressor_is_loaded_from_a_file_and_validated(tmp_path: Path, m
     )
     assert round_trip(named("mine.py:Mine"), torch.ones(4))[0][0].dtype == torch.bfloat16
     assert Settings(sync="ef_sgd", compressor="mine.py:Mine").compressor == "mine.py:Mine"
-    with pytest.raises(UserError, match=r"^--compressor mine.py:nothing returns \{\}, which cannot encode"):
+    with pytest.raises(UserError, match=r"^--compressor mine.py:nothing returns \{\}, which has no `encode` method"):
         named("mine.py:nothing")
 
 

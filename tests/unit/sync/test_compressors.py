@@ -386,7 +386,7 @@ def test_out_of_range_compressor_argument_is_rejected(name: str) -> None:
 
 def test_low_rank_is_rejected_with_parameter_servers() -> None:
     with pytest.raises(
-        UserError, match=r"^--compressor low-rank cannot be used with --kvstore dist_sync: servers hold"
+        UserError, match=r"^--compressor low-rank cannot be used with --kvstore dist_sync: it needs matrices"
     ):
         Settings(kvstore="dist_sync", compressor="low-rank")
 

@@ -173,7 +173,7 @@ def test_state_round_trip_gives_the_same_next_update() -> None:
     [
         (
             {"compressor": "sign"},
-            "--compressor sign is not supported with --sync dgc, .*; use top-k:PART or random-k:PART",
+            "--compressor sign is not supported with --sync dgc, .*; use top-k:FRACTION or random-k:FRACTION",
         ),
         ({"compressor": "random-k-unbiased"}, "--compressor random-k-unbiased is not supported with --sync dgc"),
         ({"optimizer": "adamw"}, "--optimizer adamw is not supported with --sync dgc, which compresses SGD's momentum"),

@@ -207,7 +207,7 @@ def test_waves_and_the_bound_count_updates_under_accumulation(
 def test_the_start_up_line_gives_the_wave_and_the_bound(options: dict[str, Any], length: int, bound: int) -> None:
     line = make_synchroniser(Settings(pipeline="hetpipe", **options)).describe(4, 2)
     updates = "1 update" if length == 1 else f"{length} updates"
-    assert line == f"waves of {updates}, weights lack at most {bound} of another pipeline's updates"
+    assert line == f"waves of {updates}, with a staleness of at most {bound} updates per other pipeline"
 
 
 @pytest.mark.parametrize("sync", HETPIPES)
@@ -267,7 +267,7 @@ def test_equally_fast_pipelines_pull_once_per_wave(stages: int) -> None:
 
 def test_wave_clock_ahead_of_the_servers_is_detected() -> None:
     job = VirtualJob(sync=lambda: HetPipe(NoWaveClient(), length=2, checks=True), pipelines=2, samples=40, batch_size=2)
-    with pytest.raises(RuntimeError, match="the wave clock is 1, but the servers have 0 waves of pipeline"):
+    with pytest.raises(RuntimeError, match="the wave clock is 1, but the servers have only 0 waves from pipeline"):
         JobRun(job).run()
 
 

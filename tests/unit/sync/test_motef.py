@@ -68,7 +68,7 @@ def test_motef_lambda_matches_the_reference_and_is_range_checked() -> None:
     trained = make_replicas(sync="motef", compressor="sign", consensus_stepsize=GAMMA, motef_lambda=0.02)
     ours = train(trained, range(1, STEPS + 1), RATE).x
     np.testing.assert_allclose(ours, reference_motef(COMPRESSORS["sign"], 0.02), atol=1e-5)
-    with pytest.raises(UserError, match=r"^--motef-lambda 1\.5: expected a number above 0 and up to 1"):
+    with pytest.raises(UserError, match=r"^--motef-lambda 1\.5: expected a number in \(0, 1\]"):
         make_replicas(sync="motef", motef_lambda=1.5)
 
 

@@ -98,5 +98,5 @@ def test_start_up_message_warns_of_optimizer_momentum() -> None:
     messages = {
         momentum: make_synchroniser(Settings(sync="signum", momentum=momentum)).describe(1, 4) for momentum in (0, 0.9)
     }
-    assert messages[0] == "votes with a momentum of 0.9, and every weight moves by the learning rate"
-    assert messages[0.9] == f"{messages[0]}, 10 times as far with --momentum 0.9; set it to 0"
+    assert messages[0] == "sign votes use momentum 0.9, and each update moves every weight by the learning rate"
+    assert messages[0.9] == f"{messages[0]}, or 10 times as far with --momentum 0.9; pass --momentum 0"

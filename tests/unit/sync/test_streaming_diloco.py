@@ -197,9 +197,9 @@ def test_every_fragment_is_due_once_in_every_period() -> None:
         ("--local-sgd --outer diloco --overlap-steps 5", "--overlap-steps 5 with --local-steps 4"),
         ("--local-sgd --outer diloco --fragments 2 --host-steps 2", "--host-steps does not work with --fragments 2"),
         ("--local-sgd --outer sparseloco --sync-buffers", "--sync-buffers does not work with --outer sparseloco"),
-        ("--local-sgd --outer sparseloco --outer-momentum 0.5", "has a residual instead"),
+        ("--local-sgd --outer sparseloco --outer-momentum 0.5", "uses error feedback instead"),
         ("--local-sgd --outer sparseloco --compressor sign", "choose top-k:FRACTION"),
-        ("--sync osgp --overlap-steps 0", "expected 1 or more"),
+        ("--sync osgp --overlap-steps 0", "osgp needs at least 1"),
     ],
 )
 def test_options_that_do_not_fit_are_refused(flags: str, message: str, capsys: Any) -> None:

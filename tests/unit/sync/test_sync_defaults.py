@@ -207,7 +207,7 @@ def test_a_short_diloco_job_advises_other_outer_options_once(tmp_path: Path) -> 
     with logged_lines() as lines:
         train_here(tmp_path, pipelines=2, task={"train_size": 96}, **options)
     (warning,) = [line for line in lines if "few rounds" in line]
-    assert "this one has 3; use --outer-momentum 0.5 --outer-learning-rate 1 " in warning
+    assert "this run has only 3; use --outer-momentum 0.5 --outer-learning-rate 1 " in warning
 
 
 def test_values_set_in_code_are_kept() -> None:

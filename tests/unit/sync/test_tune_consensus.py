@@ -27,7 +27,7 @@ def test_best_step_size_is_printed_and_plotted(tmp_path: Path, capsys: pytest.Ca
 def test_reports_when_no_step_size_converges(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     words = ["tune-consensus", "-n", "4", "--rounds", "40", "--stepsizes", "1", "--compressor", "top-k:0.01"]
     assert main([*words, "--out", str(tmp_path / "x.png")]) == 0
-    assert "best: none; none of these step sizes converges" in capsys.readouterr().out
+    assert "best: none, since no step size converges" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(
@@ -43,7 +43,7 @@ def test_reports_when_no_step_size_converges(tmp_path: Path, capsys: pytest.Capt
             ["--out", "/dev/null/x.png"],
             "--out /dev/null/x.png: cannot be written (Not a directory); use a writable path",
         ),
-        (["-n", "1"], "1 replicas, 100 rounds: expected at least -n 2 and --rounds 1"),
+        (["-n", "1"], "-n 1 --rounds 100: expected at least 2 replicas and 1 round"),
     ],
 )
 def test_invalid_option_exits_with_a_usage_error(

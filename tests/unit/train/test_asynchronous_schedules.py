@@ -28,7 +28,7 @@ from tests.helpers.threaded_jobs import train_here, train_in_threads
 from tests.integration.test_jobs import assert_close, final
 from tests.unit.checkpointing.test_migrations import FIRST_RELEASE
 
-LAGGED_LINE = "gradient norm with the other stages' parts up to 2 updates stale"
+LAGGED_LINE = "lagged gradient norm: other stages' contributions are up to 2 updates stale"
 
 
 def plain_weights(x, labels, schedule, max_norm):

@@ -143,7 +143,7 @@ def test_a_checkpoint_that_cannot_be_replaced_after_its_validation_is_no_failure
     with store.open():
         store.save(1, values={"unvalidated": True}, **common)
         store.save(1, values={}, **common)
-        assert "step 1 lacks its validation" in capsys.readouterr().err
+        assert "validation results were not added to the step 1 checkpoint" in capsys.readouterr().err
         store.raise_if_failed()
         store.save(2, values={}, **common)
     assert steps_in(small_disk / "ck") == [1]

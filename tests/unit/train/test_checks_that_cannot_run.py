@@ -74,7 +74,7 @@ def test_nothing_is_claimed_of_an_optimiser_that_cannot_be_tried_on_16_bits(tmp_
     with logged_lines() as lines:
         heturun.fit(model, (X.bfloat16(), Y), optimizer=optimizer, batch_size=8, epochs=1, device="cpu", out=tmp_path)
     assert sum("could not check whether OnlyRealShapes diverges" in line for line in lines) == 1
-    assert not any("loses every update" in line for line in lines)
+    assert not any("loses any update" in line for line in lines)
 
 
 @pytest.mark.parametrize(

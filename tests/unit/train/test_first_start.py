@@ -63,8 +63,8 @@ def start(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("edit", "problem"),
     [
-        ({"activation": "relu"}, "what the model computes differs"),
-        ({"activation": "relu", "data_seed": 1}, "what the model computes differs"),
+        ({"activation": "relu"}, "the model's results differ"),
+        ({"activation": "relu", "data_seed": 1}, "the model's results differ"),
         ({"width": 9}, "the model differs"),
         ({"learning_rate": 0.5, "data_seed": 1}, "--learning-rate is 0.5"),
     ],
@@ -87,7 +87,7 @@ def test_a_restart_says_so_if_the_trial_forward_has_failed(start, monkeypatch):
     monkeypatch.setattr(Layer, "forward", needs_its_own_weights)
     start({})
     (warning,) = start({"activation": "relu"})
-    assert "what the model computes cannot be compared" in warning
+    assert "the model's outputs cannot be compared" in warning
 
 
 def test_other_data_cause_only_a_warning(start):

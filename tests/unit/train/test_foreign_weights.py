@@ -164,10 +164,10 @@ def test_init_partial_replaces_the_head_of_a_custom_model(tmp_path, theirs, fres
     state = plain(perceptron(*theirs)).state_dict()
     model = layered(perceptron(8, 7, 3))
     torch.save(state, tmp_path / "w")
-    with pytest.raises(UserError, match=r"--init-partial skips heads$"):
+    with pytest.raises(UserError, match=r"pass --init-partial to skip the head$"):
         start(model, (6,), tmp_path / "w")
     (stage,), line = start(model, (6,), tmp_path / "w", partial=True)
-    assert line.endswith(f"of a fresh head: {', '.join(fresh)}")
+    assert line.endswith(f"newly initialised head: {', '.join(fresh)}")
     built = stages_of(model, (6,))[0].model_state()
     for full, tensor in stage.model_state().items():
         name = full.removeprefix("model.")

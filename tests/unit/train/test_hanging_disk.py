@@ -55,7 +55,7 @@ def test_training_goes_on_with_one_save_pending_and_saves_again_later(tmp_path, 
     run_here(tmp_path, checkpoint=str(tmp_path / "ck"), **OPTIONS)
 
     assert len(hanging.blocked) == 1
-    assert re.search(r"NO CHECKPOINT: .* step 8: the disk has not answered for \d+ s", capsys.readouterr().err)
+    assert re.search(r"NO CHECKPOINT: .* step 8: the disk has not responded for \d+ s", capsys.readouterr().err)
     assert set(os.listdir(tmp_path / "ck")) - {"step-00000002"} == {"latest", "step-00000010"}
     assert same_weights(tmp_path / "plain", tmp_path / "ck")
     for late in checkpoints(tmp_path / "ck"):
@@ -72,7 +72,7 @@ def test_a_final_save_that_hangs_fails_the_job_and_rescues_the_weights(tmp_path,
 
     before_call(monkeypatch, lock, "_read_lock", hanging.access)
     before_call(monkeypatch, Stage, "update", hang)
-    with pytest.raises(UserError, match=r"outputs were not written: .* step 10: the disk has not answered") as error:
+    with pytest.raises(UserError, match=r"outputs were not written: .* step 10: the disk has not responded") as error:
         run_here(tmp_path, checkpoint=str(tmp_path / "ck"), **OPTIONS)
     rescued = load_file(re.search(r"/\S+\.safetensors", str(error.value))[0])
     torch.testing.assert_close(rescued, dcp.read_weights(dcp.latest(tmp_path / "plain")), rtol=0, atol=0)

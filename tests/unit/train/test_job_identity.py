@@ -78,7 +78,7 @@ def test_other_paths_layouts_and_random_weights_are_admitted_and_measured(compar
         (fit(changed(lambda model: model.layers.append(nn.Linear(8, 8)))), "the model differs"),
         (fit(changed(lambda model: model.layers[1].requires_grad_())), "the model differs"),
         (fit(changed(lambda model: setattr(model.embed, "padding_idx", 0))), "the model differs"),
-        (fit(data=rows()[:8]), "it has 8 training samples, the job has 16"),
+        (fit(data=rows()[:8]), "it has 8 training samples, but the job has 16"),
         (fit(data=rows()[::-1]), "its training samples differ from the job's"),
         (fit(val=rows(1)), "its validation samples differ from the job's"),
         (fit(learning_rate=0.5), "--learning-rate is 0.5 in its command, and 0.001 in the job"),

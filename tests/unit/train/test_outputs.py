@@ -130,7 +130,7 @@ def test_unwritable_profile_path_fails_before_profiling(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("wrong", "said"),
     [
-        ({"batch_size": 5000, "partition_data": "fixed"}, "fewer than one batch of 5000"),
+        ({"batch_size": 5000, "partition_data": "fixed"}, "not enough for one batch of 5000"),
         ({"out": "/proc/x"}, "--out /proc/x: cannot be written"),
         ({"checkpoint": "{folder}/used"}, "contains checkpoints of an earlier run "),
     ],
@@ -186,7 +186,7 @@ def test_rescue_keeps_non_finite_weights_and_reports_its_own_failure(tmp_path: P
     assert load_file(next(tmp_path.rglob("*.safetensors")))["w"].isnan().all()
     fine = {"model.w": torch.ones(2)}
     nowhere = tmp_path / "nowhere"
-    assert "nor could" in rescue_weights(fine, {}, stage=1, stages=2, host="w0", folder=nowhere)
+    assert "could not be saved anywhere else" in rescue_weights(fine, {}, stage=1, stages=2, host="w0", folder=nowhere)
 
 
 def test_failing_log_writer_warns_once_and_the_others_continue(

@@ -132,11 +132,11 @@ def trained(folder, **values):
 @thorough
 def test_a_job_says_how_its_rounds_run_and_keeps_blocking_when_it_resumes(tmp_path, capsys):
     assert trained(tmp_path / "new") is True
-    assert capsys.readouterr().out.count("partial reduce: rounds overlap training") == 1
+    assert capsys.readouterr().out.count("partial reduce: averaging rounds overlap training") == 1
     saved = {"checkpoint": str(tmp_path / "saved"), "resume": ""}
     assert trained(tmp_path, overlap_sync=False, **saved) is False
     assert trained(tmp_path, epochs=2, **saved) is False
-    assert "waits for its round, as in the resumed run" in capsys.readouterr().out
+    assert "waits for its averaging round, as in the resumed run" in capsys.readouterr().out
     assert timing(parse_resnet(["--preduce", "--resume", saved["checkpoint"]])) == "blocking"
     assert trained(tmp_path, epochs=3, overlap_sync=True, **saved) is True
 
@@ -145,7 +145,7 @@ def test_a_job_says_how_its_rounds_run_and_keeps_blocking_when_it_resumes(tmp_pa
 def test_a_job_blocks_if_its_memory_is_short(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(memory_model, "host_memory", lambda: 1000)
     assert trained(tmp_path / "short") is False
-    assert "overlapped ones would not fit in memory" in capsys.readouterr().out
+    assert "overlapped rounds would not fit in memory" in capsys.readouterr().out
     assert trained(tmp_path / "typed", overlap_sync=True) is True
 
 
@@ -163,7 +163,7 @@ def hooked(parameters, lr):
 def test_a_job_finds_the_hook_of_a_plugin_and_says_so(tmp_path, capsys, when, overlaps):
     Path(f"{when}.py").write_text(PLUGIN.format(when=when))
     assert trained(tmp_path, optimizer=f"{tmp_path}/{when}.py:hooked") is overlaps
-    assert ("waits for its round, since the optimiser has a hook" in capsys.readouterr().out) is not overlaps
+    assert ("its averaging round, since the optimiser has a post-step hook" in capsys.readouterr().out) is not overlaps
 
 
 PROFILE = Profile(

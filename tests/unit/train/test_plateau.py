@@ -87,7 +87,7 @@ def test_validations_during_warmup_or_at_max_steps_do_not_count(tmp_path: Path) 
     [
         ({"lr_patience": 3}, "only plateau uses it"),
         ({**PLATEAU, "validate_every": 0}, "needs the validation loss"),
-        ({**PLATEAU, "lr_factor": 10.0}, "the learning rate would not fall"),
+        ({**PLATEAU, "lr_factor": 10.0}, "the learning rate would not decrease"),
     ],
 )
 def test_options_that_could_never_reduce_the_lr_are_rejected(given: dict[str, Any], expected: str) -> None:

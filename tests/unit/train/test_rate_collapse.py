@@ -34,4 +34,4 @@ def test_fit_warns_once_if_the_rate_collapses_early(tmp_path, monkeypatch, name,
         heturun.fit(model, data, optimizer=optimizer, scheduler=scheduler, batch_size=2, epochs=4, no_plots=True)
     warnings = [line for line in lines if "collapsed" in line]
     assert len(warnings) == warns
-    assert all(f"fit steps {name} after every update" in line and "an epoch has 8" in line for line in warnings)
+    assert all(f"fit steps {name} after every update" in line and "(8 per epoch)" in line for line in warnings)

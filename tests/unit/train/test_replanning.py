@@ -105,7 +105,7 @@ def test_the_launchers_layout_replaces_the_scripts():
     assert (later.microbatch_counts, later.batch_sizes) == ((2, 1, 1), (128, 64, 64))
     assert relaunched(first, 3).partition is None and relaunched(first, 1).microbatches == 4
     assert with_attempt(first, FIRST, depths=(2, 2)) == replace(first, attempt=1)
-    with pytest.raises(UserError, match="does not match the pipelines"):
+    with pytest.raises(UserError, match="does not match the running pipelines"):
         relaunched(first, 3, microbatches=(2, 2))
 
 
@@ -150,5 +150,5 @@ def test_a_second_training_and_a_text_that_is_read_in_order_are_refused():
     check_task(settings, task, SimpleNamespace(earlier_runs=0))
     with pytest.raises(UserError, match="can train only once"):
         check_task(settings, task, SimpleNamespace(earlier_runs=1))
-    with pytest.raises(UserError, match="reads its own part of it in order"):
+    with pytest.raises(UserError, match="reads its own part of the data in order"):
         check_task(settings, replace(task, order=list), SimpleNamespace(earlier_runs=0))

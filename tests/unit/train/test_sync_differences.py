@@ -20,7 +20,7 @@ from tests.helpers.threaded_jobs import train_here
         ({"local_sgd": True, "outer": "diloco"}, "rescaled by --outer diloco"),
         ({"sync": "powersgd"}, "the optimiser sees the global batch's gradient after compression"),
         ({"sync": "ef_sgd", "momentum": 0.9}, "--momentum 0.9 is kept, although its default here is 0.5"),
-        ({"sync": "local_sgd", "initial_steps": 9}, "trains alone, and only the first one's weights are kept"),
+        ({"sync": "local_sgd", "initial_steps": 9}, "trains alone, and only the first replica's weights are kept"),
     ],
 )
 def test_the_line_names_what_differs_from_all_reduce(options, words):
@@ -79,4 +79,4 @@ def test_compression_that_saves_traffic_gets_no_line(rows, options):
 
 def test_a_job_says_once_that_it_sends_more_than_all_reduce(tmp_path, capsys):
     train_here(tmp_path, pipelines=3, task={}, sync="ef_sgd", compressor="none", max_steps=1)
-    assert capsys.readouterr().out.count("about 1.5 times the bytes of uncompressed all-reduce; inside one host") == 1
+    assert capsys.readouterr().out.count("about 1.5 times the bytes of uncompressed all-reduce; on a single host") == 1

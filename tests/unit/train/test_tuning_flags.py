@@ -47,7 +47,7 @@ def test_push_scale_sum_moves_two_pipelines_twice_as_far_as_the_mean():
     [
         ("--early-stopping-threshold 0.1", "also set --early-stopping-patience"),
         ("--sync dgc --compress-warmup-parts 0.5", "needs --compress-warmup"),
-        ("--sync dgc --compress-warmup 4 --compress-warmup-parts 0.5,2", "above 0 and up to 1"),
+        ("--sync dgc --compress-warmup 4 --compress-warmup-parts 0.5,2", "expected fractions in (0, 1]"),
     ],
 )
 def test_a_flag_that_cannot_take_effect_is_refused(flags, message, capsys):

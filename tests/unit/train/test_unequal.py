@@ -155,14 +155,14 @@ def test_all_reduce_over_unequal_pipelines_flushes_by_default(flags, schedule):
 @pytest.mark.parametrize(
     ("flags", "message"),
     [
-        ("--pipeline pipedream", "need a flushed schedule under all-reduce"),
-        ("--pipeline 2bw", "need a flushed schedule under all-reduce"),
+        ("--pipeline pipedream", "need a schedule that flushes under all-reduce"),
+        ("--pipeline 2bw", "need a schedule that flushes under all-reduce"),
         ("--pipeline interleaved", "need one stage per worker"),
         ("--pipeline zb-v --local-sgd", "need one stage per worker"),
         ("--sync d_psgd", "--sync d_psgd cannot synchronise; choose --local-sgd or "),
         ("--sync dist_sync", "--sync dist_sync cannot synchronise"),
         ("--local-sgd --team 2", "cannot form teams"),
-        ("--partition 2,3,3", r"counts for 1 pipeline, and the layout has 2; .* as in N/N,N,N"),
+        ("--partition 2,3,3", r"counts for 1 pipeline, but the layout has 2; .* as in N/N,N,N"),
     ],
 )
 def test_what_needs_equal_pipelines_is_refused(flags, message):

@@ -280,7 +280,7 @@ REFUSED = {
     "not a parameter of the model": (lambda model: one_cycle(copy.deepcopy(model)), {}),
     "built on a different optimiser": (lambda model: (one_cycle(model)[0], one_cycle(model)[1]), {}),
     "set total_steps=7": (one_cycle, {"epochs": 7}),
-    "follows the validation loss": (plateau, {"val": None}),
+    "needs a validation loss": (plateau, {"val": None}),
     "--optimizer cannot be used with": (one_cycle, {"argv": ["--optimizer", "adamw"]}),
     "--learning-rate cannot be used with": (one_cycle, {"learning_rate": 0.1}),
     "--lr-schedule cannot be used with": (one_cycle, {"lr_schedule": "cosine"}),

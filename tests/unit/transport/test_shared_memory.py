@@ -89,7 +89,7 @@ def test_a_small_dev_shm_is_left_to_the_data_loaders(monkeypatch):
 
 def test_a_missing_dev_shm_or_a_memory_limit_makes_segments_unavailable(monkeypatch, tmp_path):
     monkeypatch.setattr(shared_memory, "available_memory", lambda: 100 * MIB)
-    with pytest.raises(SharedMemoryUnavailable, match="of memory are left"):
+    with pytest.raises(SharedMemoryUnavailable, match="of memory is free"):
         create(90 * MIB)
     monkeypatch.setattr(shared_memory, "DIRECTORY", tmp_path / "missing")
     with pytest.raises(SharedMemoryUnavailable, match="No such file"):

@@ -203,7 +203,7 @@ def test_layout_encoding_round_trips() -> None:
 
 
 def test_unsupported_dtype_is_named_in_the_error() -> None:
-    with pytest.raises(ValueError, match=r"complex64 .* cannot be sent"):
+    with pytest.raises(ValueError, match=r"cannot send a torch.complex64 tensor"):
         encode_layouts((Layout(torch.complex64, torch.Size([2]), (1,)),))
 
 

@@ -186,10 +186,10 @@ def test_config_file_with_the_extra_keys_of_published_models_is_read(tmp_path):
         ('{"hidden_dropout_prob": 1.5}', "hidden_dropout_prob is 1.5; it must be at least 0 and less than 1"),
         ('{"hidden_act": "reluu"}', "unknown hidden_act 'reluu'; choose from"),
         ('{"model_type": "gpt2"}', "model_type is 'gpt2'; only 'bert' is supported"),
-        ('{"vocab_size": 5, "pad_token_id": 5}', "pad_token_id 5 is outside a vocabulary of 5"),
+        ('{"vocab_size": 5, "pad_token_id": 5}', "pad_token_id 5 is outside the 5-token vocabulary"),
         ('{"vocab_size"', "the inline BERT config is not JSON"),
         ("no-such-file.json", "cannot read BERT config 'no-such-file.json' (No such file"),
-        ('{"max_position_embeddings": 64}', "has positions for 64 tokens, not 128; use shorter"),
+        ('{"max_position_embeddings": 64}', "supports at most 64 tokens per sequence, not 128; use shorter"),
     ],
 )
 def test_a_wrong_config_is_refused_in_one_line(spec, message):
