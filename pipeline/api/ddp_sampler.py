@@ -269,7 +269,7 @@ class ShareSampler(DistributedSampler[int]):
         """
         if max(self.batch_sizes) == 1:
             raise UserError(
-                "with a batch size of 1, weigh cannot detect a repeated sample; pass drop_last=True to ShareSampler"
+                "with a batch size of 1, weigh cannot detect a padded last batch; pass drop_last=True to ShareSampler"
             )
         total = torch.full((1,), samples, device=loss.device)
         work: Any = dist.all_reduce(total, async_op=True)

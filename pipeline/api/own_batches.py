@@ -79,7 +79,7 @@ class OwnBatchCheck:
         if not self._is_division_judged and _seems_divided_by_rank(self._checked):
             self._is_division_judged = True
             self._job.peers.warn_once(
-                f"the stages of a pipeline get different batches from your loader, and the program has read "
+                f"the stages of a pipeline get different batches from your loader, and your script has queried "
                 f"{batches.read_at_all}; {_BY_PIPELINE}; if the loader only shuffles the data, seed it"
             )
 
@@ -90,7 +90,8 @@ class OwnBatchCheck:
         if rank_reads.size_read_by_data() == rank_reads.GROUP_SIZE:
             self._is_division_judged = True
             self._job.peers.warn_once(
-                f"your loader has read {rank_reads.GROUP_SIZE}, which counts stages as well as replicas; {_BY_PIPELINE}"
+                f"your loader seems to shard by {rank_reads.GROUP_SIZE}, which counts stages as well as replicas; "
+                f"{_BY_PIPELINE}"
             )
 
     def _describe(self, batch: Any) -> _Batches:

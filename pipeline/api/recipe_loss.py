@@ -35,7 +35,7 @@ BERT_INPUTS = ("input_ids", "token_type_ids", "attention_mask")  # transformers'
 def task_with_module(module: nn.Module, splits: Splits, criterion: Criterion, given_loss: str | None) -> Task:
     """Cut `module`. Its loss is --loss, a mean over samples, or else `criterion`, a mean over the counted labels."""
     if splits.train.places:
-        raise UserError("streamed text needs a stateful LSTM written as blocks; use --dataset wiki")
+        raise UserError("this data set is for stateful LSTMs written as blocks, not an nn.Module; use --dataset wiki")
     loss: Loss
     if given_loss is None:
         loss = partial(_criterion_loss, criterion)
@@ -87,7 +87,7 @@ def task_with_loss(task: Task, given: str) -> Task:
 def _load_loss(given: str) -> Loss:
     function = load_object(given, option="--loss")
     if isinstance(function, type | nn.Module) or not callable(function):
-        raise UserError(f"--loss {given} is {function!r:.60}; write a function (model, batch) -> loss")
+        raise UserError(f"--loss {given}: expected a function (model, batch) -> loss, but got {function!r:.60}")
 
     def checked(model: Any, batch: Any) -> Any:
         try:

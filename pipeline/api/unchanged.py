@@ -135,7 +135,7 @@ def _refuse_other_training(name: str, follower: Follower) -> None:
         when_imported("torch.multiprocessing.spawn", partial(refuse, "start_processes", spawning))
     own_loop = UserError(f"--trainer: {name} trains with Accelerate and has not built a Trainer; {_REMEDY}")
     when_imported("accelerate.accelerator", lambda module: refuse("backward", own_loop, module.Accelerator))
-    stock_ddp = UserError(f"--trainer: {name} builds DistributedDataParallel and no Trainer; use --ddp instead")
+    stock_ddp = UserError(f"--trainer: {name} uses DistributedDataParallel, not a Trainer; use --ddp instead")
     when_imported(
         "torch.nn.parallel.distributed", lambda module: refuse("__init__", stock_ddp, module.DistributedDataParallel)
     )

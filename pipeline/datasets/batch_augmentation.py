@@ -120,7 +120,9 @@ class BatchAugmentation:
             return labels
         if labels.dim() == 1:
             if self.checks_labels and labels.min() < 0:
-                raise UserError(f"the label {labels.min()} cannot be mixed; remove --mixup-alpha and --cutmix-alpha")
+                raise UserError(
+                    f"cannot mix the negative label {labels.min()}; remove --mixup-alpha and --cutmix-alpha"
+                )
             labels = torch.nn.functional.one_hot(labels.long(), self.num_classes or -1)
         no_pixels = torch.empty(len(labels), 0, *self.size, device="cpu")
         return self._mixed(no_pixels, labels, keys)[1]

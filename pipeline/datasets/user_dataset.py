@@ -162,9 +162,9 @@ def _check_labels_repeat(plugin: str, reader: PairReader) -> None:
         second = reader.read(index)[1]
         if len(first) != len(second) or not all(map(same_values, first, second)):
             raise UserError(
-                f"--dataset {plugin}: sample {index} has a different label each time it is read, but heturun reads the "
-                "samples of a large update twice, for labels and for inputs; in __getitem__, draw from the global "
-                "generators of torch, numpy.random or random, or from a generator that is seeded from them"
+                f"--dataset {plugin}: sample {index} has a different label each time it is read, but heturun may read "
+                "a sample twice and needs the same result; in __getitem__, draw random numbers only from the global "
+                "generators of torch, numpy.random or random, which heturun seeds, or from one seeded by them"
             )
 
 

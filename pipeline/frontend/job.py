@@ -158,7 +158,7 @@ def _check_placement(options: Options, me: RankInfo, directory: Path) -> None:
     if wanted is None or wanted == started_for(os.environ).get("placement"):
         return
     if wanted == "auto":
-        raise UserError(f"placement auto is chosen by the launcher; pass --placement auto {_WHERE}")
+        raise UserError(f"placement auto needs heturun's launcher; pass --placement auto {_WHERE}")
     layout = load_placement(wanted, directory=directory)
     if me.launcher == "nobody" and layout.size > 1:
         raise UserError(

@@ -249,7 +249,8 @@ class Checkpoints:
                 self._jobs.ensure_started()
         elif self._jobs.running.is_split and checkpoint is not None and Path(checkpoint, OPTIMIZER_NAME).exists():
             raise UserError(
-                f"{checkpoint} was written by transformers' stock Trainer; resume from it before any evaluation"
+                f"{checkpoint} was written by transformers' stock Trainer, and cannot be loaded once the model is "
+                "split into stages; resume from it before any evaluation"
             )
         else:
             # The stock class's file has the state of all stages, of which each rank then reads only its own.

@@ -283,7 +283,7 @@ def _pipeline_batch_sizes(args: Any, pipelines: int) -> int | tuple[int, ...]:
     if size < pipelines:
         raise UserError(
             f"split_batches divides per_device_train_batch_size={size} among {pipelines} pipelines; "
-            f"use at least {pipelines}, or use fewer pipelines"
+            f"some would have no samples, so use at least {pipelines}, or use fewer pipelines"
         )
     if size % pipelines:
         return proportional_shares(size, (1,) * pipelines)

@@ -226,7 +226,7 @@ def _samples_of(dataset: Any) -> Iterator[Any]:
 def _digest_of(sample: Any) -> int:
     checksum = sample_digest(sample)
     if checksum is None:
-        raise TypeError(f"a {type(sample).__name__} has no content that can be read")
+        raise TypeError(f"cannot compute a checksum of a sample of type {type(sample).__name__}")
     return checksum
 
 

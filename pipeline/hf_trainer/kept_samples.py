@@ -79,7 +79,7 @@ class _SamplePickler(ResultPickler):
         if not is_undecoded_image(value):
             return super().reducer_override(value)
         if value.decoderconfig:
-            raise pickle.PicklingError("the effect of draft() cannot be repeated")
+            raise pickle.PicklingError("a PIL image cannot be pickled undecoded after a call of its draft()")
         return _opened_image, (encoded_bytes(value), value.tell(), value.filename, value.info)
 
 

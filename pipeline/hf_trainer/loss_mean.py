@@ -200,9 +200,9 @@ class MeanTest:
 
     def _to_values(self, mean: Mean, *, samples: int) -> Any:
         if mean is Mean.UNTESTED and samples > 1:
-            raise ValueError("another batch may allow the test")
+            raise ValueError("the result is not cached, since the loss could not be tested on this batch")
         if self._watch.class_weights is not None:
-            raise ValueError("the class weights are read during the test")
+            raise ValueError("the result is not cached, since the loss uses class weights")
         labels = asdict(self.labels) if isinstance(self.labels, LabelCount) else None
         return {"mean": mean.name, "labels": labels, "couples_samples": self.couples_samples}
 
@@ -254,8 +254,8 @@ class MeanTest:
             return Mean.COUNTED
         if not isinstance(stated, str) or stated not in _STATED:
             raise UserError(
-                f"loss_is_mean_over is {stated!r:.60}; set it to 'labels', 'samples', 'none', or a function that "
-                "returns the number of items that a batch's loss is averaged over"
+                f"loss_is_mean_over cannot be {stated!r:.60}; set it to 'labels', 'samples', 'none', or a function "
+                "that returns the number of items that a batch's loss is averaged over"
             )
         return _STATED[stated]
 
@@ -497,7 +497,7 @@ class _Watch(TorchFunctionMode):
     def _check_indices(self, arguments: Any) -> None:
         for tensor in tensors_in(arguments):
             if tensor.dtype is torch.int64 and self.padding in tensor:
-                raise IndexError(f"the loss treats the label {self.padding} as an index")
+                raise IndexError(f"the loss uses the padding label {self.padding} as an index instead of ignoring it")
 
 
 def _without_dropout(function: str, kwargs: dict[str, Any]) -> dict[str, Any]:

@@ -85,7 +85,7 @@ class Collator:
 
     def _use(self, collate: Collate | None) -> None:
         if collate is not None and not callable(collate):
-            raise UserError(f"collate is {collate!r:.60}; pass a function from a list of samples to a batch")
+            raise UserError(f"collate={collate!r:.60} is not callable; pass a function that batches a list of samples")
         self._is_of_transformers = (getattr(collate, "__module__", None) or "").startswith("transformers.")
         if self._is_of_transformers and tokenizer_of(collate) is collate:
             raise UserError(f"collate is a tokenizer, which expects texts rather than samples; {_LET_HETURUN_PAD}")

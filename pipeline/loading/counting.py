@@ -58,8 +58,8 @@ def choose_count(
     """Return `count`, else the function that suits the default loss; None if the loss is a mean over samples."""
     if count is not None and not callable(count):
         raise UserError(
-            f"count is {count!r:.60}; pass a function that takes a batch and returns the number of items that its "
-            "loss is averaged over"
+            f"count={count!r:.60} is not callable; pass a function that takes a batch and returns the number of items "
+            "that its loss is averaged over"
         )
     if count is not None or loss is not None:
         return count

@@ -201,7 +201,7 @@ def _as_dataset(data: Any, name: str) -> Any:
             f"pass {name}.to_dict('records'), or datasets.Dataset.from_pandas({name})"
         )
     if isinstance(data, str | bytes) or not (is_stream(data) or hasattr(data, "__len__")):
-        raise UserError(f"{name} is {data!r:.60}; pass a list of samples, or a map-style or iterable data set")
+        raise UserError(f"{name} cannot be {data!r:.60}; pass a list of samples, or a map-style or iterable data set")
     return data
 
 
@@ -255,7 +255,7 @@ def _arrow_class() -> Any:
 
 def _check_sampler(sampler: Any) -> None:
     if isinstance(sampler, str | Mapping | Iterator) or not isinstance(sampler, Iterable):
-        raise UserError(f"sampler is {sampler!r:.60}; pass a torch Sampler, or a list of indices")
+        raise UserError(f"sampler cannot be {sampler!r:.60}; pass a torch Sampler, or a list of indices")
     for name in ("num_replicas", "num_processes", "world_size"):
         if isinstance(shards := getattr(sampler, name, None), int) and shards > 1:
             raise UserError(f"{type(sampler).__name__} shards the data by rank ({name}={shards}); {UNSHARDED}")

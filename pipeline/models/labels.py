@@ -168,8 +168,8 @@ def _check_probabilities(labels: Tensor) -> None:
     valid = _is_probability(labels)
     if not valid.all():
         raise UserError(
-            f"a label has the value {labels[~valid][0].item():g}; floating-point labels with the scores' shape are "
-            f"probabilities, from 0 to 1; use probabilities or class indices; {NO_REGRESSION}"
+            f"a label has the value {labels[~valid][0].item():g}, but floating-point labels with the scores' shape "
+            f"must be probabilities, from 0 to 1; use probabilities or class indices; {NO_REGRESSION}"
         )
 
 

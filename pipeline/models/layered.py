@@ -179,7 +179,7 @@ def build_blocks(model: LayeredModel, start: int, stop: int, seed: int) -> list[
     The state of the default generator is preserved.
     """
     if not 0 <= start < stop <= len(model.blocks):
-        raise ValueError(f"{model.name} has blocks 0..{len(model.blocks) - 1}, not {start}..{stop - 1}")
+        raise ValueError(f"cannot build blocks {start}..{stop - 1}: {model.name} has blocks 0..{len(model.blocks) - 1}")
     return list(build_selected(model, range(start, stop), seed).values())
 
 

@@ -298,7 +298,7 @@ class LinkCost:
                 f"a link's message sizes must increase, starting at 1 byte or more; got {quoted(self.sizes)}"
             )
         if not all(isfinite(seconds) and seconds > 0 for seconds in self.seconds):
-            raise ValueError(f"a message must take more than 0 seconds; got {quoted(self.seconds)}")
+            raise ValueError(f"a link's transfer times must be positive and finite; got {quoted(self.seconds)}")
 
     def time_s(self, num_bytes: float) -> float:
         """Return the seconds for a message of any size, by linear interpolation.
@@ -510,7 +510,7 @@ def _read_conditions(source: JsonFields) -> Conditions:
 def _read_data(source: JsonFields, num_inputs: int) -> ProfiledData:
     dtypes = tuple(map(str, source.array("dtypes")))
     if len(dtypes) != num_inputs:
-        raise source.error(f"{len(dtypes)} dtypes for {num_inputs} inputs")
+        raise source.error(f"{len(dtypes)} dtypes for {num_inputs} inputs, expected one per input")
     places = source.optional_count("places") or 0
     tied = tuple(map(_read_tied, source.array("tied"))) if "tied" in source else None
     num_classes, vocab_size, batch_size = map(source.optional_count, ("num_classes", "vocab_size", "batch_size"))

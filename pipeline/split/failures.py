@@ -68,7 +68,7 @@ class Undo:
         for name, tensor, version in self._versions:
             if tensor._version != version:
                 raise refusal(
-                    f"the stages cannot reproduce a call that has already changed {name.strip()}; "
+                    f"a call of the model failed in the stages and cannot be retried, as it changed {name.strip()}; "
                     "make every call of the model run the same layers as the first call"
                 )
         for tensor, value in self._values:

@@ -147,7 +147,7 @@ def _known_class(base: type, name: str) -> Any:
     kind = find_subclass(base, name)
     if kind is None:
         raise refusal(
-            f"the class {name} exists on only one stage; "
+            f"the class {name} is not defined on the stage that receives a tensor of that class; "
             "pass an instance to the model in its first call, or use plain tensors"
         )
     return kind

@@ -288,7 +288,7 @@ class Operations:
                 return
             if isinstance(value, Remote) and stage_of(value) != stage:
                 if value.weight_name:
-                    raise refusal(f"the program ties a tensor to {describe(value)}; tie it before the first call")
+                    raise refusal(f"cannot tie a tensor to {describe(value)}; tie it before the first call")
                 value = fetch([value])[0].clone()  # the transport shares the memory of what it has received
             if not isinstance(target, Remote):
                 DATA.__set__(target, value)
@@ -312,7 +312,7 @@ class Operations:
             if has_changed or (trains and is_shared(value)):
                 raise refusal(
                     f"the program assigns a tensor to {name}, and keeps using that tensor, but the two cannot share "
-                    "memory; use copy_, or assign a clone"
+                    "memory across processes; use copy_, or assign a clone"
                 )
             if not is_shared(value):
                 del self._assigned[key]

@@ -104,7 +104,7 @@ class Follower:
         if self._has_begun:
             return
         if self.has_trained:
-            raise UserError("the program trains after one of its subprocesses has trained; run each as a separate job")
+            raise UserError("the program and its subprocess cannot both train in one job; run each as a separate job")
         self._has_begun = True
         self._mark()
         self._replace_handlers(self._pass_on, signal.SIG_DFL)

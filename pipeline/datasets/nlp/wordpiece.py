@@ -225,7 +225,7 @@ def train_vocabulary(
     least = len(SPECIAL) + len(continuations) + len({word[0] for word in spellable})
     if size < least:
         raise UserError(
-            f"a vocabulary of {size} tokens is too small for the alphabet; use --train-vocab {least} or more"
+            f"a vocabulary of {size} tokens is too small for the text's characters; use --train-vocab {least} or more"
         )
     trainer = trainers.WordPieceTrainer(
         vocab_size=size, special_tokens=[*SPECIAL, *continuations], limit_alphabet=len(alphabet), show_progress=False

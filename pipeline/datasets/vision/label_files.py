@@ -144,7 +144,7 @@ def _rows(path: Path) -> list[list[str]]:
     rows = []
     for line in map(str.strip, read_text(path, remedy=REMEDY).splitlines()):
         if len(line) > csv.field_size_limit():
-            raise UserError(f"{path}: a line has {len(line):,} characters; write one line per image")
+            raise UserError(f"{path}: a line is too long ({len(line):,} characters); write one line per image")
         delimited = _DELIMITED.match(line)
         if delimited:
             cells = next(csv.reader([line], delimiter=delimited["delimiter"], skipinitialspace=True))

@@ -119,7 +119,7 @@ class Store:
                 if not _is_complete(file):
                     self._write(file, make())
             elif time.monotonic() > deadline:
-                raise TimeoutError(f"another process has been writing a file for {WRITER_TIMEOUT_S:.0f} s")
+                raise TimeoutError(f"waited {WRITER_TIMEOUT_S:.0f} s for another process to finish writing a file")
             else:
                 time.sleep(_POLL_S)
 

@@ -58,7 +58,7 @@ class BatchFormat:
         self._known.learning = False
         if not described.tensors:
             raise UserError(
-                f"the example is {example!r:.60}; pass a batch of tensors, such as a dict or (input, label)"
+                f"the example {example!r:.60} has no tensors; pass a batch of tensors, such as a dict or (input, label)"
             )
         self.example: Tensors = tuple(tensor.detach().cpu() for tensor in described.tensors)
         self._tree = described.tree

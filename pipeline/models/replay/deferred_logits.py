@@ -152,7 +152,7 @@ class _Placeholder(torch.autograd.Function):
     def backward(ctx: Any, *gradients: Any) -> Any:
         raise UserError(
             "a custom autograd Function reads the logits in this batch, but did not in the first batch; "
-            "pass --chunked-loss off"
+            "the chunked loss cannot backpropagate through it, so pass --chunked-loss off"
         )
 
 

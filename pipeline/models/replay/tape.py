@@ -165,6 +165,6 @@ class Unavailable:
         if attribute.startswith("_"):
             raise AttributeError(attribute)
         raise UserError(
-            f"the forward pass reads `{attribute}` of a {self._name} that a layer of an earlier stage returned; "
-            "make layers return tensors in tuples, lists, dicts or dataclasses"
+            f"the forward pass reads `{attribute}` of a {self._name} that a layer of an earlier stage returned, but "
+            "it cannot be sent between stages; make layers return tensors in tuples, lists, dicts or dataclasses"
         )

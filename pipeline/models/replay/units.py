@@ -173,7 +173,7 @@ def check_is_cuttable(model: nn.Module) -> None:
             raise UserError(f"{path or 'the model'} is TorchScript, which cannot be cut; pass the plain nn.Module")
     for name, tensor in named_state(model):
         if is_lazy(tensor):
-            raise UserError(f"{name} has no shape yet; run the model once before it is split")
+            raise UserError(f"{name} is lazy and has no shape yet; run the model once before it is split")
 
 
 def check_is_module(model: nn.Module) -> None:
