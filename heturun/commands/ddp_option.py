@@ -55,7 +55,7 @@ def apply_ddp(options: Namespace) -> None:
 def _check_options(options: Namespace) -> None:
     for name in ("trainer", "split"):
         if getattr(options, name):
-            raise UserError(f"--ddp and --{name} are two ways to run a program; use only one of them")
+            raise UserError(f"--ddp and --{name} are mutually exclusive; use only one of them")
     for name in _FOR_FIXED_RANKS:
         value = getattr(options, name)
         if value is not None and value is not False:

@@ -171,7 +171,7 @@ def _config(options: Namespace, given: Sequence[str]) -> HostConfig:
     if options.no_standby:
         env[NO_STANDBY] = "1"
     if shutil.which(given[0], path=env["PATH"]) is None:
-        raise UserError(f"cannot start {given[0]!r}: no such program; write the command as you would for the launcher")
+        raise UserError(f"cannot start {given[0]!r}: no such program; use the same training command as the launcher")
     gpus = 0 if ScriptOptions.parse(command, env).device == "cpu" else num_gpus(os.environ)
     workers = options.workers or gpus or 1
     if gpus and workers > gpus:

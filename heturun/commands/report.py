@@ -42,6 +42,6 @@ def main(argv: Sequence[str]) -> int:
         comparisons = {"": next(iter(comparisons.values()))}
     out = options.out or (options.places[0] if len(options.places) == 1 and options.places[0].is_dir() else None)
     if out is None:
-        raise UserError("--out DIR is required unless the only input is a directory")
+        raise UserError("--out DIR is required when the input is a file or there are several inputs")
     print(write_report(out, comparisons))
     return 0

@@ -109,7 +109,7 @@ def parser() -> Parser:
     )
     add("--min-replicas", type=int, metavar="N", help="elastic jobs: fail with fewer than N pipelines (default: 1)")
     add("--grace", type=float, metavar="S", help="seconds allowed for saving after SIGTERM or SIGUSR1 (default: 25)")
-    add("--timeout", type=float, metavar="S", help="seconds to wait for a peer and for startup (startup default: 60)")
+    add("--timeout", type=float, metavar="S", help="timeout in seconds for peers and startup (default for startup: 60)")
     add(
         "--no-standby",
         action="store_true",
@@ -655,8 +655,7 @@ def _check(options: argparse.Namespace) -> None:
         raise UserError("nothing to run; put the command after the options, e.g. python3 train_resnet.py")
     if options.trainer and options.launcher == "threads":
         raise UserError(
-            "--launcher threads runs the program once, but every worker needs its own Trainer; "
-            "remove --launcher threads"
+            "--launcher threads runs a single process, but --trainer needs one per worker; remove --launcher threads"
         )
     _check_listen(options)
 

@@ -49,7 +49,7 @@ def main(argv: Sequence[str]) -> int:
         command, replan_flags = without_replan_flags(command)
         options.replan |= "--replan" in replan_flags
     if options.replan and options.plot is not None:
-        raise UserError("--plot varies the number of pipelines, which --replan would choose; use only one of them")
+        raise UserError("--plot and --replan both set the number of pipelines; use only one of them")
     print(_predicted(options, command))
     return 0
 

@@ -21,7 +21,7 @@ _ALTERNATIVES = "use --trainer for a Trainer program, or heturun.fit"
 def _check(options: Namespace) -> None:
     """Raise `UserError` for options that are incompatible with --split."""
     if options.trainer:
-        raise UserError("--split and --trainer are two ways to run a program; use only one of them")
+        raise UserError("--split and --trainer are mutually exclusive; use only one of them")
     if options.replan or getattr(options, "invite", None):
         raise UserError(
             f"--split cannot be used with --replan, since it cannot adapt to a change of hosts; {_ALTERNATIVES}"

@@ -214,7 +214,7 @@ def load_standalone_runs(places: Sequence[Path], *, warmup: int = 1) -> Comparis
         result = read_result(Trial(Variant(str(place), ()), "", 1), place, warmup=warmup)
         if replace(result.figures, warnings=()) == RunMetrics():
             raise UserError(
-                f"{place}: no training run; expected {RESULTS}, {SUMMARY}, the file of --metrics (*.jsonl), or a "
+                f"{place}: no training run found; expected {RESULTS}, {SUMMARY}, a --metrics file (*.jsonl) or a "
                 "*.log, as in the --out directory of a job that has started training"
             )
         results.append(result)

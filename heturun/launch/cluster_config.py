@@ -207,7 +207,9 @@ def _node(entry: object, where: str) -> Node:
         raise UserError(f"{where}.host: missing; add the host's name, e.g. host: localhost")
     checked = {key: _CHECKS[key](value, f"{where}.{key}") for key, value in entry.items()}
     if "tunnel" in checked and checked.setdefault("interface", checked["tunnel"]) != checked["tunnel"]:
-        raise UserError(f"{where}.interface: {checked['interface']} differs from tunnel {checked['tunnel']}; remove it")
+        raise UserError(
+            f"{where}: interface {checked['interface']} conflicts with tunnel {checked['tunnel']}; remove `interface`"
+        )
     return Node(**{"cards" if key == "gpus" else key: value for key, value in checked.items()})
 
 
@@ -219,7 +221,7 @@ def _check_hosts(cluster: Cluster) -> None:
             raise UserError(f"nodes[{i}].host: {name} is listed twice; write each host once, with all its workers")
     chiefs = [node.host for node in cluster.nodes if node.chief]
     if not chiefs:
-        raise UserError(f"nodes: no host is chief; add `chief: true` to one of {shorten(', '.join(names), 200)}")
+        raise UserError(f"nodes: no chief host is set; add `chief: true` to one of {shorten(', '.join(names), 200)}")
     if len(chiefs) > 1:
         raise UserError(
             f"nodes: {len(chiefs)} chiefs ({shorten(', '.join(chiefs), 200)}); keep `chief: true` on only one of them"

@@ -171,7 +171,7 @@ class JournalFile:
                 if is_last:
                     self._rescue(error)
                 elif self.warn is not None and not self._has_warned:
-                    self.warn(f"the job's journal file cannot be written at the moment ({error}); buffering its lines")
+                    self.warn(f"the job's event log cannot be written at the moment ({error}); buffering its lines")
                 self._has_warned = True
             with suppress(OSError):  # on an error, the count of repeated steps is merely too low
                 self._store_step(is_last=is_last)
@@ -212,7 +212,7 @@ class JournalFile:
                 file.writelines(map(_encode, list(self._waiting)))
             outcome = f"are in {file.name}"
         if self.warn is not None:
-            self.warn(f"the job's journal file cannot be written ({error}); its last lines {outcome}")
+            self.warn(f"the job's event log cannot be written ({error}); its last lines {outcome}")
 
     def _write(self, *, may_create: bool) -> None:
         """Append the waiting lines. A missing file is recreated only if `may_create`: its disk may be unmounted."""

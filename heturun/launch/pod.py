@@ -171,7 +171,7 @@ class Pod:
                 self._log(f"waiting for {awaited}")
                 continue
             if event.kind == "signal":
-                raise PodFailed(f"{signal.Signals(event.number).name} before the job started", 128 + event.number)
+                raise PodFailed(f"received {signal.Signals(event.number).name} during startup", 128 + event.number)
             return event
         raise PodFailed(f"waited {self._options.join_timeout:g} s for {awaited}; see kubectl describe pods")
 

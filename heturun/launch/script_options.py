@@ -104,7 +104,7 @@ class ScriptOptions:
         written_checkpoint = flags.get("--checkpoint")
         flags = _with_expanded_paths(flags, env)
         if "--placement" in flags and flags["--placement"] is None:
-            raise UserError("--placement at the end of the command: add a layout name after it")
+            raise UserError("--placement needs a value; add a layout name after it")
 
         resume_from = flags.get("--resume")
         if not resume_from or resume_from.startswith("-"):  # a bare --resume

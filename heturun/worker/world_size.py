@@ -72,11 +72,11 @@ def _project_files(source: Path) -> list[Path]:
 def _explain(name: str, habits: Habits, size: int) -> None:
     if not habits.divides:
         logger.info(
-            f"WORLD_SIZE counts all {size} workers, not the pipelines, since {name} uses barriers or a process group"
+            f"{name} uses barriers or a process group, so WORLD_SIZE counts all {size} workers, not the pipelines"
         )
     elif size == 1 and habits.guards:
         logger.warning(
-            f"warning: WORLD_SIZE is 1, the number of pipelines, since {name} divides by it; "
+            f"warning: {name} divides by WORLD_SIZE, so heturun sets it to the number of pipelines (1); "
             "a barrier that runs only when WORLD_SIZE is above 1 will be skipped, so call it unconditionally"
         )
 

@@ -356,7 +356,7 @@ def build_problem(
         model = check_model(settings, first)
     if settings.num_stages_per_worker > len(first.costs):
         raise UserError(
-            f"--pipeline {settings.pipeline} with {settings.num_stages_per_worker} stages per worker, but the model "
+            f"--pipeline {settings.pipeline} needs {settings.num_stages_per_worker} stages per worker, but the model "
             f"has only {len(first.costs)} blocks; use a smaller --stages-per-worker"
         )
     global_batch = None
@@ -435,7 +435,7 @@ def _strategies(settings: Settings, argv: Sequence[str], measured: set[int]) -> 
     deep = [] if "--pipeline" in chosen else ["pipedream", "zb-h1", *V_VERSIONS.values()]
     schedules = ["dp", "1f1b", *deep] if deep else [settings.pipeline]
     if settings.team > 1:
-        raise UserError(f"plan does not support teams; remove --team {settings.team}")
+        raise UserError(f"the plan command does not support --team {settings.team}; remove the option")
     splits = {settings.batch_size // samples for samples in measured if samples < settings.batch_size}
     parts = (
         {settings.microbatches} if settings.microbatches else splits or {min(DEFAULT_MICROBATCHES, settings.batch_size)}

@@ -118,11 +118,11 @@ def simulate(
     if is_unequal and settings.synchroniser == "allreduce" and not settings.is_chosen("pipeline"):
         settings = replace(settings, pipeline="1f1b")  # as in training
     if plot is not None and is_unequal:
-        raise UserError("--plot varies the number of pipelines; use the same stages and --partition for every pipeline")
+        raise UserError("--plot needs identical pipelines; use the same stages and --partition for every pipeline")
     if plot is not None and settings.microbatch_counts:
-        raise UserError(f"--plot varies the number of pipelines; use one --microbatches, not {settings.shares_option}")
+        raise UserError(f"--plot needs identical pipelines; use one --microbatches, not {settings.shares_option}")
     if plot is not None and settings.batch_sizes:
-        raise UserError(f"--plot varies the number of pipelines; use one --batch-size, not {settings.batch_size_text}")
+        raise UserError(f"--plot needs identical pipelines; use one --batch-size, not {settings.batch_size_text}")
     if plot is not None:
         return _draw(settings, placement, plot, lambda *run: predict(*run, servers=servers, profile=profile))
 
@@ -614,12 +614,12 @@ def _hetero(settings: Settings, placement: Placement, *, elastic: bool) -> Slowd
     check_places(hetero, places, has_servers=make_synchroniser(settings).uses_servers)
     if hetero.leaving and not elastic and placement.num_pipelines == 1:
         raise UserError(
-            f"--hetero {settings.hetero}: the only pipeline leaves, and the job then ends; "
+            f"--hetero {settings.hetero} removes the only pipeline, which would end the job; "
             "choose a layout with more pipelines"
         )
     if hetero.leaving and not elastic:
         raise UserError(
-            f"--hetero {settings.hetero}: pipelines leave, and with --sync {settings.synchroniser} the job then ends; "
+            f"--hetero {settings.hetero} removes pipelines, which would end a job with --sync {settings.synchroniser}; "
             "choose another synchroniser, e.g. --preduce"
         )
     return hetero.on(places, seed=settings.seed)

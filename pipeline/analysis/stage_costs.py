@@ -293,12 +293,12 @@ def check_model(settings: Settings, profile: Profile) -> LayeredModel:
         return _outline_of(profile, tied)
     if settings.task == FIT:
         raise UserError(
-            f"the profile is for {shorten(profile.conditions.model)}, a built-in model; profile this script"
+            f"the profile is for the built-in {shorten(profile.conditions.model)}, not your model; profile this script"
         )
     model = _model_of(settings, profile)
     measured = profile.conditions.model
     if measured != model.name:
-        raise UserError(f"the profile is for {shorten(measured)}, and --model is {settings.model}; profile that model")
+        raise UserError(f"the profile is for {shorten(measured)}, but --model is {settings.model}; profile that model")
     names = [block.name for block in model.blocks]
     for device in profile.all_devices:
         for index, (profiled, actual) in enumerate(zip_longest((cost.name for cost in device.costs), names)):

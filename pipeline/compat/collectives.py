@@ -134,7 +134,7 @@ def _ranks(group: Sequence[int] | dist.ProcessGroup | None) -> tuple[int, ...]:
     if not isinstance(group, Sequence):
         raise UserError("this process does not belong to `group`; pass a list of ranks, a ProcessGroup, or None")
     if len(set(group)) != len(group) or not set(group) <= set(range(size)):
-        raise UserError(f"group is {list(group)}; pass distinct ranks from 0 to {size - 1}")
+        raise UserError(f"invalid group {list(group)}; pass distinct ranks from 0 to {size - 1}")
     return tuple(sorted(group))
 
 

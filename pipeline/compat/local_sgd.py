@@ -92,7 +92,7 @@ def get_distributed_optimizer(
     if alg not in ALGORITHMS:
         raise UserError(f"unknown algorithm {alg!r}; choose from {', '.join(ALGORITHMS)}")
     if not isinstance(local_optimizer, torch.optim.Optimizer):
-        raise UserError(f"local_optimizer is a {type(local_optimizer).__name__}; pass a torch.optim.Optimizer")
+        raise UserError(f"local_optimizer must be a torch.optim.Optimizer, not a {type(local_optimizer).__name__}")
     arguments = _known_arguments(alg, arg_dict or {})
     peers = make_averaging_group(rank, world_size, group)
     return LocalSGD(local_optimizer, peers, _schedule(alg, arguments), arguments)
@@ -404,14 +404,14 @@ def _outer_rule(arguments: Mapping[str, Any]) -> OuterRule | None:
 def _int_argument(arguments: Mapping[str, Any], name: str, default: Any, *, at_least: int) -> int:
     value = arguments.get(name, default)
     if not isinstance(value, int) or isinstance(value, bool) or value < at_least:
-        raise UserError(f"{name} is {value!r}; use a whole number of at least {at_least}")
+        raise UserError(f"{name} must be a whole number of at least {at_least}, not {value!r}")
     return value
 
 
 def _float_argument(arguments: Mapping[str, Any], name: str, default: float, *, below: float = float("inf")) -> float:
     value = arguments.get(name, default)
     if not isinstance(value, int | float) or isinstance(value, bool) or not 0 <= value < below:
-        raise UserError(f"{name} is {value!r}; use a number of at least 0" + (" and below 1" if below == 1 else ""))
+        raise UserError(f"{name} must be a number of at least 0{' and below 1' if below == 1 else ''}, not {value!r}")
     return value
 
 
@@ -419,7 +419,7 @@ def _choice(arguments: Mapping[str, Any], name: str, choices: Sequence[str]) -> 
     """Return a validated choice; the first of `choices` is the default."""
     value = arguments.get(name, choices[0])
     if value not in choices:
-        raise UserError(f"{name} is {value!r}; choose from {', '.join(choices)}")
+        raise UserError(f"unknown {name} {value!r}; choose from {', '.join(choices)}")
     return str(value)
 
 

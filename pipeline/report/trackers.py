@@ -154,7 +154,7 @@ class Trackers:
             thread.join(max(0.0, deadline - monotonic()))
             if thread.is_alive():
                 logger.warning(
-                    f"warning: --report-to {thread.name} has not finished in {CLOSE_S:g} s, and is abandoned"
+                    f"warning: --report-to {thread.name} did not finish within {CLOSE_S:g} s; some metrics may be lost"
                 )
 
 

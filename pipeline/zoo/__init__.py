@@ -33,7 +33,7 @@ def make_model(name: str, *, example: Tensors | None = None, init_seed: int = 0,
         from pipeline.zoo.user_model import UncutModel, load_torchvision
 
         raise UncutModel(
-            f"--model {name} is not a list of blocks; use heturun.cut", load_torchvision(name, options, init_seed)
+            f"--model {name} must be split first; use heturun.cut", load_torchvision(name, options, init_seed)
         )
     if is_plugin(name):
         from pipeline.zoo.user_model import load_user_model

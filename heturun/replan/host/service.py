@@ -446,7 +446,7 @@ class HostService:
     def _redial(self, message: wire.ControlMessage, channel: wire.Channel) -> wire.ControlMessage:
         """Switch to the launcher that makes this request, if its attempt number is higher than this host's."""
         if self._network.is_relayed:  # the request seems to come from this host itself
-            raise OSError("under --relay a host connects only to the address that it was given")
+            raise OSError("a host cannot switch to another launcher's address under --relay")
         with self._lock:
             if number(message["attempt"]) > self.attempt:
                 self._called = wire.join_address(channel.peer_address, number(message["port"], 65535))

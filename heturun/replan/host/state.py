@@ -224,7 +224,7 @@ class StateDirectory:
         """
         if self.job is None or self.job.run != job.run:
             if newest_snapshot(self.path) is not None:
-                raise UserError(f"{self.path} has snapshots of another job with this key; see heturun jobs")
+                raise UserError(f"{self.path} has snapshots of another job with the same key; run `heturun jobs`")
             store = SnapshotStore(self.path / SNAPSHOTS)
             for unwritten in store.snapshots():
                 store.delete(unwritten)

@@ -69,7 +69,7 @@ class Uplink:
 
     def _dial(self) -> wire.Channel:
         if self._closed.is_set():
-            raise ConnectionError("this host has lost the launcher")
+            raise ConnectionError("this host has lost its connection to the launcher")
         return wire.connect(self._address, self._key, timeout_s=OPEN_S, lost_s=wire.OUTAGE_S)
 
     def _request(self, channel: wire.Channel, message: wire.ControlMessage) -> None:

@@ -152,9 +152,7 @@ def _plateau(args: ParsedArgs, factor: float) -> tuple[str, ...]:
         )
     for name, minimum in (("lr_patience", 0), ("eval_freq", 1)):
         if args[name] < minimum:
-            raise UserError(
-                f"--{name} {args[name]}: plateau lengths are measured in validation runs; use {minimum} or more"
-            )
+            raise UserError(f"--{name} {args[name]}: too small for a plateau schedule; use {minimum} or more")
     return ("--lr-schedule", "plateau", "--lr-factor", format_value(factor), "--lr-patience", str(args["lr_patience"]))
 
 
@@ -215,7 +213,5 @@ def _convex(args: ParsedArgs, begin: float, end: float) -> Piece:
     """Return a piece that decays as gamma / (mu (alpha + epoch))."""
     gamma, mu, alpha = (args[name] for name in CONVEX)
     if not all(number is not None and number > 0 for number in (gamma, mu, alpha)):
-        raise UserError(
-            "a convex decay is gamma / (mu (alpha + epoch)); set --lr_gamma, --lr_mu and --lr_alpha above 0"
-        )
+        raise UserError("a convex decay needs --lr_gamma, --lr_mu and --lr_alpha; set all three to values above 0")
     return Piece(end, gamma / (mu * (alpha + begin)), gamma / (mu * (alpha + end)), "convex")

@@ -74,7 +74,7 @@ def synchroniser_of(args: ParsedArgs) -> str:
     if not SYNCHRONISERS[name].gossips and not complete:
         raise UserError(f"--optimizer {optimizer}: needs all-to-all communication; use --graph_topology complete")
     if steps > 1 and name not in LOCAL:
-        raise UserError(f"--local_step {steps}: --optimizer {optimizer} communicates after every step; use 1")
+        raise UserError(f"--local_step {steps}: --optimizer {optimizer} does not support local steps; use 1")
     return name
 
 

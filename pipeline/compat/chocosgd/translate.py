@@ -79,7 +79,9 @@ def translate(args: ParsedArgs, *, samples: int, started: str, cores: int, gpus:
     warnings = check_flags(FLAGS, args.values) + list(_without_effect(args)) + list(neighbourhood_warnings(args))
     batch = min(args["batch_size"], max(1, samples // args["n_mpi_process"]))
     if batch < args["batch_size"]:
-        warnings.append(f"--batch_size {args['batch_size']}: reduced to {batch}, a worker's share of {samples} samples")
+        warnings.append(
+            f"--batch_size {args['batch_size']}: reduced to {batch}; the data set has only {samples} samples"
+        )
     if loader_workers < args["num_workers"]:
         warnings.append(
             f"--num_workers {args['num_workers']}: "
@@ -124,7 +126,7 @@ def processes(args: ParsedArgs) -> int:
         raise UserError(f"--n_sub_process {sub_processes}: expected 1 or more; set it to 1")
     if batch % sub_processes:
         raise UserError(
-            f"--n_sub_process {sub_processes}: the sub-processes share --batch_size {batch}; "
+            f"--n_sub_process {sub_processes}: --batch_size {batch} cannot be split evenly among the sub-processes; "
             f"use a batch size divisible by {sub_processes}"
         )
     return int(args["n_mpi_process"] * sub_processes)

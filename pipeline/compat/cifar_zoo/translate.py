@@ -209,7 +209,7 @@ def model_of(args: ParsedArgs) -> str:
         raise UserError(f"--depth {depth}: expected a valid {arch} depth, {DEPTHS[arch]}")
     if is_imagenet:
         raise UserError(
-            f"--depth {depth}: {name} names the ImageNet architecture in heturun; use {depth - 6} or {depth + 6}"
+            f"--depth {depth}: heturun's {name} is the ImageNet model, not a CIFAR one; use {depth - 6} or {depth + 6}"
         )
     return name
 

@@ -51,7 +51,7 @@ _COMMON: FlagTable = {
     "gc_threshold": compat_flag("--gc-threshold", 0.5, field="gc_threshold", help="threshold of 2bit compression"),
     "macrobatch_size": compat_flag("--macrobatch-size", 0, help="lbsgd: global batch size of an update"),
     "warmup_epochs": compat_flag("--warmup-epochs", 5, help="lbsgd: epochs of learning-rate warm-up"),
-    "warmup_strategy": compat_flag("--warmup-strategy", "linear", help="linear, power2, sqrt or lars"),
+    "warmup_strategy": compat_flag("--warmup-strategy", "linear", help="warm-up: linear, power2, sqrt or lars"),
     "profile_worker_suffix": compat_flag("--profile-worker-suffix", "", unsupported=_PROFILER),
     "profile_server_suffix": compat_flag("--profile-server-suffix", "", unsupported=_PROFILER),
     "log_file": compat_flag("--log-file", help="not in MXNet: also append the log to this file"),
