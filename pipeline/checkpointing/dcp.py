@@ -455,7 +455,7 @@ def check_finite(tensors: Mapping[str, Tensor], names: Collection[str]) -> None:
     for name in names:
         tensor = tensors.get(name)
         if tensor is not None and not bool(torch.isfinite(tensor.detach()).all()):
-            raise UserError(f"{name} has non-finite values; the last good weights are kept")
+            raise UserError(f"{name} has non-finite values, so it was not saved; the last good weights are kept")
 
 
 def _make_room(

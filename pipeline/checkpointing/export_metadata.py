@@ -103,7 +103,7 @@ def write_config(config: Mapping[str, Any], weights: Path) -> None:
         return
     if path.exists() and not _is_described(weights, existing):
         logger.warning(
-            f"warning: {path} does not describe this export and was not overwritten; export into another directory"
+            f"warning: {path} was not overwritten, so it does not match these weights; export into another directory"
         )
         return
     with atomic_replace(f"export to {path}", path) as unfinished:

@@ -103,7 +103,10 @@ def model_folder(path: Path) -> Path:
     components = [name for name, entry in entries.items() if isinstance(entry, list) and all(entry)]
     denoisers = [name for name in components if name.startswith(_DENOISERS)]
     if len(denoisers) != 1:
-        raise UserError(f"--init {path}: has components {', '.join(components)}; pass the directory of one of them")
+        raise UserError(
+            f"--init {path}: cannot choose among the components {', '.join(components)}; "
+            "pass the directory of one of them"
+        )
     return path / denoisers[0]
 
 

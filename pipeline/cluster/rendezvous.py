@@ -368,7 +368,7 @@ def exchange(value: Any, *, timeout_s: float) -> list[Any]:
     world = mpi.COMM_WORLD
     text = json.dumps(value).encode()
     if len(text) > _EXCHANGE_BYTES:
-        raise ValueError(f"a value of {len(text)} bytes does not fit in {_EXCHANGE_BYTES}")
+        raise ValueError(f"a value of {len(text)} bytes exceeds the limit of {_EXCHANGE_BYTES} bytes")
     mine = bytearray(text.ljust(_EXCHANGE_BYTES))
     everyone = bytearray(_EXCHANGE_BYTES * world.Get_size())
     request = world.Iallgather([mine, mpi.BYTE], [everyone, mpi.BYTE])

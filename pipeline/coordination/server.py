@@ -305,9 +305,9 @@ class Coordinator:
 def _text_of(frames: list[bytes]) -> bytes:
     """Return the payload of a two-frame message (identity, payload)."""
     if len(frames) != 2:
-        raise Malformed("more than one frame")
+        raise Malformed("it has more than one frame")
     if len(frames[1]) > FRAME_BYTES:
-        raise Malformed(f"longer than {FRAME_BYTES} bytes")
+        raise Malformed(f"it is longer than {FRAME_BYTES} bytes")
     return frames[1]
 
 

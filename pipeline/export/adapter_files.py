@@ -76,7 +76,10 @@ def adapter_names(model: Any, adapter: str) -> dict[str, str]:
         warnings.simplefilter("ignore")
         saved = get_peft_model_state_dict(model, dict(placeholders), adapter)
     if not all(id(tensor) in name_by_id for tensor in saved.values()):
-        raise UserError(f"peft computes the saved tensors of {type(model.peft_config[adapter]).__name__} at save time")
+        raise UserError(
+            f"peft computes the saved tensors of {type(model.peft_config[adapter]).__name__} at save time, "
+            "which heturun does not support"
+        )
     return {key: name_by_id[id(tensor)] for key, tensor in saved.items()}
 
 

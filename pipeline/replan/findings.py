@@ -75,7 +75,7 @@ def reuse(
         sources = users_sources()
         key = program_digest([what, question, conditions, _device_name(conditions.device), model, code])
     except NoDigest as reason:
-        logger.info(f"a relaunch will repeat {what}: {reason}")
+        logger.info(f"{what} cannot be cached, so a relaunch will repeat it: {reason}")
         return find()
 
     (earlier,) = launcher.peek([EARLIER_FINDING + key])
@@ -98,7 +98,7 @@ def reuse(
         learned = loss.learned() if isinstance(loss, StatefulLoss) else None
         launcher.publish(FINDING + key, json.dumps([to_values(result), learned], separators=(",", ":")))
     except (NoDigest, ValueError) as reason:
-        logger.info(f"a relaunch will repeat {what}: {reason}")
+        logger.info(f"{what} cannot be cached, so a relaunch will repeat it: {reason}")
     return result
 
 

@@ -660,7 +660,7 @@ class ElasticReplicas:
                 if lost and self._segments.has(segment + 1):
                     self._restore_servers(members)
                 return means, members
-        raise AssertionError("count() has no end")
+        raise AssertionError("unreachable: the loop over count() never ends")
 
     def _finds_owed(self) -> bool:
         """Return whether this worker finds batches that a lost pipeline has left untrained.

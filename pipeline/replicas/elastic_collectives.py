@@ -579,7 +579,9 @@ def fit(values: Any, limit_bytes: int, *, newest: Collection[str] = ()) -> Any:
     length = min(_longest(values), limit_bytes)
     while (size := len(_encode(values))) > limit_bytes:
         if length <= SHORT:
-            raise ValueError(f"{size} bytes remain with lists cut to {SHORT} entries; the limit is {limit_bytes}")
+            raise ValueError(
+                f"the values need {size} bytes even with lists truncated to {SHORT} entries; the limit is {limit_bytes}"
+            )
         length = max(SHORT, length // 2)
         values = thinned(values, length, newest)
     return values

@@ -153,7 +153,7 @@ class Healer:
                 # The checksum is not recomputed, since a user's callback need not save exactly what it has loaded.
                 checksum = standings.checksums[reference] if group.stage == 0 else 0
                 group.event_log.note("healed", giver=sources[pipeline], step=step)
-            raise AssertionError("count() has no end")
+            raise AssertionError("unreachable: the loop over count() never ends")
         finally:
             self.offers = []
 

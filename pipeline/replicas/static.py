@@ -108,7 +108,7 @@ class StaticReplicas:
         if world.uses_nccl and world.replica_link is not None:
             raise UserError(
                 "--hetero with between=replicas cannot slow NCCL, which carries this all-reduce; "
-                "pass --device cpu, or try the link in heturun simulate"
+                "pass --device cpu, or model the slow link with heturun simulate"
             )
         if world.uses_nccl:  # NCCL sets up now, not amid the transfers of a step
             for part in self._sections:

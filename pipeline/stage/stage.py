@@ -631,8 +631,8 @@ class Stage:
         with_gradient += [loan.name for loan in self.borrowed if loan.gradient is not None]
         if with_gradient:
             raise UserError(
-                f"{with_gradient[0]} was frozen when training began, and has a gradient now; "
-                "build it with requires_grad=True, and detach it in the forward pass until you want to train it"
+                f"{with_gradient[0]} was frozen when training began, and cannot be unfrozen, but now has a gradient; "
+                "create it with requires_grad=True, and detach it in the forward pass until you want to train it"
             )
 
     def _commit_statistics(self) -> None:

@@ -90,7 +90,10 @@ class WeightAverage:
         for name, average in self._averages.items():
             tensor = state.get("model." + name.removeprefix(AVERAGE))
             if tensor is None or tensor.shape != average.shape:
-                raise UserError(f"--model-ema: {name.removeprefix(AVERAGE)} has changed shape; remove --model-ema")
+                raise UserError(
+                    f"--model-ema cannot average {name.removeprefix(AVERAGE)}, which has changed shape; "
+                    "remove --model-ema"
+                )
             live[name] = tensor.data  # autograd has saved the running statistics, but never reads them
         return live
 

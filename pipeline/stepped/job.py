@@ -456,7 +456,10 @@ class SteppedJob:
         if self.is_started:
             self.agree(JobCall.LOAD_WEIGHTS)
         elif self.resume is not None or self.settings.init is not None:
-            raise UserError("pipe.load_weights would be undone by init= or pipe.load; train or evaluate first")
+            raise UserError(
+                "init= or pipe.load would overwrite these weights at the first step; call pipe.load_weights after "
+                "training or evaluation has begun"
+            )
         load_exported(self.model, Path(path).expanduser())
 
     def export(self, path: str | os.PathLike[str], processing_class: Any = None, *, merge: bool = False) -> None:

@@ -125,8 +125,8 @@ def emulated_profile(settings: Settings, *, parts: int | None = None) -> Profile
     profile = read_profile_file(Path(settings.emulate or ""))
     if settings.emulate_blocks not in (None, len(profile.costs)):
         raise UserError(
-            f"--emulate-blocks {settings.emulate_blocks}, but --emulate {settings.emulate} has {len(profile.costs)} "
-            "blocks; remove --emulate-blocks"
+            f"--emulate-blocks {settings.emulate_blocks} conflicts with --emulate {settings.emulate}, which has "
+            f"{len(profile.costs)} blocks; remove --emulate-blocks"
         )
     if not profile.conditions.batch:
         raise UserError(

@@ -37,7 +37,9 @@ def run_threads(settings: Settings, task: Task, world: World, train_rank: TrainR
         UserError: the settings need separate processes.
     """
     if settings.checkpoint and max(world.placement.depths) > 1:
-        raise UserError("--checkpoint cannot save several stages under --launcher threads; use --export or processes")
+        raise UserError(
+            "--checkpoint cannot save several stages under --launcher threads; use --export, or --launcher local"
+        )
     torch.set_num_threads(1)
     placement = world.placement
     worlds = [_world_of(world, rank) for rank in range(placement.size)]

@@ -155,7 +155,7 @@ class GroupScheduler:
     def _left(self, pipelines: Sequence[int], now: float) -> list[Form]:
         """Remove pipelines, all before any group is formed, so that no group contains one of them."""
         if not self._live.issuperset(pipelines):
-            raise ValueError(f"pipelines {pipelines} leave, and {sorted(self._live)} are live")
+            raise ValueError(f"cannot remove pipelines {pipelines}: only {sorted(self._live)} are live")
         self._live.difference_update(pipelines)
         forms = list[Form]()
         worked = [stage.working.intersection(pipelines) for stage in self._stages]

@@ -84,7 +84,7 @@ def suspect_server(job: JobState, requester: Requester, request: SuspectServer, 
 
 def server_filled(job: JobState, requester: Requester, request: ServerFilled, now: float) -> Message:
     if not 0 <= request.server < job.rules.servers:
-        raise Malformed(f"has filled server {request.server}")
+        raise Malformed(f"the request names an unknown server, {request.server}")
     if job.is_live(requester.member):
         job.fill_server(request.server, request.address, job.membership.section(requester.member, request.section))
     return Ack()

@@ -316,7 +316,7 @@ class JobState:
             raise Malformed(f"the sections {workers} do not match the job's workers")
         sections = [section for section, row in enumerate(workers) if row[member.pipeline] == member.stage]
         if len(sections) != len(endpoints):
-            raise Malformed(f"{len(endpoints)} endpoints for {len(sections)} sections")
+            raise Malformed(f"expected {len(sections)} endpoints, one per model section, but got {len(endpoints)}")
         if not membership.sections and self._scheduler is not None and self.segment.segment < 0:
             membership.sections = workers
             membership.servers.stages = len(workers)

@@ -152,7 +152,8 @@ def _only_adapter(directory: Path, where: str) -> tuple[str, Any]:
         )
     if len(folders) > 1:
         raise UserError(
-            f"{where} has {len(folders)} adapters; export it without --merge, then merge the directory of one adapter"
+            f"{where} has {len(folders)} adapters, but only one can be merged; export it without --merge, "
+            "then merge the directory of one adapter"
         )
     (folder,) = folders
     name = "default" if folder == directory else folder.name

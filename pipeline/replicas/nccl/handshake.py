@@ -176,7 +176,7 @@ class NcclRound:
                 return str(mine["error"] or theirs["error"])
             pairs[key].add_entries(theirs["entries"])
             self._p2p.pause(MAX_POLL_S)
-        raise AssertionError("count() has no end")
+        raise AssertionError("unreachable: the loop over count() never ends")
 
     def transfer(self, buffers: Mapping[int, tuple[Tensor, Tensor]]) -> bool:
         """Swap (outgoing, incoming) bytes with each peer, unless something has failed before. Returns `completed`.

@@ -300,7 +300,7 @@ def unpack_state(data: View | bytearray) -> tuple[dict[str, Tensor], dict[str, A
         tensors = {name: _tensor_in(data, dtype, shape, begin + at) for name, (dtype, shape, at) in places}
         values: dict[str, Any] = head["values"]
     except (struct.error, KeyError, TypeError, ValueError, AttributeError, RuntimeError) as error:
-        raise ValueError(f"{len(data)} bytes are not the state of a replica: {error}") from None
+        raise ValueError(f"cannot decode {len(data)} bytes as the state of a replica: {error}") from None
     return tensors, values
 
 

@@ -84,7 +84,9 @@ class Slots:
 
     def _start(self, slot: int, nbytes: int) -> int:
         if not (0 <= slot < SLOTS and 0 <= nbytes <= self.slot_bytes):
-            raise ValueError(f"{nbytes} bytes in slot {slot}: a segment has {SLOTS} slots of {self.slot_bytes} bytes")
+            raise ValueError(
+                f"cannot access {nbytes} bytes in slot {slot}: there are {SLOTS} slots of {self.slot_bytes} bytes"
+            )
         return slot * self.slot_bytes
 
 

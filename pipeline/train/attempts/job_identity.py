@@ -450,7 +450,7 @@ def _log_limits(identity: Identity) -> None:
         )
     elif computation and not computation["is_repeatable"]:
         logger.info(
-            "a host that joins can be checked against the job's model outputs only if it reads the same first samples"
+            "the model outputs of a joining host can be compared with the job's only if its first samples are the same"
         )
     if "values" in computation and GRADIENT not in computation["values"]:
         logger.info(

@@ -33,6 +33,6 @@ def check_encryption(settings: Settings, collectives: Collectives) -> None:
         stays_on_host = world.identity.one_host and not world.identity.servers
         if not has_tunnel and not stays_on_host:
             raise UserError(
-                f"--require-encryption with {cause}: weights would leave {world.host} unencrypted, since it has "
-                f"declared no tunnel; remove {cause}, or set {TUNNEL_VARIABLE}"
+                f"--require-encryption with {cause}: weights would leave {world.host} unencrypted, since no tunnel "
+                f"is configured for it; remove {cause}, or set {TUNNEL_VARIABLE}"
             )

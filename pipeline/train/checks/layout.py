@@ -25,8 +25,8 @@ def check_layout(settings: Settings, placement: Placement) -> None:
             schedule_of(settings.pipeline).check_microbatches(settings.microbatches_of(pipeline), workers=depth)
     if pipelines % settings.team:
         raise UserError(
-            f"--team {settings.team}: the layout has {pipelines} pipelines; choose one with a multiple of "
-            f"{settings.team}, or another --team"
+            f"--team {settings.team}: the layout has {pipelines} pipelines, which cannot be divided into teams of "
+            f"that size; choose a layout with a multiple of {settings.team}, or another --team"
         )
     if (settings.min_replicas or 1) > pipelines:
         raise UserError(

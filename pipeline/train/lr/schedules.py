@@ -80,8 +80,8 @@ def muon_matrices(settings: OptimizerConfig, model: LayeredModel) -> frozenset[s
         names = hidden_matrices(model)
     if not names:
         raise UserError(
-            f"--optimizer muon with {model.name}: expected 2-D weights other than embeddings, tied weights and the "
-            "output head, and it has none; choose --optimizer adamw"
+            f"--optimizer muon cannot train {model.name}: it has no 2-D weights other than embeddings, tied weights "
+            "and the output head; choose --optimizer adamw"
         )
     return names
 

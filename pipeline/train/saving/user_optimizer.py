@@ -61,8 +61,8 @@ def check_synchroniser(settings: Settings, user: UserOptimizer | None) -> None:
         or momentum_before_compression(settings)
     ):
         raise UserError(
-            f"{sync} cannot use {name}: it applies SGD's momentum itself, before compression; choose --sync ef_sgd "
-            "without --momentum-order, or the built-in --optimizer sgd"
+            f"{sync} cannot use {name}: this synchroniser applies SGD momentum itself, before compression; choose "
+            "--sync ef_sgd without --momentum-order, or the built-in --optimizer sgd"
         )
     if settings.synchroniser == "dist_async" or make_synchroniser(settings).server_side_optimizer:
         raise UserError(
