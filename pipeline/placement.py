@@ -307,7 +307,7 @@ def load_placement(spec: str | None, *, directory: Path) -> Placement:
     if spec is not None and _MISSPELT_SHAPE.fullmatch(spec):
         numbers = re.findall("[0-9]+", spec)
         as_shape = f"{'x'.join(numbers)} for stages x pipelines, or " if len(numbers) == 2 else ""
-        raise UserError(f"--placement {spec}: write {as_shape}{'+'.join(numbers)} for the stages of each pipeline")
+        raise UserError(f"--placement {spec}: expected {as_shape}{'+'.join(numbers)} for the stages of each pipeline")
     path, name = _locate(spec, directory)
     tables = _run_device_list(path)
     source = f"--placement {spec}" if spec else f"layout {name}"

@@ -166,9 +166,9 @@ def _unmet_needs(values: Mapping[str, Any]) -> Iterator[UserError]:
         flag = FLAGS_BY_FIELD[name]
         yield from flag.unmet_needs(value, others)
         if not flag.suits_synchroniser(others[SYNCHRONISER]):
-            yield UserError(f"{option(name)} needs another synchroniser", options=(name, SYNCHRONISER))
+            yield UserError(f"{option(name)} does not apply to this synchroniser", options=(name, SYNCHRONISER))
         if "optimizer" in values and not flag.suits_optimizer(values["optimizer"]):
-            yield UserError(f"{option(name)} needs another optimiser", options=(name, "optimizer"))
+            yield UserError(f"{option(name)} does not apply to this optimiser", options=(name, "optimizer"))
 
 
 def _replaced(earlier: Mapping[str, Any], later: Mapping[str, Any]) -> dict[str, str]:

@@ -133,8 +133,8 @@ def _check_rates(settings: Settings, values: Mapping[str, Any]) -> None:
             if name == "learning_rate":
                 remedy += f", such as {usual_rate:g}"
             raise UserError(
-                f"--optimizer {settings.optimizer} needs learning rates of a different magnitude from {meant_for}, "
-                f"for which --preset {settings.preset} sets {as_typed(name, values[name])}",
+                f"--optimizer {settings.optimizer} needs learning rates of a different magnitude: "
+                f"--preset {settings.preset} sets {as_typed(name, values[name])}, which is meant for {meant_for}",
                 remedy=remedy,
                 options=("optimizer", name),
             )

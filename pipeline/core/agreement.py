@@ -57,7 +57,7 @@ def fold_records(messages: Sequence[Any]) -> list[Any]:
         first = messages[0]
         for message in messages:
             if message["record"] != first["record"] or message["folds"] != first["folds"]:
-                raise ValueError(f"one rank sent {first['record']!s:.40} and another {message['record']!s:.40}")
+                raise ValueError(f"the ranks' records differ: {first['record']!s:.40} vs {message['record']!s:.40}")
         fields = zip(*(message["values"] for message in messages), strict=True)
         return [_fold(Fold(name), values) for name, values in zip(first["folds"], fields, strict=True)]
     except (TypeError, LookupError, RecursionError) as error:

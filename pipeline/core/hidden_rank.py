@@ -256,8 +256,8 @@ def _adapt_group(c10d: ModuleType) -> None:
         """Check the group that a query or a collective was given; all of them call this function."""
         if isinstance(given, c10d.ProcessGroup) and given is not group and is_asked_by_stream():
             raise UserError(
-                "the data stream uses a process group that was passed to it earlier, but every pipeline reads the "
-                "whole stream, each at its own pace; pass group=None"
+                "the data stream cannot use a process group that was passed to it earlier, because every pipeline "
+                "reads the whole stream, each at its own pace; pass group=None"
             )
         return stock_is_outside(given)
 

@@ -152,7 +152,7 @@ def load_plugin(given: str, *, option: str, offered: Mapping[str, Any]) -> Calla
 def bind_plugin(function: Any, given: str, *, option: str, offered: Mapping[str, Any]) -> Callable[[], Any]:
     """Bind an object that `load_object` has returned, as `load_plugin` does."""
     if not callable(function):
-        raise UserError(f"{option} {given} is {function!r:.60}; write a function")
+        raise UserError(f"{option} {given}: expected a function, but got {function!r:.60}")
     parameters = _parameters(function)
     if any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters):
         return partial(function, **offered)

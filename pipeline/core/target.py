@@ -65,7 +65,7 @@ class Target(NamedTuple):
         """Raise `UserError` if heturun's own metric of this name cannot have the value."""
         if FRACTIONS.fullmatch(self.metric) and not 0 <= self.value <= 1:
             per_cent = self.value if 1 < self.value <= 100 else 75
-            raise UserError(f"--target {self}: {self.metric} is between 0 and 1; write {self.metric}={per_cent:g}%")
+            raise UserError(f"--target {self}: expected 0 to 1, or a percentage such as {self.metric}={per_cent:g}%")
         least = LEAST_VALUES.get(self.metric, -math.inf)
         if self.value < least:
             raise UserError(f"--target {self}: {self.metric} is never below {least}; use a higher value")

@@ -283,7 +283,7 @@ class _Arguments:
     def is_between_replicas(self) -> bool:
         between = self.given.get("between", "stages")
         if between not in ("stages", "replicas"):
-            raise self.error(f"between is {quoted(between)}, not stages or replicas")
+            raise self.error(f"between= must be stages or replicas, not {quoted(between)}")
         return between == "replicas"
 
 
@@ -337,7 +337,7 @@ def _away(a: _Arguments) -> Preemption:
 
 
 def _no_rule(a: _Arguments) -> Rule:
-    raise AssertionError("a trace defines its own rules, one per column")
+    raise AssertionError("a trace cannot be built as a single rule; each of its columns defines one")
 
 
 class _RuleKind(NamedTuple):

@@ -145,8 +145,8 @@ def _measurements_for(offer: AvailableDevice, measured: Sequence[DeviceCosts]) -
     if offer.name and offer.speed is None:
         known = ", ".join(dict.fromkeys(entry.conditions.device for entry in measured))
         raise UserError(
-            f"{offer.device} is a {offer.name}, but the profile has only {known}; set its speed in the cluster file: "
-            "{speed: 2}"
+            f"{offer.device} is a {offer.name}, but the profile was measured only on {known}; set the device's "
+            "relative speed in the cluster file, as in {speed: 2}"
         )
     return like, offer.speed or 1.0
 

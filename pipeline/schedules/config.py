@@ -131,10 +131,10 @@ class ScheduleConfig(TrainingConfig):
     )
     predict_weights: bool = flag(
         False,
-        "under pipedream and hetpipe, run a batch that starts before the previous update on predicted weights, "
-        "obtained by a trial step with the gradients so far; this offsets most of a one-update delay, at the cost of "
-        "up to two more copies of the weights; hetpipe also estimates the updates that have not yet reached its "
-        "servers",
+        "under pipedream and hetpipe, use predicted weights for batches that start before the previous update is "
+        "applied; the prediction is a trial step with the gradients so far, and offsets most of a one-update delay at "
+        "the cost of up to two more copies of the weights; hetpipe also estimates the updates that have not yet "
+        "reached its servers",
         needs=(_PIPEDREAM,),
     )
     batchnorm: str = flag(

@@ -87,7 +87,7 @@ class Schedule:
         if self.delayed and microbatches < workers:
             raise UserError(
                 f"--pipeline {self.name} with {microbatches} micro-batches on {workers} stages: "
-                f"two weight versions need at least one micro-batch per stage; use --microbatches {workers} or more"
+                f"this schedule needs at least one micro-batch per stage; use --microbatches {workers} or more"
             )
 
 
@@ -348,5 +348,5 @@ def schedule_of(name: str) -> Schedule:
         return find_schedule(name)
     plugin = load_object(name, option="--pipeline")
     if not isinstance(plugin, Schedule):
-        raise UserError(f"--pipeline {name} is {plugin!r:.60}; write a Schedule, as pipeline/schedules/orders.py does")
+        raise UserError(f"--pipeline {name}: expected a Schedule (see schedules/orders.py), but got {plugin!r:.60}")
     return plugin

@@ -99,7 +99,7 @@ class PipelineSpec:
         if self.stages % self.stages_per_worker:
             raise ValueError(f"{self.stages} stages are not a multiple of {self.stages_per_worker} stages per worker")
         if self.v_shaped and self.stages_per_worker != 2:
-            raise ValueError(f"the V placement has 2 stages per worker, not {self.stages_per_worker}")
+            raise ValueError(f"a V-shaped schedule needs 2 stages per worker, not {self.stages_per_worker}")
 
     @property
     def workers(self) -> int:

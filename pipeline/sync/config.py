@@ -200,7 +200,7 @@ class ReplicaConfig(OptimizerConfig, ScheduleConfig):
         shares = "microbatches" if self.microbatch_counts else "batch_size"
         raise UserError(
             f"{self.shares_option} cannot be used with {selection}: "
-            f"only all-reduce and local SGD without teams weight pipelines by their samples; {remedy}",
+            f"only all-reduce and local SGD without --team support unequal batch sizes; {remedy}",
             options=(shares, "synchroniser", "team"),
         )
 
@@ -264,7 +264,7 @@ class AveragingConfig(ReplicaConfig):
     )
     wait: str = flag(
         "adaptive",
-        "time that a partial-reduce group waits for more members: learnt from arrival times, or set by SDPipe's rule",
+        "rule for how long a partial-reduce group waits for more members: learn from arrival times, or follow SDPipe",
         choices=("adaptive", "reference"),
         requires_sync=readers_of("wait"),
     )

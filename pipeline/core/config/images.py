@@ -37,8 +37,8 @@ class ImageConfig(Config):
 
     val_labels: str | None = flag(
         None,
-        "labels of validation images that are not in class directories (default: "
-        "the devkit or Kaggle's file in --data)",
+        "label file for validation images that are not in class directories (default: "
+        "the ImageNet devkit or Kaggle's label file in --data)",
         group="images",
         metavar="FILE",
         tasks=_RESNET,

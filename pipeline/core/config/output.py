@@ -38,7 +38,7 @@ class CheckpointConfig(Config):
     )
     grace: float | None = flag(
         None,
-        "seconds allowed for saving after SIGTERM or SIGUSR1 (default: the launcher's, else 25)",
+        "seconds allowed for saving after SIGTERM or SIGUSR1 (default: the launcher's grace period, else 25)",
         metavar="S",
         ge=0,
     )
@@ -67,7 +67,7 @@ class CheckpointConfig(Config):
         if self.snapshot_every is not None and not duration_s(str(self.snapshot_every)):
             raise UserError(f"--snapshot-every {self.snapshot_every}: expected a time above 0, such as 30s, 2m or 1h")
         if self.resume == "" and self.checkpoint is None:
-            raise UserError("--resume without a directory resumes from --checkpoint DIR, which was not given")
+            raise UserError("--resume has no directory to resume from; pass --resume DIR, or add --checkpoint DIR")
 
     @property
     def saves_state(self) -> bool:

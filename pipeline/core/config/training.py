@@ -60,7 +60,7 @@ class DataConfig(Config):
         "the host's spare cores; for BERT's data on GPUs, 1; on CPUs, 2 where images are decoded; otherwise 0)",
         ge=0,
     )
-    test_io: int = flag(0, "1: only load data and print samples/s, without training", metavar="{0,1}")
+    test_io: int = flag(0, "set to 1 to only load data and print samples/s, without training", metavar="{0,1}")
 
     @override
     def __post_init__(self) -> None:

@@ -99,7 +99,7 @@ class EdgeList:
     def of(self, pipelines: int) -> Matrices:
         if len(self.graph) != pipelines:
             named = f"pipelines 0 to {len(self.graph) - 1}"
-            raise UserError(f"--topology {self.name}: the graph covers {named}, but the job has {pipelines}")
+            raise UserError(f"--topology {self.name}: the graph covers {named}, but the job has {pipelines} pipelines")
         reverse = tuple(
             frozenset(o for o, sources in enumerate(self.graph) if node in sources) for node in range(pipelines)
         )

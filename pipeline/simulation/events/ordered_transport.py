@@ -42,7 +42,7 @@ class OrderedPipeEnd(PipeEnd):
     @override
     def exchange(self, peer: int, *, sends: bool, receives: bool) -> None:
         if self._in_round:
-            raise RuntimeError(f"worker {self._worker} launches a pipeline transfer during a round of its replicas")
+            raise RuntimeError(f"worker {self._worker} must not launch a pipeline transfer during an averaging round")
         self._offer = (sends, receives)
         waiting = self._pipe.at_exchange
         if (peer, self._worker) not in waiting:
@@ -52,7 +52,7 @@ class OrderedPipeEnd(PipeEnd):
             return
         other, met = waiting.pop((peer, self._worker))
         if other._offer != (receives, sends):
-            raise RuntimeError(f"workers {self._worker} and {peer} are at exchanges that do not match")
+            raise RuntimeError(f"workers {self._worker} and {peer} posted sends and receives that do not match")
         self._launch(other)
         other._launch(self)
         met.set_result(None)
@@ -71,7 +71,7 @@ class OrderedPipeEnd(PipeEnd):
     def recv(self, source: int, channel: str, microbatch: int) -> Tensors:
         if channel not in HOST_CHANNELS:
             if not self._launched[source, channel]:
-                raise RuntimeError(f"worker {self._worker} needs {channel} {microbatch}, which no exchange launched")
+                raise RuntimeError(f"worker {self._worker} awaits {channel} {microbatch}, but no receive was posted")
             self._launched[source, channel] -= 1
         return super().recv(source, channel, microbatch)
 
@@ -86,7 +86,7 @@ class OrderedPipeEnd(PipeEnd):
 
     def begin_round(self) -> None:
         if self._complete_at > self._pipe.engine.now:
-            raise RuntimeError(f"worker {self._worker} asks for its group while a pipeline transfer is in flight")
+            raise RuntimeError(f"worker {self._worker} must not start averaging while a pipeline transfer is in flight")
         self._in_round = True
 
     def end_round(self, mix: Callable[[Action], object], action: Action) -> None:

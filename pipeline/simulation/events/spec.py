@@ -96,7 +96,7 @@ class VirtualJob:
 
     def __post_init__(self) -> None:
         if self.partitions and (len(self.partitions), max(map(len, self.partitions))) != (self.pipelines, self.stages):
-            raise ValueError(f"{self.partitions} are not {self.pipelines} pipelines of up to {self.stages} stages")
+            raise ValueError(f"expected {self.pipelines} partitions of up to {self.stages} stages: {self.partitions}")
 
     def depth(self, pipeline: int) -> int:
         """Return the number of workers in a pipeline."""

@@ -476,7 +476,7 @@ class VirtualWorker:
             limit_s = WATCHDOG_TIMEOUTS * self.job.timeout_s
             self.run.engine.sleep(min(fault.seconds, limit_s))
             if fault.seconds > limit_s:
-                raise PeerOverdue("its watchdog has ended it")
+                raise PeerOverdue("the watchdog killed the stalled worker")
 
     # --- training
 

@@ -97,10 +97,10 @@ def max_staleness(job: StalenessCase, make: Callable[..., HetPipe] = HetPipe) ->
     places = [(pipeline, stage) for pipeline in range(len(job.counts)) for stage in range(job.waves.stages)]
     stuck = _interleave({place: run.worker(*place) for place in places}, job)
     if stuck:
-        raise RuntimeError(f"seed {job.seed}: (pipeline, stage) {stuck} wait for ever")
+        raise RuntimeError(f"seed {job.seed}: the workers at (pipeline, stage) {stuck} are deadlocked")
     for stage, server in enumerate(run.servers):
         if _counts(server.x) != job.updates:
-            raise RuntimeError(f"seed {job.seed}: of {job.updates} updates stage {stage} has {server.x.tolist()}")
+            raise RuntimeError(f"seed {job.seed}: stage {stage} applied {server.x.tolist()} updates, not {job.updates}")
     return run.lacking
 
 
@@ -266,7 +266,7 @@ class _StalenessRun:
         """Check the weights of a forward whose update follows `before` earlier updates of this pipeline."""
         there = _counts(x)
         if before - there[pipeline] > self._job.waves.local:
-            raise RuntimeError(f"seed {self._job.seed}: update {before} of pipeline {pipeline} has {there} updates")
+            raise RuntimeError(f"seed {self._job.seed}: pipeline {pipeline} is too stale at update {before}: {there}")
         counts = zip(self._job.updates, there, strict=True)
         others = (min(before, count) - had for other, (count, had) in enumerate(counts) if other != pipeline)
         self.lacking = max(self.lacking, *map(int, others))
@@ -296,7 +296,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             print(wrong, flush=True)
         if failures == MAX_FAILURES:
             break
-    print(f"{seed + 1 - options.first} orders, {failures} violated the staleness bound")
+    print(f"{seed + 1 - options.first} interleavings, {failures} violated the staleness bound")
     sys.exit(1 if failures else 0)
 
 

@@ -341,7 +341,7 @@ class HetPipe(ParameterServerSynchroniser):
         lacking = earlier_updates - contained_updates
         if lacking > self.waves.bound:
             raise RuntimeError(
-                f"the weights are missing {lacking} updates from other pipelines; the bound is {self.waves.bound:g}"
+                f"staleness bound {self.waves.bound:g} exceeded: {lacking} updates from other pipelines are missing"
             )
         self._max_staleness = max(self._max_staleness, lacking)
 
@@ -369,7 +369,7 @@ class HetPipe(ParameterServerSynchroniser):
                     wave = recorded_wave
             if pipeline != context.pipeline and wave < clock:
                 raise RuntimeError(
-                    f"the wave clock is {clock}, but the servers have only {wave} waves from pipeline {pipeline}"
+                    f"staleness check failed: the servers have only {wave} of {clock} waves from pipeline {pipeline}"
                 )
 
     # --- sync points
