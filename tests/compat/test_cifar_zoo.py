@@ -115,7 +115,7 @@ def test_bare_arch_selects_the_readme_model_and_recipe_its_hyperparameters() -> 
     ("line", "expected"),
     [
         ("-a resnet --depth 57", "--depth 57: expected a valid resnet depth, 6n + 2"),
-        ("-a resnet --depth 50", "--depth 50: resnet50 names the ImageNet architecture in heturun; use 44 or 56"),
+        ("-a resnet --depth 50", "--depth 50: heturun's resnet50 is the ImageNet model, not a CIFAR one; use 44 or 56"),
         (
             "-a resnext --widen-factor 8",
             "--widen-factor 8: only resnext widths of 256, 512 and 1024 are supported; use 4",

@@ -437,7 +437,7 @@ def a_wrong_place_in_the_world_is_an_error() -> None:
         make(7, WORLD, None, {})
     with pytest.raises(ValueError, match="does not contain this process"):
         make(rank, 1, [(rank + 1) % WORLD], {})
-    with pytest.raises(ValueError, match=r"group is \[0, 9\]; pass distinct ranks from 0 to 3"):
+    with pytest.raises(ValueError, match=r"invalid group \[0, 9\]; pass distinct ranks from 0 to 3"):
         make(rank, 2, [0, 9], {})
     meta = SGD([nn.Parameter(torch.empty(2, device="meta"))], lr=0.1)
     with pytest.raises(ValueError, match="parameters are on meta, but the process group only has"):
@@ -570,20 +570,28 @@ def test_signature_and_defaults_match_the_original_api() -> None:
         ("sgd", {}, "unknown algorithm 'sgd'; choose from local_sgd, post_local_sgd, hierarchical_local_sgd"),
         ("local_sgd", {"local_step": 4}, "local_sgd has no argument 'local_step'; choose from .*local_steps"),
         ("local_sgd", {"node_size": 4}, "has no argument 'node_size'"),
-        ("local_sgd", {"local_steps": 0}, "local_steps is 0; use a whole number of at least 1"),
-        ("local_sgd", {"local_steps": True}, "local_steps is True; use a whole number"),
-        ("local_sgd", {"initial_steps": 0.5}, "initial_steps is 0.5; use a whole number of at least 0"),
-        ("local_sgd", {"init_step_method": "one"}, "is 'one'; choose from single_process, multiple_processes"),
+        ("local_sgd", {"local_steps": 0}, "local_steps must be a whole number of at least 1, not 0"),
+        ("local_sgd", {"local_steps": True}, "local_steps must be a whole number of at least 1, not True"),
+        ("local_sgd", {"initial_steps": 0.5}, "initial_steps must be a whole number of at least 0, not 0.5"),
+        (
+            "local_sgd",
+            {"init_step_method": "one"},
+            "unknown init.*_step_method 'one'; choose from single_process, multiple_processes",
+        ),
         (
             "local_sgd",
             {"init_step_method": "single_process", "initial_step_method": "multiple_processes"},
             "use only one",
         ),
-        ("local_sgd", {"momentum": "drop"}, "momentum is 'drop'; choose from keep, average, reset"),
-        ("local_sgd", {"slowmo_beta": 1.0}, "slowmo_beta is 1.0; use a number of at least 0 and below 1"),
-        ("local_sgd", {"outer_learning_rate": -1}, "outer_learning_rate is -1; use a number of at least 0"),
+        ("local_sgd", {"momentum": "drop"}, "unknown momentum 'drop'; choose from keep, average, reset"),
+        ("local_sgd", {"slowmo_beta": 1.0}, "slowmo_beta must be a number of at least 0 and below 1, not 1.0"),
+        ("local_sgd", {"outer_learning_rate": -1}, "outer_learning_rate must be a number of at least 0, not -1"),
         ("local_sgd", {"slowmo_beta": 0.5, "outer_momentum": 0.5}, "use only one of the two"),
-        ("hierarchical_local_sgd", {"global_sync_freq": 0}, "global_sync_freq is 0"),
+        (
+            "hierarchical_local_sgd",
+            {"global_sync_freq": 0},
+            "global_sync_freq must be a whole number of at least 1, not 0",
+        ),
         ("hierarchical_local_sgd", {"node_size": 1, "node_id": 0}, "both node_size and node_id"),
     ],
 )
@@ -595,7 +603,7 @@ def test_invalid_argument_error_lists_the_choices(alg: str, arguments: Arguments
 def test_missing_process_group_or_non_optimizer_is_rejected() -> None:
     with pytest.raises(ValueError, match="call init_process_group first"):
         pipeline.get_distributed_optimizer("local_sgd", sgd(), 0, 2, None, {})
-    with pytest.raises(ValueError, match="local_optimizer is a list"):
+    with pytest.raises(ValueError, match="local_optimizer must be a torch.optim.Optimizer, not a list"):
         pipeline.get_distributed_optimizer("local_sgd", [], 0, 1, None, {})  # type: ignore[arg-type]
 
 

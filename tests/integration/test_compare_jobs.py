@@ -194,7 +194,7 @@ def test_report_shows_comparisons_and_plain_logs_on_one_page(folder: Path) -> No
     ("words", "said"),
     [
         (["nowhere"], "nowhere: no such file"),
-        (["train.py", "--out", "x"], "train.py: no training run; expected results.json"),
+        (["train.py", "--out", "x"], "train.py: no training run found; expected results.json"),
         (["train.py", "train.py"], "train.py"),
     ],
 )

@@ -244,7 +244,7 @@ def test_the_module_is_an_attribute_of_the_package(monkeypatch):
         (lambda: ShareSampler(range(8), [3, 2], reduction="none"), 'pass "mean" or "sum"'),
         (lambda: ShareSampler(range(12), [6, 2]).weigh(torch.ones(()), 8), "8 samples, but .* rank 0 has 6 or 3"),
         (lambda: ShareSampler(range(12), [6, 2]).weigh(torch.ones(()), torch.ones(6)), "a tensor and a number"),
-        (lambda: ShareSampler(range(3), [1, 1]).weigh(torch.ones(()), 1), "cannot detect a repeated sample"),
+        (lambda: ShareSampler(range(3), [1, 1]).weigh(torch.ones(()), 1), "cannot detect a padded last batch"),
         (lambda: comm_hook(HookState(nn.ReLU()), (None, None)), "python_reducer"),
         (lambda: HookState(None), "pass the model"),
         (lambda: HookState(nn.ReLU(), compressor="bf16"), 'pass "int8", or "none"'),

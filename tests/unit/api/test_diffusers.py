@@ -75,7 +75,7 @@ def test_init_takes_the_denoiser_of_a_pipeline_unless_there_are_two():
     assert_init_gives("base/vae", pipe.vae)
     components = {name: ["diffusers", "WanTransformer3DModel"] for name in ("transformer", "transformer_2")}
     Path("base/model_index.json").write_text(json.dumps(components))
-    with pytest.raises(UserError, match="has components transformer, transformer_2; pass the directory of one"):
+    with pytest.raises(UserError, match="the components transformer, transformer_2; pass the directory of one"):
         open_source("base")
 
 

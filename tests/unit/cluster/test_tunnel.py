@@ -55,7 +55,7 @@ def test_launcher_accepts_elastic_replicas_without_a_layout_or_a_tunnel(plan, tm
 
 
 def test_interface_beside_another_tunnel_is_refused(plan):
-    with pytest.raises(UserError, match=r"nodes\[1\].interface: eth0 differs from tunnel wg0; remove it"):
+    with pytest.raises(UserError, match=r"nodes\[1\]: interface eth0 conflicts with tunnel wg0; remove `interface`"):
         plan("across", w1="tunnel: wg0, interface: eth0")
 
 

@@ -81,7 +81,7 @@ def test_short_lists_and_rows_are_not_downsampled() -> None:
 
 
 def test_oversized_value_without_long_lists_raises() -> None:
-    with pytest.raises(ValueError, match=r"1002 bytes remain with lists cut to 16 entries; the limit is 100"):
+    with pytest.raises(ValueError, match=r"1002 bytes even with lists truncated to 16 entries; the limit is 100"):
         fit("x" * 1000, 100)
 
 

@@ -77,7 +77,7 @@ def test_a_union_is_sent_back_with_each_member_once() -> None:
 
 
 def test_records_of_different_classes_are_not_mixed() -> None:
-    with pytest.raises(ValueError, match="one rank sent Everything and another Other"):
+    with pytest.raises(ValueError, match="records differ: Everything vs Other"):
         agreed(Everything(), Other(1))
 
 

@@ -105,7 +105,7 @@ def test_bad_plugin_file_or_name_gives_a_one_line_error_for_every_option(folder:
     for given, expected in (
         ("none.py:x", rf"^{option} none.py:x: there is no file .*none.py; use {option} FILE.py:NAME$"),
         ("mine.py:x", rf"^{option} mine.py:x: mine.py does not define x; it defines one, Two$"),
-        ("mine.py:three", rf"^{option} mine.py:three is 3[;,] write a "),
+        ("mine.py:three", rf"^{option} mine.py:three: expected a (function|Schedule).*, but got 3$"),
     ):
         with pytest.raises(UserError, match=expected):
             make(given)

@@ -206,7 +206,8 @@ def test_the_same_text_gives_the_same_vocabulary_in_every_process() -> None:
 
 def test_a_vocabulary_too_small_for_the_alphabet_is_refused() -> None:
     with pytest.raises(
-        UserError, match=r"a vocabulary of 20 tokens is too small for the alphabet; use --train-vocab \d+ or more"
+        UserError,
+        match=r"a vocabulary of 20 tokens is too small for the text's characters; use --train-vocab \d+ or more",
     ):
         train_vocabulary(random_text(2).splitlines(), 20, lowercase=True)
     with pytest.raises(UserError, match="no words to train a vocabulary on"):

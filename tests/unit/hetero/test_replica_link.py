@@ -43,7 +43,7 @@ def test_a_flapping_link_is_slow_for_its_share_of_the_time():
 @pytest.mark.parametrize(
     ("text", "places", "message"),
     [
-        ("link:between=hosts,bandwidth=1MB", PLACES, "between is 'hosts', not stages or replicas"),
+        ("link:between=hosts,bandwidth=1MB", PLACES, "between= must be stages or replicas, not 'hosts'"),
         ("slow:between=replicas,factor=2", PLACES, "unknown argument between"),
         (f"{LINK},stage=2", PLACES, "selects nothing"),
         (LINK, PLACES[:2], "a single pipeline has no replicas"),

@@ -94,8 +94,8 @@ def test_a_trial_with_a_target_saves_and_resumes_only_its_own_checkpoints(trials
 @pytest.mark.parametrize(
     ("flags", "said"),
     [
-        ("--target acc=75", "acc is between 0 and 1; write acc=75%"),
-        ("--target acc5=120%", "acc5 is between 0 and 1"),
+        ("--target acc=75", "expected 0 to 1, or a percentage such as acc=75%"),
+        ("--target acc5=120%", "expected 0 to 1, or a percentage such as acc5="),
         ("--target loss=-1", "loss is never below 0"),
         ("--hetero 0 --hetero slow:pipeline=3,factor=3", "selects nothing in this layout"),
     ],

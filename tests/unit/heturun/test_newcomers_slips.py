@@ -101,7 +101,7 @@ def test_a_program_may_have_an_option_of_the_launchers_name_and_is_told_the_plac
 
 
 @pytest.mark.parametrize(
-    ("typed", "answer"), [("2,1", r"write 2x1 .* or 2\+1"), ("2X4", "write 2x4"), ("2,1,1", r"write 2\+1\+1")]
+    ("typed", "answer"), [("2,1", r"expected 2x1 .* or 2\+1"), ("2X4", "expected 2x4"), ("2,1,1", r"expected 2\+1\+1")]
 )
 def test_a_misspelt_shape_is_answered_with_its_spelling(tmp_path, typed, answer):
     with pytest.raises(UserError, match=answer):

@@ -77,7 +77,7 @@ def test_a_scheduler_gets_the_entry_and_leaves_the_programs_checkpoint_flag_alon
         ("accelerate launch sft.py", "its own launcher"),
         ("python3 -m torch.distributed.run sft.py", "its own launcher"),
         ("python3 -c pass", "needs a script or module"),
-        ("--launcher threads python3 sft.py", "every worker needs its own Trainer"),
+        ("--launcher threads python3 sft.py", "--trainer needs one per worker"),
     ],
 )
 def test_a_command_that_cannot_be_adapted_is_refused(typed, message):

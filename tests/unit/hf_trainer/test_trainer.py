@@ -335,7 +335,7 @@ def test_a_stated_kind_of_mean_replaces_the_test():
         assert expected in said_of_loss(trainer)
     trainer = make(heturun.Trainer)
     trainer.loss_is_mean_over = "tokens"
-    with pytest.raises(UserError, match="loss_is_mean_over is 'tokens'; set it to 'labels', 'samples', 'none'"):
+    with pytest.raises(UserError, match="loss_is_mean_over cannot be 'tokens'; set it to 'labels', 'samples', 'none'"):
         trainer.train()
 
 

@@ -152,7 +152,7 @@ def test_the_first_and_the_last_stage_see_the_same_random_masks(seed):
 def test_non_deterministic_count_function_is_rejected():
     numbers = count()
     data = prepare_data(net(), (X, Y), count=lambda batch: next(numbers))
-    with pytest.raises(UserError, match="a different number of counted labels each time"):
+    with pytest.raises(UserError, match="a different number of labels in the loss each time"):
         splits_of(data)
 
 
@@ -165,7 +165,7 @@ def test_non_deterministic_count_function_is_rejected():
         ([], "data has no samples"),
         ({"train": [1], "test": [2]}, r"such as data\['train'\]"),
         ((X, Y * 0 - 100), "no labels to average over"),
-        (3, "data is 3"),
+        (3, "data cannot be 3"),
     ],
 )
 def test_unusable_data_are_refused(data, message):

@@ -185,7 +185,12 @@ ORIGINAL = nn.Linear(6, 10)
 @pytest.mark.parametrize(
     ("make", "example", "loss", "message"),
     [
-        (partial(nn.LazyLinear, 10), vectors(2, False), None, "weight has no shape yet; run the model once"),
+        (
+            partial(nn.LazyLinear, 10),
+            vectors(2, False),
+            None,
+            "weight is lazy and has no shape yet; run the model once",
+        ),
         (partial(nn.Linear, 6, 10), ["a", "b"], None, "pass a batch of tensors"),
         (partial(nn.Linear, 6, 10), vectors(2, False), lambda m, b: m(b[0]), r"returns a .* of shape \(2, 10\)"),
         (lambda: ORIGINAL, vectors(2, False), lambda m, b: ORIGINAL(b[0]).sum(), "use the `model` argument"),

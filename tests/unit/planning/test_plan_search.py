@@ -355,7 +355,7 @@ def test_a_schedule_that_has_a_synchroniser_of_its_own_is_kept(
     assert main(["plan", "-c", "c.yml", "--", *train, "--pipeline", "hetpipe"]) == 0
     assert "--pipeline hetpipe --sync hetpipe" in capsys.readouterr().out
     assert main(["plan", "-c", "c.yml", "--", *train, "--team", "2"]) == 2
-    assert capsys.readouterr().err == "heturun: plan does not support teams; remove --team 2\n"
+    assert capsys.readouterr().err == "heturun: the plan command does not support --team 2; remove the option\n"
 
 
 def test_strategies_that_conflict_with_the_command_are_skipped(
@@ -380,7 +380,7 @@ def test_a_profile_of_another_model_with_blocks_of_the_same_names_is_refused(
     text = (folder / "p.json").read_text()
     (folder / "p.json").write_text(text.replace("resnet18", "resnet50"))
     assert main([command, "-c", "c.yml", "--profile", "p.json", "--", *train]) == 2
-    assert "the profile is for resnet50, and --model is resnet34; profile that model" in capsys.readouterr().err
+    assert "the profile is for resnet50, but --model is resnet34; profile that model" in capsys.readouterr().err
 
 
 def test_placement_auto_is_the_best_plan(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -393,7 +393,10 @@ def test_placement_auto_is_the_best_plan(folder: Path, capsys: pytest.CaptureFix
 def test_unprofiled_device_needs_a_speed(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (folder / "c.yml").write_text(CLUSTER.replace(", speed: 1}", "}"))
     assert main(["plan", "-c", "c.yml", "--profile", "p.json", "--", "train_resnet.py", "--batch-size", "32"]) == 2
-    assert "w1:gpu0 is a old, but the profile has only cpu; set its speed" in capsys.readouterr().err
+    assert (
+        "w1:gpu0 is a old, but the profile was measured only on cpu; set the device's relative speed"
+        in capsys.readouterr().err
+    )
 
 
 def test_host_profiled_on_a_gpu_is_planned_with_gpus() -> None:

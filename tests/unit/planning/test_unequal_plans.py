@@ -201,7 +201,7 @@ def test_simulate_flushes_and_refuses_as_training_does(capsys):
     assert main([*command, "--pipeline", "pipedream"]) == 2
     assert "need a schedule that flushes" in capsys.readouterr().err
     assert main(["simulate", "--plot", "a.png", *command[1:]]) == 2
-    assert "--plot varies the number of pipelines" in capsys.readouterr().err
+    assert "--plot needs identical pipelines" in capsys.readouterr().err
     with pytest.raises(UserError, match="has 3 counts"):
         predicted(f"{BLOCKS} --pipeline 1f1b --microbatches 2,2,4", of_depths([1, 3]))
 

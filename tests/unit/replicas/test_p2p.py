@@ -237,7 +237,7 @@ def test_invalid_frame_closes_only_its_connection(header: Header) -> None:
     "data", [b"", b"\0" * 8, b"\x08" + b"\0" * 7 + b"not JSON", (9).to_bytes(8, "little") + b"{" * 100]
 )
 def test_malformed_state_raises_value_error(data: bytes) -> None:
-    with pytest.raises(ValueError, match="bytes are not the state of a replica"):
+    with pytest.raises(ValueError, match="bytes as the state of a replica"):
         frames.unpack_state(data)
 
 

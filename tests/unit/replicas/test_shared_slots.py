@@ -265,5 +265,5 @@ def test_an_announcement_outside_the_slots_is_refused(stack):
     _, servers = start_servers(stack, 1)
     worker = Worker(stack, servers, local=(0,))
     segment = shared_memory.create(3 * 4096)
-    with pytest.raises(Exception, match="5000 bytes in slot 2: a segment has 3 slots of 4096 bytes"):
+    with pytest.raises(Exception, match="5000 bytes in slot 2: there are 3 slots of 4096 bytes"):
         worker.p2p.ask([(server(0), Notice(segment.handle, 2, 5000, "add").to_payload())], shared_slots.STREAM)

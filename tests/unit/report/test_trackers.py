@@ -110,7 +110,7 @@ def test_trackers_that_fail_or_hang_only_warn(tmp_path, monkeypatch, warnings):
     monkeypatch.setattr(trackers, "TRACKERS", {"mlflow": Hanging})
     monkeypatch.setattr(trackers, "CLOSE_S", 0.01)
     assert fit(report_to="mlflow").steps == 10
-    assert "mlflow has not finished" in warnings.pop()
+    assert "mlflow did not finish" in warnings.pop()
     released.set()
 
 

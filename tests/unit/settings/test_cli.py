@@ -220,7 +220,7 @@ def test_task_specific_options_are_unknown_to_the_other_task(capsys: pytest.Capt
             "argument --lr-milestones: expected epochs separated by commas",
         ),
         ("--checkpoint-every 3", "--checkpoint-every needs --checkpoint DIR"),
-        ("--resume", "--resume without a directory"),
+        ("--resume", "--resume has no directory to resume from"),
         ("--bandwidth fast", "argument --bandwidth: expected bytes per second"),
         ("--wave 0", "argument --wave: expected a number of updates, 1 or more"),
         ("--bandwidth 0", "--bandwidth 0: expected a number above 0"),

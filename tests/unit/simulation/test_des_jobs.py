@@ -256,7 +256,7 @@ def test_a_transfer_during_a_round_is_found(monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(
         VirtualJob, "shape", lambda job, *args, **more: shape(job, *args, **{**more, "first_come": False})
     )
-    assert "transfer during a round" in first_violation(Case.of(sync="d-psgd", **OVER_NCCL))
+    assert "transfer during an averaging round" in first_violation(Case.of(sync="d-psgd", **OVER_NCCL))
 
 
 @thorough

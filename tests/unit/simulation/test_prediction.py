@@ -154,7 +154,7 @@ def test_the_averages_before_a_restart_still_count():
 )
 def test_a_job_that_stops_for_lack_of_replicas_gets_no_speed(flags, stays_s):
     away = f"--hetero away:pipeline=1,stays={stays_s},lasts=1e6"
-    with pytest.raises(UserError, match=r"the simulated job stops: .*; make fewer pipelines leave"):
+    with pytest.raises(UserError, match=r"the simulated job stops early: .*; make --hetero kill fewer pipelines"):
         predicted(f"{EMULATED} 20 --pipeline dp {flags} {away}", grid(1, 2))
 
 
@@ -221,7 +221,7 @@ def test_last_selects_the_last_pipeline() -> None:
 
 
 def test_preemption_without_an_elastic_synchroniser_is_rejected() -> None:
-    with pytest.raises(UserError, match="with --sync allreduce the job then ends; choose another synchroniser"):
+    with pytest.raises(UserError, match="would end a job with --sync allreduce; choose another synchroniser"):
         predicted(f"{EMULATED} 9 --hetero spot", grid(1, 4))
 
 

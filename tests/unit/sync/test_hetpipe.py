@@ -267,7 +267,7 @@ def test_equally_fast_pipelines_pull_once_per_wave(stages: int) -> None:
 
 def test_wave_clock_ahead_of_the_servers_is_detected() -> None:
     job = VirtualJob(sync=lambda: HetPipe(NoWaveClient(), length=2, checks=True), pipelines=2, samples=40, batch_size=2)
-    with pytest.raises(RuntimeError, match="the wave clock is 1, but the servers have only 0 waves from pipeline"):
+    with pytest.raises(RuntimeError, match="the servers have only 0 of 1 waves from pipeline"):
         JobRun(job).run()
 
 
