@@ -72,7 +72,7 @@ class Settings(  # fields, and so the groups of --help, come in the reverse orde
             teams = f" --team {self.team}" if self.team > 1 else ""
             raise UserError(
                 f"--amp fp16 cannot be used with {selecting_option(self.synchroniser)}{teams}, which cannot skip an "
-                "update after an overflow; use --amp bf16 or --amp off, or choose another synchroniser"
+                "update when the gradients overflow; use --amp bf16 or --amp off, or choose another synchroniser"
             )
         self._check_needs(flag for flag in FLAGS if flag.field in _NEEDS_OF_OTHER_PACKAGES)
         if self.eval_steps is not None and self.validate_every != 1:

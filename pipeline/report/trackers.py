@@ -177,4 +177,4 @@ def _serve(name: str, tracker: Tracker, queue: SimpleQueue[Any], opening: tuple[
 
 def _warn(name: str, what: str, error: BaseException) -> None:
     reason = f"{type(error).__name__}: {one_line(error):.400}"
-    logger.warning(f"warning: --report-to {name} {what}, and training continues ({reason})")
+    logger.warning(f"warning: --report-to {name} {what} ({reason}); training continues")

@@ -100,9 +100,9 @@ class ScheduleConfig(TrainingConfig):
     )
     microbatches: int | None = flag(
         None,
-        "micro-batches per batch, for schedules that split batches (default: 4; fit and Pipeline choose it); under "
-        "all-reduce and local SGD you can also set one count per pipeline, as in 24,8, which divides the global batch "
-        "in that ratio",
+        "micro-batches per batch, for schedules that split batches (default: 4; automatic in heturun.fit and "
+        "heturun.Pipeline); under all-reduce and local SGD, you can also list one count per pipeline, such as 24,8, "
+        "to split the global batch in that ratio",
         convert=parse_microbatches,
         metavar="M",
         ge=1,
@@ -113,8 +113,8 @@ class ScheduleConfig(TrainingConfig):
     flushes_each_batch: bool = False
     extra_in_flight: int = flag(
         0,
-        "number of batches in flight beyond one per stage, for pipedream and hetpipe; each hides the communication at "
-        "one more stage boundary, but makes the gradients of earlier stages one update staler",
+        "extra batches in flight beyond one per stage, for pipedream and hetpipe; each one hides the communication at "
+        "one more stage boundary, but adds one update of staleness to the gradients of earlier stages",
         metavar="N",
         ge=0,
         needs=(_STALE,),
@@ -123,7 +123,7 @@ class ScheduleConfig(TrainingConfig):
     in_flight: int | None = flag(
         None,
         "number of batches in flight on the first stage (at least one per stage), for pipedream and hetpipe; replaces "
-        "--extra-in-flight; three or four per stage absorb short stalls, but need more memory and accumulation",
+        "--extra-in-flight; three or four per stage absorb short stalls, but increase memory use and staleness",
         metavar="N",
         ge=1,
         needs=(_STALE,),
@@ -132,9 +132,9 @@ class ScheduleConfig(TrainingConfig):
     predict_weights: bool = flag(
         False,
         "under pipedream and hetpipe, use predicted weights for batches that start before the previous update is "
-        "applied; the prediction is a trial step with the gradients so far, and offsets most of a one-update delay at "
-        "the cost of up to two more copies of the weights; hetpipe also estimates the updates that have not yet "
-        "reached its servers",
+        "applied; the prediction is a trial optimiser step on the gradients accumulated so far, and largely "
+        "compensates for one update of staleness, at the cost of up to two more copies of the weights; hetpipe also "
+        "estimates the updates that have not yet reached its servers",
         needs=(_PIPEDREAM,),
     )
     batchnorm: str = flag(
@@ -147,7 +147,7 @@ class ScheduleConfig(TrainingConfig):
         None,
         "rule for combining the stages' gradient norms for --clip-grad-norm and --amp fp16: exact waits for the "
         "current norms; lagged uses those from N updates earlier, in a pipeline of N workers (default: lagged under "
-        "asynchronous schedules, but a resumed run that used exact keeps it)",
+        "asynchronous schedules, unless resuming a run that used exact)",
         choices=("exact", "lagged"),
         needs=(_NO_FLUSH,),
     )

@@ -260,8 +260,8 @@ def with_delayed_weights(order: Iterable[Action], ends_update: Callable[[int], b
         elif action.op.traits.begins_graph:
             if serves > updates + 1:
                 raise UserError(
-                    f"{action} runs {serves - updates} updates ahead, but the weights may be at most 1 update stale; "
-                    "use more --microbatches"
+                    f"{action} would use weights that are {serves - updates} updates stale, but the limit is 1; "
+                    "increase --microbatches"
                 )
             needed = serves
             serves += ends_update(action.microbatch)

@@ -125,7 +125,7 @@ class _Run:
             return None
         sender, sent, sent_at = queue[0]
         if sent.microbatch != action.microbatch:
-            raise DeadlockError(f"{worker} at {action} receives the mismatched message {sent} from {sender}")
+            raise DeadlockError(f"{worker} is at {action}, but the next message from {sender} is {sent}")
         queue.popleft()
         return sent_at + self.travel(*worker.place, action)
 
@@ -196,7 +196,7 @@ class _BlockingRun(_Run):
         for sender, sending, receiving in ((worker, action, theirs), (peer, theirs, action)):
             messages = self.unsent.pop((sender.place, sending.peer), [])
             if not bool(messages) == sending.op.traits.launches_sends == receiving.op.traits.launches_receives:
-                raise DeadlockError(f"{worker} at {action} does not match {peer} at {theirs}")
+                raise DeadlockError(f"{action} on {worker} does not match {theirs} on {peer}")
             for sent in messages:
                 self.messages.setdefault(message_key(sender.place, sent), deque()).append((sender, sent, now))
         return now
@@ -274,7 +274,7 @@ def _check_finished(run: _Run) -> None:
     for queue in run.messages.values():
         if queue:
             sender, sent, _ = queue[0]
-            raise DeadlockError(f"no worker receives {sent} from {sender}, pipeline {sender.place[0]}")
+            raise DeadlockError(f"no worker receives {sent} from {sender} of pipeline {sender.place[0]}")
 
 
 def validate(schedule: Schedule, spec: PipelineSpec, microbatches: int) -> None:

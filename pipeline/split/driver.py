@@ -387,8 +387,8 @@ class Driver:
             has_two_parts = not targets and is_paused and any(map(self._is_of_model, nodes))
             if has_two_parts and self._has_inner_hook:
                 raise refusal(
-                    "register_hook and retain_grad would each see only part of the gradient at a time, since the loss "
-                    "also reads the model's weights or attributes; remove these calls"
+                    "the loss also uses the model's weights or attributes directly, so the backward pass runs in two "
+                    "parts, and register_hook or retain_grad would see only partial gradients; remove these calls"
                 )
             self._is_bypassed |= has_two_parts or self._has_inner_hook
             keeps_for_both = keeps_graph or (self._is_bypassed and any(map(is_pause, nodes or nodes_below(outputs))))

@@ -68,8 +68,8 @@ class Undo:
         for name, tensor, version in self._versions:
             if tensor._version != version:
                 raise refusal(
-                    f"a call of the model failed in the stages and cannot be retried, as it changed {name.strip()}; "
-                    "make every call of the model run the same layers as the first call"
+                    f"a call of the split model failed after modifying {name.strip()}, so it cannot be retried in the "
+                    "script's process; make sure that every call runs the same layers as the first"
                 )
         for tensor, value in self._values:
             tensor.data.copy_(value)

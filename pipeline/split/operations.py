@@ -288,7 +288,7 @@ class Operations:
                 return
             if isinstance(value, Remote) and stage_of(value) != stage:
                 if value.weight_name:
-                    raise refusal(f"cannot tie a tensor to {describe(value)}; tie it before the first call")
+                    raise refusal(f"cannot tie a tensor to {describe(value)}; tie it before the model's first call")
                 value = fetch([value])[0].clone()  # the transport shares the memory of what it has received
             if not isinstance(target, Remote):
                 DATA.__set__(target, value)

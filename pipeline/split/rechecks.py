@@ -133,8 +133,8 @@ class Rechecks:
             self._has_told = True
             logger.warning(
                 "warning: --split: heturun cannot always check the stages against the script's original "
-                f"{type(self._division.model).__name__}, because {obstacle}; if a changed setting is not propagated to "
-                "the stages, this may go unnoticed"
+                f"{type(self._division.model).__name__}, because {obstacle}; if the script changes a model setting, "
+                "the stages may silently keep the old value"
             )
 
     def _doubt(self, what: str, *, call: int) -> None:

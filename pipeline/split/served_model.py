@@ -290,7 +290,7 @@ class ServedModel:
         for name in (*changed, *map(self._copies.__getitem__, written)):
             raise refusal(
                 f"a backward pass changes {name} on stage {self._link.stage}, but the first backward pass did not, so "
-                "heturun no longer synchronises such changes; change it in every backward pass"
+                "heturun stopped synchronising such changes; change it in every backward pass, including the first"
             )
 
     def _stamps(self, *, by_value: bool) -> dict[int, int]:

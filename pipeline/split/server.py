@@ -170,8 +170,8 @@ class Server:
 
     def _refuse_result(self, operator: str, result: Any) -> NoReturn:
         raise refusal(
-            f"{operator} returns a {type(result).__name__}, which cannot be sent from stage {self._link.stage}; run "
-            "this operation on the model's checkpoint, without heturun"
+            f"{operator} returns a {type(result).__name__}, which cannot be sent from stage {self._link.stage}; save "
+            "the model, and run this operation on the saved copy without heturun"
         )
 
     # --- updates

@@ -164,8 +164,8 @@ def repeat_start(stage: int, typed_answers: list[str], started_at: float) -> int
                 return status if status >= 0 else 128 - status
             last_line = log.read_text(errors="replace").strip().rpartition("\n")[2]
     raise UserError(
-        f"--split: the program exited on stage {stage} before the model's first call "
-        f"({last_line or f'status {status}':.300}); prepare its data beforehand, on every host"
+        f"--split: stage {stage} re-ran the program's start-up code, but the program exited before calling the model "
+        f"({last_line or f'status {status}':.300}); make sure that its data is already prepared on every host"
     )
 
 

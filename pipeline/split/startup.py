@@ -329,7 +329,7 @@ class Startup:
             f"its {len(counts)} stages hold {', '.join(shares)} of the weights"
         )
         if division.number:
-            logger.info(f"{line}; with several models, the stages take turns")
+            logger.info(f"{line}; since more than one model is split, the stages run one at a time")
             return
         logger.info(f"{line}, and the script runs on the last stage (--partition {','.join(map(str, counts))})")
         has_trained_inputs = any(tensor.requires_grad for tensor in traced.batches.flatten(call))

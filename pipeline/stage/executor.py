@@ -471,6 +471,6 @@ class Executor:
 def _names_by_link(ties: Sequence[Tie], spec: PipelineSpec) -> list[list[str]]:
     """Return the names of the parameters that each tied-weight link carries."""
     if not set(links_of(ties)) <= set(spec.links):
-        raise ValueError(f"tied parameters need PipelineSpec(ties={links_of(ties)}); this one has {spec.links}")
+        raise ValueError(f"tied parameters need PipelineSpec(ties={links_of(ties)}), but the spec has {spec.links}")
     travelling = [tie for tie in ties if not tie.frozen]
     return [[tie.owner_name for tie in travelling if (tie.owner, tie.borrower) == link] for link in spec.links]

@@ -457,8 +457,8 @@ class SteppedJob:
             self.agree(JobCall.LOAD_WEIGHTS)
         elif self.resume is not None or self.settings.init is not None:
             raise UserError(
-                "init= or pipe.load would overwrite these weights at the first step; call pipe.load_weights after "
-                "training or evaluation has begun"
+                "pipe.load_weights was called too early: the weights from init= or pipe.load would overwrite its "
+                "weights at the first step; call it after training or evaluation has begun"
             )
         load_exported(self.model, Path(path).expanduser())
 

@@ -38,7 +38,7 @@ def check_loop_options(options: Options) -> None:
     has_one_stage = settings.pipeline == "dp"  # with one stage, nothing is in flight after a step
     if not has_one_stage and not schedule_of(settings.pipeline).flushes:
         raise UserError(
-            f"--pipeline {settings.pipeline} does not flush after a batch, so a step could not return its loss; "
+            f"--pipeline {settings.pipeline} does not flush after each batch, so a step cannot return its loss; "
             "choose dp, 1f1b, gpipe, interleaved or a zero-bubble schedule, or use heturun.fit"
         )
     if settings.synchroniser not in STEPPED:

@@ -115,7 +115,7 @@ class ReplicaConfig(OptimizerConfig, ScheduleConfig):
     heartbeat_timeout: float = flag(
         3.0, "seconds without a heartbeat after which a pipeline is declared lost", metavar="S", gt=0
     )
-    min_replicas: int = flag(1, "stop if fewer pipelines than this are live", ge=1, requires_sync=ELASTIC)
+    min_replicas: int = flag(1, "stop the job if fewer than this many pipelines remain", ge=1, requires_sync=ELASTIC)
 
     @override
     def __post_init__(self) -> None:
@@ -255,16 +255,20 @@ class AveragingConfig(ReplicaConfig):
         choices=("tcp", "nccl"),
         requires_sync=MIXING,
     )
-    max_group: int = flag(8, "largest group of a partial reduce", ge=2, requires_sync=readers_of("max_group"))
+    max_group: int = flag(
+        8, "maximum number of replicas in a partial-reduce group", ge=2, requires_sync=readers_of("max_group")
+    )
     connect_within: int | None = flag(
         None,
-        "rounds within which partial-reduce groups must connect all replicas (default: 10 per replica)",
+        "number of partial-reduce rounds within which every replica must average with every other, directly or "
+        "indirectly (default: 10 per replica)",
         ge=1,
         requires_sync=readers_of("connect_within"),
     )
     wait: str = flag(
         "adaptive",
-        "rule for how long a partial-reduce group waits for more members: learn from arrival times, or follow SDPipe",
+        "time that a partial-reduce group waits for more members; adaptive: learnt from past arrival times; "
+        "reference: as in SDPipe",
         choices=("adaptive", "reference"),
         requires_sync=readers_of("wait"),
     )
@@ -282,7 +286,8 @@ class AveragingConfig(ReplicaConfig):
     )
     initial_step_method: str = flag(
         "single_process",
-        "during --initial-steps, use one pipeline's weights, or average after every step",
+        "synchronisation during --initial-steps; single_process: none, and then all replicas copy the first "
+        "replica's weights; multiple_processes: average after every step",
         choices=("single_process", "multiple_processes"),
         requires_sync=("local_sgd",),
     )
@@ -326,7 +331,7 @@ class AveragingConfig(ReplicaConfig):
         if self.host_steps is not None and steps % self.host_steps:
             raise UserError(
                 f"--host-steps {self.host_steps} does not divide --local-steps {steps}: "
-                "a round across hosts must follow a whole number of rounds within each host; use a divisor",
+                "the averaging interval across hosts must be a multiple of the interval within a host; use a divisor",
                 options=("host_steps", "local_steps"),
             )
         self._check_momentum_policy()
@@ -424,8 +429,8 @@ class CompressionConfig(ReplicaConfig):
     compressor: str | None = flag(
         None,
         f"compressor for gradients or weights: {NAMES}. All-reduce, --preduce, --adpsgd and plain --local-sgd accept "
-        "bf16 or int8. Default: none for these, parameter servers and --outer diloco; algorithm-specific for "
-        "powersgd, dgc, ecd_psgd and --outer sparseloco; sign for the other synchronisers that compress",
+        "bf16 or int8, and default to none, as do parameter servers and --outer diloco; powersgd, dgc, ecd_psgd and "
+        "--outer sparseloco have their own defaults; the other synchronisers that support compression default to sign",
         group="compression",
         alias="comm_op",
         choices=COMPRESSORS,
@@ -448,11 +453,15 @@ class CompressionConfig(ReplicaConfig):
         requires_sync=BUCKETING,
     )
     compress_warmup: int = flag(
-        0, "steps until dgc reaches the sparsity of --compressor; the paper uses 4 epochs", ge=0, requires_sync=("dgc",)
+        0,
+        "number of steps over which dgc ramps up to the sparsity set by --compressor; the DGC paper uses 4 epochs",
+        ge=0,
+        requires_sync=("dgc",),
     )
     compress_warmup_parts: tuple[float, ...] | None = flag(
         None,
-        "fractions of the gradient that dgc sends in equal phases of its warm-up (default: 1/4, 1/16, 1/64, 1/256)",
+        "fractions of the gradient that dgc sends during its warm-up, one for each equally long phase "
+        "(default: 1/4, 1/16, 1/64, 1/256)",
         convert=parse_parts,
         metavar="A,B",
         needs=(_WARM_UP,),
@@ -528,8 +537,8 @@ class ServerConfig(ReplicaConfig):
 
     wave: int | str | None = flag(
         None,
-        "updates that hetpipe pushes together as one wave (default: the number of stages, or fewer with --accumulate); "
-        "reference: push every update and pull every tenth, as in SDPipe",
+        "number of updates that hetpipe pushes to the servers together, as one wave (default: the number of stages, "
+        "or fewer with --accumulate); reference: push after every update and pull after every tenth, as in SDPipe",
         group="parameter servers",
         convert=parse_wave,
         metavar="N",
@@ -559,8 +568,8 @@ class ServerConfig(ReplicaConfig):
     )
     server_balance: str = flag(
         "even",
-        "sharding of parameters across servers. even: equal shards; mixed: BytePS's shard sizes for hosts with and "
-        "without workers; local: a server stores the stages whose replicas are all on its host",
+        "sharding of parameters across servers. even: equal shards; mixed: shard sizes depend on whether the server's "
+        "host also runs workers, as in BytePS; local: a server stores the stages whose replicas are all on its host",
         choices=("even", "mixed", "local"),
         requires_sync=SERVED,
     )
@@ -656,7 +665,7 @@ class SyncConfig(ServerConfig, CompressionConfig, GossipConfig, AveragingConfig)
             if (value := getattr(self, name) or 0) > steps:
                 raise UserError(
                     f"{option(name)} {value} with --local-steps {steps}: expected at most {steps}; "
-                    f"use a smaller number, or --local-steps {4 * value}"
+                    f"use a smaller value, or raise --local-steps to {4 * value}"
                 )
         for declared in flags_of(type(self)):
             if declared.field in NOT_WITH_STREAMING and getattr(self, declared.field) != declared.default:

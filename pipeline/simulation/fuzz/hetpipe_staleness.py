@@ -266,7 +266,10 @@ class _StalenessRun:
         """Check the weights of a forward whose update follows `before` earlier updates of this pipeline."""
         there = _counts(x)
         if before - there[pipeline] > self._job.waves.local:
-            raise RuntimeError(f"seed {self._job.seed}: pipeline {pipeline} is too stale at update {before}: {there}")
+            raise RuntimeError(
+                f"seed {self._job.seed}: the weights of pipeline {pipeline} are too stale at update {before} "
+                f"(updates included, per pipeline: {there})"
+            )
         counts = zip(self._job.updates, there, strict=True)
         others = (min(before, count) - had for other, (count, had) in enumerate(counts) if other != pipeline)
         self.lacking = max(self.lacking, *map(int, others))

@@ -598,9 +598,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--jobs", type=int, default=300, metavar="N", help="number of jobs (default: %(default)s)")
     parser.add_argument("--first", type=int, default=0, metavar="SEED", help="the first seed (default: %(default)s)")
-    parser.add_argument("--unequal", action="store_true", help="draw only jobs with unequal pipelines")
-    parser.add_argument("--job", metavar="JSON", help="run one job, as printed for a failure")
-    parser.add_argument("--trace", metavar="DIR", help="with --job: write a trace for heturun trace to DIR")
+    parser.add_argument("--unequal", action="store_true", help="generate only jobs with unequal pipelines")
+    parser.add_argument("--job", metavar="JSON", help="re-run a single job from the JSON printed when it failed")
+    parser.add_argument("--trace", metavar="DIR", help="write a trace of --job to DIR, for use with `heturun trace`")
     options = parser.parse_args(arguments)
     if options.job and options.trace:
         record_job(Case.read(options.job).job, options.trace, until=LONGEST_S)

@@ -103,7 +103,7 @@ def predict_job(
 def _summarise(run: TimedRun, *, devices: Mapping[tuple[int, int], str], memory_bytes: Sequence[int]) -> Prediction:
     why_stopped = run.coordinator.state_machine.stopped
     if why_stopped is not None:
-        raise UserError(f"the simulated job stops early: {why_stopped}; make --hetero kill fewer pipelines")
+        raise UserError(f"the simulated job stopped early: {why_stopped}; kill fewer pipelines with --hetero")
     if run.unfinished():
         raise RuntimeError(f"the simulated job got stuck: {'; '.join(run.unfinished()[:4])}")
     workers = run.timed_workers

@@ -95,7 +95,7 @@ def measure_optimizer(groups: Sequence[tuple[Build, Named]], trained: int, devic
             one, two, three = (_scratch(*largest, device, count) for count in (1, 2, 3))
     except Exception as error:  # the optimiser needs its real parameters; other errors recur in the first step
         logger.info(
-            f"the optimiser's memory is assumed to be AdamW's, since measuring it fails ({type(error).__name__})"
+            f"could not measure the optimiser's memory use ({type(error).__name__}); assuming the same as for AdamW"
         )
         return OptimizerMemory(UNKNOWN_STATE)
     of_all = max(0.0, three - two)

@@ -145,7 +145,9 @@ def _check_scheduler(scheduler: object) -> None:
             "expected a scheduler from torch.optim.lr_scheduler, such as LambdaLR(optimizer, function)"
         )
     if isinstance(scheduler, ReduceLROnPlateau) and scheduler.mode != "min":
-        raise UserError(f'ReduceLROnPlateau has mode="{scheduler.mode}", but receives the validation loss; use "min"')
+        raise UserError(
+            f'ReduceLROnPlateau monitors the validation loss, so it needs mode="min", not "{scheduler.mode}"'
+        )
 
 
 def describe(optimizer: Optimizer, scheduler: LRScheduler | None) -> str:

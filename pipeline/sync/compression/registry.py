@@ -55,7 +55,7 @@ COMPRESSORS: dict[str, CompressorEntry] = {
         entry_point="pipeline.sync.compression.sparsification:RandomK",
         coarse=True,
         help="random-k sparsification (Stich et al., 2018): random elements, and the seed that selects them. The "
-        "default, `random-k:0.01`, is 1/100 of the bytes",
+        "default, `random-k:0.01`, sends 1/100 of the bytes",
         number=0.01,
     ),
     "random-k-unbiased": CompressorEntry(
@@ -65,9 +65,9 @@ COMPRESSORS: dict[str, CompressorEntry] = {
     ),
     "qsgd": CompressorEntry(
         entry_point="pipeline.sync.compression.qsgd:Qsgd",
-        help="QSGD (Alistarh et al., 2017): stochastic quantisation to b bits, a sign and 2^(b-1) - 1 levels of the "
-        "parameter's L2 norm. The default, `qsgd:8`, is 1/4 of the bytes. ChocoSGD's `--quantize_level L` is "
-        "`qsgd:L+1`",
+        help="QSGD (Alistarh et al., 2017): stochastic quantisation to b bits (a sign and 2^(b-1) - 1 levels), scaled "
+        "by the parameter's L2 norm. The default, `qsgd:8`, sends 1/4 of the bytes. ChocoSGD's `--quantize_level L` "
+        "corresponds to `qsgd:L+1`",
         number=8,
     ),
     "qsgd-biased": CompressorEntry(
@@ -88,8 +88,8 @@ COMPRESSORS: dict[str, CompressorEntry] = {
     "2bit": CompressorEntry(
         entry_point="pipeline.sync.compression.two_bit:TwoBit",
         coarse=True,
-        help="MXNet's 2-bit compression (after Strom, 2015): 0 or plus or minus a threshold T: 1/16 of the bytes. The "
-        "default is `2bit:0.5`; T applies to gradients summed over a batch",
+        help="MXNet's 2-bit compression (after Strom, 2015): quantisation to -T, 0 or +T, which sends 1/16 of the "
+        "bytes. The default is `2bit:0.5`; the threshold T applies to gradients summed over a batch",
         number=0.5,
     ),
     "ternary": CompressorEntry(
