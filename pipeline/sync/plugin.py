@@ -53,7 +53,7 @@ def complete_plugin(sync: object, *, name: str) -> BaseSynchroniser:
             defined[member] = defining_name
     if not any(method in defined and callable(getattr(sync, method)) for method in METHOD_FOR.values()):
         raise UserError(
-            f"--sync {name} returns {sync!r:.60}, which cannot mix weights or combine gradients; "
+            f"--sync {name}: the plug-in returns {sync!r:.60}, which cannot mix weights or combine gradients; "
             "add a `mix` or a `combine` method (see pipeline/sync/protocol.py)"
         )
     problem = _inconsistency(sync, defined)

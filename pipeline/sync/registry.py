@@ -87,7 +87,7 @@ class SynchroniserEntry(RegistryEntry):
 CHOCO = SynchroniserEntry(
     entry_point="pipeline.sync.decentralized.choco:parallel_choco",
     help="CHOCO-SGD (Koloskova et al., 2019): gossip on compressed differences between the weights and the "
-    "neighbours' estimates of them, overlapped with the next forward and backward pass; `--compressor`, "
+    "neighbours' estimates of them, overlapped with the next forward and backward pass; see `--compressor` and "
     "`--consensus-stepsize`",
     gossips=True,
     compresses=True,
@@ -101,7 +101,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
     ALLREDUCE: SynchroniserEntry(
         entry_point="pipeline.sync.factory:allreduce",
         help="synchronous data parallelism (Li et al., 2020), the default: all-reduce of gradients before every "
-        "update, at the speed of the slowest replica; on a slow link, `--compressor int8` or `bf16`",
+        "update, at the speed of the slowest replica; on a slow link, use `--compressor int8` or `bf16`",
         codecs=True,
         elastic=False,
         mixes=False,
@@ -115,7 +115,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         entry_point="pipeline.sync.factory:partial_reduce",
         help="partial reduce (Miao et al., 2021; SDPipe, Miao et al., 2023): after every update, weights are averaged "
         "within a group of replicas that are ready. The groups connect all replicas within `--connect-within` rounds. "
-        "Rounds overlap the next step, unless you pass `--no-overlap-sync`; on a slow link, `--compressor int8` or "
+        "Rounds overlap the next step, unless you pass `--no-overlap-sync`; on a slow link, use `--compressor int8` or "
         "`bf16`",
         codecs=True,
         short=True,
@@ -129,8 +129,8 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
     "adpsgd": SynchroniserEntry(
         entry_point="pipeline.sync.factory:adpsgd",
         help="AD-PSGD (Lian et al., 2018): random pairs average their weights asynchronously while gradients are "
-        "computed; `--adpsgd-matching sync` uses one perfect matching per step, as SDPipe does; `--compressor int8` "
-        "or `bf16`",
+        "computed; `--adpsgd-matching sync` uses one perfect matching per step, as SDPipe does; supports "
+        "`--compressor int8` or `bf16`",
         codecs=True,
         short=True,
         asynchronous=True,
@@ -142,8 +142,8 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
     "local_sgd": SynchroniserEntry(
         entry_point="pipeline.sync.factory:local_sgd",
         help="local SGD (Stich, 2019; Lin et al., 2020): all replicas average their weights every `--local-steps` "
-        "updates; `--initial-steps` (post-local SGD), `--host-steps` (hierarchical), `--outer slowmo` (Wang et "
-        "al., 2020), `--outer diloco` (Douillard et al., 2023), `--sync-momentum`. For slow links: `--compressor "
+        "updates. Variants: `--initial-steps` (post-local SGD), `--host-steps` (hierarchical), `--outer slowmo` (Wang "
+        "et al., 2020), `--outer diloco` (Douillard et al., 2023), `--sync-momentum`. For slow links: `--compressor "
         "int8` or `bf16`, Streaming DiLoCo (`--fragments`, `--overlap-steps`, `--compressor`) and `--outer sparseloco`",
         codecs=True,
         streams=True,
@@ -199,7 +199,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
     "powersgd": SynchroniserEntry(
         entry_point="pipeline.sync.gradient.powersgd:powersgd",
         help="PowerSGD (Vogels et al., 2019): all-reduce of low-rank factors of the gradients, with error feedback; "
-        "`--compressor low-rank:4`",
+        "set the rank as in `--compressor low-rank:4`",
         mixes=False,
         compresses=True,
         footprint=Footprint(1, 5.2, 6.2),
@@ -207,8 +207,8 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
     "dgc": SynchroniserEntry(
         entry_point="pipeline.sync.gradient.dgc:dgc",
         help="Deep Gradient Compression (Lin et al., 2018): all-gather of the largest entries of the locally "
-        "accumulated momentum, as in `--compressor top-k:0.001`. Needs `--optimizer sgd`; `--compress-warmup`, "
-        "`--clip-local-norm`, `--unmasked-momentum`",
+        "accumulated momentum, as in `--compressor top-k:0.001`. Needs `--optimizer sgd`; see also "
+        "`--compress-warmup`, `--clip-local-norm` and `--unmasked-momentum`",
         learning_rate=0.05,
         mixes=False,
         compresses=True,
@@ -318,7 +318,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
     "motef": SynchroniserEntry(
         entry_point="pipeline.sync.decentralized.motef:motef",
         help="MoTEF (Islamov et al., 2025): compressed gossip with momentum tracking and error feedback, for non-IID "
-        "data; `--compressor`, `--motef-lambda`",
+        "data; see `--compressor` and `--motef-lambda`",
         recommended_flags=("--momentum", "0"),
         momentum=0.0,
         gossips=True,
@@ -344,8 +344,8 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
     ),
     "relaysum": SynchroniserEntry(
         entry_point="pipeline.sync.decentralized.relaysum:relaysum",
-        help="RelaySGD (Vogels et al., 2021): sums of weights are relayed along a tree, so that all replicas have "
-        "equal weight, for non-IID data; `--topology chain`, `star` or `binary-trees`",
+        help="RelaySGD (Vogels et al., 2021): sums of weights are relayed along a tree, so that all replicas "
+        "contribute equally; suits non-IID data. Use `--topology chain`, `star` or `binary-trees`",
         recommended_flags=("--topology", DEFAULT_TREE),
         gossips=True,
         footprint=Footprint(5, 8.1, 9.1),

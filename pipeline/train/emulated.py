@@ -130,7 +130,7 @@ def emulated_profile(settings: Settings, *, parts: int | None = None) -> Profile
         )
     if not profile.conditions.batch:
         raise UserError(
-            f"--emulate {settings.emulate}: its batch size is 0; set it to the batch size that was profiled"
+            f"--emulate {settings.emulate}: the profile's batch size is 0; set it to the size used for profiling"
         )
     names = {cost.name for cost in profile.costs}
     if any(tie.owner not in names or tie.borrower not in names for tie in _trained_ties(profile)):

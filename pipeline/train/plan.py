@@ -578,7 +578,7 @@ def _check_batch_sizes(settings: Settings, task: Task, *, pipelines: int) -> Non
 
 def _no_whole_batch(size: int, global_batch: int) -> UserError:
     return UserError(
-        f"{size} training samples are fewer than one batch of {global_batch} across all pipelines, and each pipeline "
+        f"the training set has only {size} samples, fewer than one global batch of {global_batch}, and each pipeline "
         "needs whole batches of its own data; use more data, or a smaller --batch-size"
     )
 

@@ -53,8 +53,8 @@ def adapt_queries(dist: Any) -> None:
         def query(group: Any = None) -> int:
             if group is None and any(_hidings) and _is_asked_by_program():
                 raise ValueError(
-                    "Default process group has not been initialized: under heturun --trainer, the loader and the loss "
-                    "run as in one process; check torch.distributed.is_initialized() first"
+                    "Default process group has not been initialized: under heturun --trainer, the data loader and the "
+                    "loss function run without one; check torch.distributed.is_initialized() first"
                 )
             return stock(group)
 

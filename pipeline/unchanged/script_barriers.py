@@ -177,8 +177,8 @@ def adapt_torch_distributed(dist: Any) -> None:
         control = control_channel()
         if control is None and STARTED_FOR in os.environ:
             raise UserError(
-                "the program starts its own process group, but --dry-run and heturun join test it on a single rank; "
-                "remove init_process_group, which its Trainer does not need"
+                "the script starts its own process group, but --dry-run and heturun join run the script on only one "
+                "rank; remove the init_process_group call, which the Trainer does not need"
             )
         key = _next_key()
         meeting = open_store(me, control, timeout_s=WAIT_S, rank_zero="rank 0", run=key)

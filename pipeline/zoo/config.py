@@ -35,7 +35,7 @@ class ModelConfig(Config):
     sequence_length: int = flag(128, "tokens per sequence", ge=1, tasks=("bert",))
     norm: str = flag(
         "batch",
-        "normalisation layer of the CIFAR ResNets; group suits non-IID data",
+        "normalisation layer of the CIFAR ResNets; GroupNorm suits non-IID data",
         choices=("batch", "group"),
         tasks=("resnet",),
     )
@@ -58,10 +58,10 @@ class ModelConfig(Config):
             ),
         ),
     )
-    untied: bool = flag(False, "do not tie the decoder to the word embeddings, as in SDPipe", tasks=("bert",))
+    untied: bool = flag(False, "untie the decoder from the word embeddings, as SDPipe does", tasks=("bert",))
     vocab: str | None = flag(
         None,
-        "vocabulary of the shards, for the exported tokenizer: "
+        "vocabulary that the data were tokenised with, for the exported tokenizer: "
         "a vocab.txt, a tokenizer's directory or a model on the Hub (default: the one in --data)",
         metavar="FILE",
         tasks=("bert",),

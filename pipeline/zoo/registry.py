@@ -127,7 +127,7 @@ MODELS: dict[str, Model] = {
     ),
     "mxnet-resnet50": Model(
         entry_point="pipeline.zoo.mxnet.resnet:resnet",
-        help="MXNet's `resnet` (pre-activation); 18 to 269 layers, or 6n + 2 for images of up to 28 pixels",
+        help="MXNet's `resnet` (pre-activation); 18 to 269 layers, or 6n + 2 for images of up to 28x28",
         task="resnet",
         depths=(1, 0),
     ),
@@ -161,7 +161,7 @@ MODELS: dict[str, Model] = {
     ),
     "mxnet-inception-v3": Model(
         entry_point="pipeline.zoo.mxnet.inception:inception_v3",
-        help="MXNet's `inception-v3`, for images of 299 pixels",
+        help="MXNet's `inception-v3`, for 299x299 images",
         task="resnet",
     ),
     "mxnet-mobilenet": Model(

@@ -72,7 +72,7 @@ def load_torchvision(given: str, options: Mapping[str, Any], seed: int) -> nn.Mo
             model.eval()(torch.zeros(1, 3, side, side))
     except (AssertionError, RuntimeError, ValueError) as error:
         raise UserError(
-            f"--model {given} does not accept images of {side} pixels ({error}); use another --image-size, such as 224"
+            f"--model {given} does not accept {side}x{side} images ({error}); use another --image-size, such as 224"
         ) from None
     return model.train()
 

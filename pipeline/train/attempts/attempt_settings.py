@@ -136,8 +136,8 @@ def check_options(settings: Settings) -> None:
     if settings.codec and settings.synchroniser == "local_sgd":
         raise UserError(
             f"--replan cannot be used with {settings.given_synchroniser} and --compressor {settings.codec}: a new "
-            "layout may have unequal batches, whose average must be exact; remove --compressor, or choose all-reduce "
-            "or --preduce"
+            "layout may have unequal batch sizes, which need uncompressed averaging; remove --compressor, or choose "
+            "all-reduce or --preduce"
         )
     if settings.team > 1:
         raise UserError(

@@ -450,7 +450,7 @@ def _log_limits(identity: Identity) -> None:
         )
     elif computation and not computation["is_repeatable"]:
         logger.info(
-            "the model outputs of a joining host can be compared with the job's only if its first samples are the same"
+            "a host that joins is checked against the job's model outputs only if it loads the same first samples"
         )
     if "values" in computation and GRADIENT not in computation["values"]:
         logger.info(

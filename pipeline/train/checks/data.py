@@ -395,19 +395,19 @@ def check_resumed_data(
     """
     if data is None:
         logger.warning(
-            f"warning: the training data are not compared with those of {directory}: a sample cannot be read"
+            f"warning: cannot check that {directory} was trained on the same data, since a sample cannot be read"
         )
         return
     if stored is None:
-        logger.info(f"the training data are not compared with those of {directory}, which has no fingerprint of them")
+        logger.info(f"cannot check that {directory} was trained on the same data, since it has no data fingerprint")
         return
     if same_samples(stored, data):
         return
     if any(same_samples(stored, earlier) for earlier in _trained.get(run, ())):
         raise UserError(
             f"{directory} belongs to an earlier run of this script, on different training data; use a separate "
-            "directory for each run, with checkpoint= and not with --checkpoint, or pass init= to start from those "
-            "weights"
+            "directory for each run (pass checkpoint= in the script instead of --checkpoint), or pass init= to start "
+            "from the earlier run's weights"
         )
     logger.warning(
         f"warning: the training data differ from the data used for checkpoint {directory}; training resumes at the "

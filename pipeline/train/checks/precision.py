@@ -161,8 +161,8 @@ def _try_on_16_bits(bound: BoundOptimizer, weights: Weights, narrow: Slot, world
     if loses_updates:
         logger.warning(
             f"warning: {narrow.name} is {dtype_name(narrow.dtype)}, so {name} loses any update smaller than about "
-            f"{torch.finfo(narrow.dtype).eps / 4:.2%} of a weight; choose an optimiser with stochastic rounding, or "
-            f"{_float32_remedy(narrow.dtype, world)}"
+            f"{torch.finfo(narrow.dtype).eps / 4:.2%} of the weight's magnitude; choose an optimiser with stochastic "
+            f"rounding, or {_float32_remedy(narrow.dtype, world)}"
         )
 
 

@@ -44,7 +44,7 @@ def check_sections(sections: Sequence[StageSection], collectives: Collectives) -
         for number, digest in local_digests.items():
             if number in job_digests and digest != job_digests[number]:
                 raise UserError(
-                    f"section {number} of this pipeline's model has different tensors from the running job; {REMEDY}"
+                    f"this pipeline's tensors differ from the running job's in section {number} of the model; {REMEDY}"
                 )
         return
 

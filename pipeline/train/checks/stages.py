@@ -33,9 +33,9 @@ def check_stages(plan: RunPlan, task: Task, collectives: Collectives | None) -> 
         return
     if plan.spec.stages_per_worker > 1 and model.recipe.plan.carried:
         raise UserError(
-            f"the forward pass stores {min(model.recipe.plan.carried)} for the next forward pass, but the stages of "
-            f"one worker would share that value under --pipeline {settings.pipeline}; choose a schedule with one stage "
-            "per worker"
+            f"the forward pass stores {min(model.recipe.plan.carried)} for the next forward pass, but --pipeline "
+            f"{settings.pipeline} puts several stages on each worker, and they would share that value; choose a "
+            "schedule with one stage per worker"
         )
     if plan.spec.stages_per_worker > 1 and model.recipe.plan.outer_changes:
         changes = model.recipe.plan.outer_changes

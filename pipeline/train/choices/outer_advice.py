@@ -33,7 +33,7 @@ def warn_of_few_rounds(settings: AveragingConfig, *, updates: int | None, pipeli
         return
     advised = " ".join(f"{option(name)} {value}" for name, value in ADVISED_OUTER_OPTIONS)
     logger.warning(
-        "warning: DiLoCo's defaults reach a worse final loss in runs with few rounds, and this run has only "
+        "warning: DiLoCo's default settings give a worse final loss in runs with few rounds, and this run has only "
         f"{rounds}; use {advised} (see {MEASUREMENTS})",
         extra=STDOUT,
     )

@@ -44,7 +44,7 @@ def log_speed_advice(plan: RunPlan, memory: MemoryModel, *, profile: ProfileCach
     gain = attempt(lambda: _blocking_gain_of_run(plan, memory, profile))
     if not isinstance(gain, UserError) and gain > WORTH_BLOCKING:
         logger.info(
-            f"unless its pipelines stall, this run is predicted to make {gain - 1:.0%} more progress with "
+            f"unless its pipelines stall, this run is predicted to converge {gain - 1:.0%} faster with "
             "--no-overlap-sync: its averaging rounds are short, and overlapping them lowers sample efficiency"
         )
 

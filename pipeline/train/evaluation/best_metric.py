@@ -80,5 +80,5 @@ def metric_value(metrics: Mapping[str, Any], key: str) -> float:
     """Return a metric, or raise `UserError` if it is absent or not a number."""
     if not isinstance(metrics.get(key), Real):
         choices = ", ".join(name for name, value in metrics.items() if isinstance(value, Real))
-        raise UserError(f"--metric-for-best-model: the validation has no metric named {key}; choose from {choices}")
+        raise UserError(f"--metric-for-best-model: validation reports no metric named {key}; choose from {choices}")
     return float(metrics[key])

@@ -128,7 +128,9 @@ def states_of(callbacks: Sequence[Any]) -> list[list[Any]]:
         try:
             states.append([name, encode(state, strict=True)])
         except TypeError as error:
-            raise UserError(f"cannot save callback {name}'s state: {error}; return numbers, text or tensors") from None
+            raise UserError(
+                f"cannot save callback {name}'s state: {error}; store only numbers, strings or tensors in it"
+            ) from None
     return states
 
 

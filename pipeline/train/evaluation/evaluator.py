@@ -277,7 +277,9 @@ def _checked(metrics: Any) -> dict[str, Any]:
 
     def plain(value: Any) -> Any:
         if not hasattr(value, "tolist"):
-            raise UserError(f"compute_metrics returns a {type(value).__name__} as a value; return a dict of numbers")
+            raise UserError(
+                f"compute_metrics returns a metric of type {type(value).__name__}; return a dict of numbers"
+            )
         return value.tolist()
 
     if not isinstance(metrics, Mapping):

@@ -74,7 +74,7 @@ class Monitor(ValuesOnly):
         if os.environ.get(TRIAL_TARGET):
             self._target = Target.parse(os.environ[TRIAL_TARGET])
             if task.val is None or not (plan.steps.validate_every or plan.steps.validate_steps):
-                raise UserError(f"--target {self._target}: the command runs no validation; add a validation set")
+                raise UserError(f"--target {self._target}: the training command never validates; add a validation set")
         has_users_loss = isinstance(task.model, CutModel) and task.model.recipe.loss is not default_loss
         self._has_users_metrics = bool(has_users_loss or plan.settings.loss or task.evaluation.compute_metrics)
         # A run that resumes with another rule forgets the best metric.

@@ -60,6 +60,6 @@ def describe_average(plan: RunPlan, *, info: Callable[[str], None], warning: Cal
     if span > LONG_SPAN * total and rate < 1:
         decay = max(0.0, 1 - (1 - settings.model_ema_decay) * span / (USUAL_SPAN * total))
         warning(
-            "warning: the moving average, which the run exports, will stay close to the early weights; "
+            "warning: the exported moving average of the weights will stay close to the early weights; "
             f"use --model-ema-decay {decay:.6g} to average over the last {USUAL_SPAN:.0%} of the run"
         )

@@ -366,7 +366,7 @@ def _momentum_policy(
     if sync.timing == "background" or (sync.every > 1 and settings.sync_momentum == "quasi-global"):
         raise UserError(
             f"--sync-momentum {settings.sync_momentum} cannot be used with {settings.synchroniser} as configured: "
-            "the replicas must average right after every update; choose --sync d_psgd"
+            "this option needs the replicas to average their weights right after every update; choose --sync d_psgd"
         )
     if settings.sync_momentum == "reset":
         return ResetMomentum(stage, section)

@@ -34,7 +34,7 @@ def log_changed_options(log: Log, plan: RunPlan) -> None:
     line = f"these options differ from the {origin}'s: {', '.join(changes)}"
     preset = plan.resume.settings["preset"]
     if preset is not None and plan.settings.preset is None:
-        log.warning(f"warning: {line}; to continue the same training, pass --preset {preset}")
+        log.warning(f"warning: {line}; to resume with the original preset, pass --preset {preset}")
     else:
         log.info(line)
 

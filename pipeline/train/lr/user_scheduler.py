@@ -304,12 +304,12 @@ class UserLRScheduler(ValuesOnly):
         if isinstance(scheduler, CosineAnnealingLR) and last_step > scheduler.T_max + 1:
             logger.warning(
                 f"warning: {course}; after T_max={scheduler.T_max} the scheduler raises the learning rate again; "
-                "size it for epochs x ceil(samples / global batch) steps"
+                "set T_max to epochs x ceil(samples / global batch)"
             )
         elif unsure:
             logger.warning(
-                "warning: the global batch has changed in a run that ends at max_steps, so the scheduler cannot follow "
-                f"both the data and the updates: {course}; check that the scheduler's length still fits"
+                "warning: the global batch has changed in a run that ends at max_steps, so the scheduler cannot match "
+                f"both the epoch and the update count: {course}; check that the schedule's length is still right"
             )
         elif resized or self._progress.steps != self._progress.updates:
             logger.info(f"to match the job's position in the data, {course}")

@@ -156,6 +156,6 @@ class DeviceSurvey:
         first = next(iter(self._speeds))
         speeds = ", ".join(f"{name} {self._relative_speed(name, to=first):.3g}" for name in self._speeds)
         logger.info(
-            f"the devices differ in relative {dtype_name(self._dtype())} matmul speed: {speeds}; heturun plan finds "
-            "the best layout and per-pipeline batch sizes for them"
+            f"the devices differ; relative {dtype_name(self._dtype())} matmul speed: {speeds}; run heturun plan to "
+            "find the best layout and per-pipeline batch sizes for them"
         )

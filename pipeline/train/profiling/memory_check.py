@@ -98,7 +98,7 @@ def log_memory_estimate(plan: RunPlan, memory: MemoryModel, *, profile: ProfileC
     logger.info(f"memory per stage, above that of an idle process, {basis}:\n{table}")
     if world.device.type == "cpu":
         logger.info(
-            f"if the host has spare memory, workers use up to {FRAGMENTATION_HEADROOM:g} times this much to run faster"
+            f"if the host has spare memory, workers may use up to {FRAGMENTATION_HEADROOM:g}x these amounts for speed"
         )
     if elsewhere:
         logger.info(
@@ -132,8 +132,8 @@ def check_memory(plan: RunPlan, memory: MemoryModel, *, profile: ProfileCache) -
         needed = human_bytes(_host_total(estimates, world), binary=True)
         available = human_bytes(host_memory(), binary=True)
         logger.warning(
-            f"memory is scarce on {world.host}: workers need about {needed} of {available}, so they return freed "
-            f"memory to the system, which can halve their speed; to reduce memory use, {REMEDY}",
+            f"memory is tight on {world.host}: workers need about {needed} of the {available} available, so they "
+            f"return freed memory to the system, which can halve their speed; to reduce memory use, {REMEDY}",
             extra=STDOUT,
         )
 

@@ -111,8 +111,8 @@ def check_splittable(bound: BoundOptimizer | None, *, workers: int, warns: bool)
         if warns:
             logger.warning(
                 f"warning: could not check that {type(bound.optimizer).__name__} updates each parameter independently, "
-                f"since {failure}; if it needs all of them, as for a global norm, the result will be wrong, since it "
-                "sees only one stage's parameters"
+                f"since {failure}; it sees only one stage's parameters, so its updates will be wrong if it needs the "
+                "whole model, e.g. for a global norm"
             )
 
 

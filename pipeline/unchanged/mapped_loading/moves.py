@@ -304,7 +304,7 @@ def _defer_device_maps(modeling: ModuleType) -> None:
             if gpu is not None:
                 logger.warning(
                     f"warning: every rank loads the whole model onto a GPU, since {type(quantiser).__name__} prepares "
-                    "its weights for one device; use bitsandbytes for a model that is too large for that"
+                    "its weights for one device; use bitsandbytes if the model does not fit on one GPU"
                 )
             return resolve(model, device_map, max_memory, quantiser, *more)
         if gpu is not None:

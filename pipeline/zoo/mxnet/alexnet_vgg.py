@@ -105,7 +105,7 @@ def _flat_size(name: str, channels: int, left: int, *, side: int) -> int:
         UserError: the feature map is empty, because the images are too small.
     """
     if left < 1:
-        raise UserError(f"images of {side} pixels are too small for {name}; use larger ones")
+        raise UserError(f"{side}x{side} images are too small for {name}; use larger ones")
     return channels * left * left
 
 

@@ -64,14 +64,14 @@ def layout_of(depth: int, side: int) -> UnitLayout:
     if side > SMALL:
         if depth not in IMAGENET:
             known = ", ".join(map(str, IMAGENET))
-            raise UserError(f"unsupported resnet depth {depth} for images of {side} pixels: expected {known}; try 50")
+            raise UserError(f"unsupported resnet depth {depth} for {side}x{side} images: expected {known}; try 50")
         deep = depth >= DEEP
         return UnitLayout(IMAGENET[depth], (64, 256, 512, 1024, 2048) if deep else (64, 64, 128, 256, 512), deep)
     deep = depth >= DEEP_SMALL
     step = 9 if deep else 6
     if depth <= 2 or (depth - 2) % step:
         raise UserError(
-            f"unsupported resnet depth {depth} for images of {side} pixels: expected 6n + 2, or 9n + 2 for 164 or more "
+            f"unsupported resnet depth {depth} for {side}x{side} images: expected 6n + 2, or 9n + 2 for 164 or more "
             "layers; try 20, 110 or 164"
         )
     return UnitLayout(((depth - 2) // step,) * 3, (16, 64, 128, 256) if deep else (16, 16, 32, 64), deep)
