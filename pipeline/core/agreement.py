@@ -120,7 +120,7 @@ def _fold(fold: Fold, values: Sequence[Any]) -> Any:
 
 def _sum(values: Sequence[Any]) -> Any:
     if any(isinstance(value, int) and abs(value) >= MAX_INT for value in values):
-        raise ValueError("an integer is too large for a sum")
+        raise ValueError("an integer is too large to be summed across ranks")
     return sum(values)
 
 

@@ -144,9 +144,9 @@ def explain_answers() -> None:
     name = _streams.earlier_size
     if name is not None and _is_first_time("warning"):
         logger.warning(
-            f"warning: {name} was read before training, by a stream's constructor or by the script, but the rank was "
-            "not; if the stream yields only a shard based on that value, the rest is never trained on, since heturun "
-            "divides the samples itself; build the stream under `with unittest.mock.patch.dict(os.environ, "
+            f"warning: {name} was read before training, by the script or a data stream's constructor; heturun shards "
+            "the data itself, so if the stream also shards by that value, the other shards are never trained on; to "
+            "prevent this, build the stream under `with unittest.mock.patch.dict(os.environ, "
             f'{name}="1"):`'
         )
     _warn_of_a_stored_size()
@@ -163,9 +163,9 @@ def _warn_of_a_stored_size() -> None:
         return
     if _has_other_ranks() and _is_first_time("warning"):
         logger.warning(
-            f"warning: a stream queried {_streams.asked['rank']} for its rank, and got 0, since heturun divides the "
-            "samples itself; if the stream shards by a world size that it stored earlier, the other shards are never "
-            "trained on; make it query the world size together with its rank"
+            f"warning: a stream queried {_streams.asked['rank']} for its rank, and got 0, since heturun shards the "
+            "data itself; if the stream uses a cached world size, it yields only shard 0 and the other shards are "
+            "never trained on; make it query the world size whenever it queries its rank"
         )
 
 

@@ -160,7 +160,7 @@ def bind_plugin(function: Any, given: str, *, option: str, offered: Mapping[str,
     for parameter in named:
         if parameter.default is parameter.empty and parameter.name not in offered:
             raise UserError(
-                f"{option} {given} has the unknown parameter {parameter.name}; "
+                f"{option} {given} requires the argument {parameter.name}, which heturun cannot supply; "
                 f"the available arguments are {', '.join(offered)}"
             )
     return partial(

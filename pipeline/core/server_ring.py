@@ -51,6 +51,6 @@ def check_server_replicas(copies: int, servers: int) -> None:
     if copies > servers:
         there = f"{servers} server{'' if servers == 1 else 's'}"
         raise UserError(
-            f"--server-replicas {copies} with {there}: each copy needs its own server; "
-            f"pass -s {copies} to heturun, or add more `servers` in its cluster file"
+            f"--server-replicas {copies}: each copy needs its own server, but the job has {there}; "
+            f"pass -s {copies} to heturun, or add more `servers` to the cluster file"
         )

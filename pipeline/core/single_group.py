@@ -52,8 +52,8 @@ def _tensors_in(value: Any) -> list[Any]:
 
 def _refuse(group: Any, *arguments: Any, **options: Any) -> NoReturn:
     raise UserError(
-        "the data stream tries to communicate with another rank or to destroy the process group, but heturun runs it "
-        "as the only rank of its group; check torch.distributed.get_world_size() first"
+        "the data stream tried to communicate with another rank or to destroy the process group, but heturun runs it "
+        "as the only rank of its group; skip such calls when torch.distributed.get_world_size() is 1"
     )
 
 

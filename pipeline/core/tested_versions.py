@@ -71,7 +71,7 @@ def missing_name(library: str, name: str) -> UserError:
     release = f"a tested version ({tested_range(library)})" if library in TESTED_VERSIONS else "an earlier version"
     return UserError(
         f"{library} {version} has no {name}, which heturun relies on; "
-        f"install {release} of it, or a later version of heturun"
+        f"install {release} of {library}, or upgrade heturun"
     )
 
 

@@ -69,8 +69,8 @@ class BatchAugmentation:
         is_distribution = label.is_floating_point() and label.shape == (train.num_classes,)
         if mixes and (others or not (is_class or is_distribution)):
             raise UserError(
-                f"--mixup-alpha and --cutmix-alpha need one class for each image, but a label is {label.dtype} "
-                f"{tuple(label.shape)}; remove these options"
+                f"--mixup-alpha and --cutmix-alpha need one class label per image, but got a {label.dtype} label "
+                f"of shape {tuple(label.shape)}; remove these options"
             )
         _, height, width = inputs[0].shape
         return BatchAugmentation(config=config, seed=seed, size=(height, width), num_classes=train.num_classes)
@@ -121,7 +121,7 @@ class BatchAugmentation:
         if labels.dim() == 1:
             if self.checks_labels and labels.min() < 0:
                 raise UserError(
-                    f"cannot mix the negative label {labels.min()}; remove --mixup-alpha and --cutmix-alpha"
+                    f"--mixup-alpha and --cutmix-alpha do not support negative labels (got {labels.min()}); remove them"
                 )
             labels = torch.nn.functional.one_hot(labels.long(), self.num_classes or -1)
         no_pixels = torch.empty(len(labels), 0, *self.size, device="cpu")

@@ -313,7 +313,7 @@ class JobState:
         (workers, endpoints) = request
         stages = [set(range(rules.depth(index))) for index in range(rules.pipelines)]
         if any(len(row) != rules.pipelines for row in workers) or [*map(set, zip(*workers, strict=True))] != stages:
-            raise Malformed(f"the sections {workers} do not match the job's workers")
+            raise Malformed(f"the mapping {workers} of model sections to stages does not match the job's layout")
         sections = [section for section, row in enumerate(workers) if row[member.pipeline] == member.stage]
         if len(sections) != len(endpoints):
             raise Malformed(f"expected {len(sections)} endpoints, one per model section, but got {len(endpoints)}")

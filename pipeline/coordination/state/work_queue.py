@@ -269,7 +269,7 @@ class WorkQueue:
         if not share.first_k <= k <= share.next_k:
             expected = f"from {share.first_k} to {share.next_k}"
             raise ValueError(
-                f"pipeline {pipeline} requested batch {k} of segment {self.segment}; expected one {expected}"
+                f"pipeline {pipeline} requested batch {k} of segment {self.segment}; expected a number {expected}"
             )
         if k in share.batch_indices:
             return share.batch_indices[k]

@@ -54,7 +54,7 @@ class ImageConfig(Config):
         None, "side length of the validation crops (default: --image-size)", ge=1, tasks=_RESNET
     )
     val_resize_size: int | None = flag(
-        None, "shorter side of validation images before cropping (default: 256 for 224 crops)", ge=1, tasks=_RESNET
+        None, "shorter side of validation images before cropping (default: 256/224 x crop size)", ge=1, tasks=_RESNET
     )
     auto_augment: str | None = flag(
         None,
@@ -68,7 +68,7 @@ class ImageConfig(Config):
     random_erase: float = flag(0.0, "probability of erasing a rectangle of an image", metavar="P", ge=0, tasks=_RESNET)
     mixup_alpha: float = flag(0.0, "Mixup's alpha; 0: off", ge=0, tasks=_RESNET)
     cutmix_alpha: float = flag(
-        0.0, "CutMix's alpha; with Mixup, one of the two is chosen at random per micro-batch", ge=0, tasks=_RESNET
+        0.0, "CutMix's alpha; if Mixup is also on, each micro-batch uses one of them at random", ge=0, tasks=_RESNET
     )
     label_smoothing: float = flag(
         0.0, "label smoothing of the cross-entropy", ge=0, tasks=_RESNET, needs=(_BUILT_IN_LOSS,)
@@ -102,8 +102,8 @@ class WeightAverageConfig(Config):
     )
     model_ema_decay: float = flag(
         EMA_DECAY,
-        "decay of the moving average; as in torchvision, 1 - decay is multiplied by global batch x --model-ema-steps "
-        "/ --epochs",
+        "decay of the moving average; as in torchvision, (1 - decay) is scaled by "
+        "(global batch size x --model-ema-steps / --epochs)",
         ge=0,
         tasks=_RESNET,
         needs=(_AVERAGE,),

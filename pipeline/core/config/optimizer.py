@@ -193,21 +193,27 @@ class LearningRateConfig(OptimizerConfig):
     rate_batch: int | None = None
     lr_schedule: str = flag(
         "reference",
-        "learning-rate schedule after the warm-up; reference, as in SDPipe, is constant for BERT and a step decay "
-        "otherwise",
+        "learning-rate schedule after the warm-up; 'reference' follows SDPipe: constant for BERT, step decay for "
+        "other models",
         group="learning-rate schedule",
         choices=("reference", "constant", "linear", "step", "poly", "cosine", "pieces", "plateau"),
     )
     scale_lr: str = flag(
         "none",
         "multiply the learning rate by the number of batches per step, or by its square root; "
-        "a preset's rate is scaled by the ratio of the global batch to the preset's",
+        "for a preset's learning rate, that number is your global batch size divided by the preset's",
         choices=("none", "linear", "sqrt"),
     )
     warmup_epochs: float | None = flag(
-        None, "warm-up length in epochs (default: ResNet 1, lbsgd 5)", metavar="N", ge=0, replaces=WARMUP_LENGTHS
+        None,
+        "warm-up length in epochs (default: 1 for ResNet, 5 with lbsgd)",
+        metavar="N",
+        ge=0,
+        replaces=WARMUP_LENGTHS,
     )
-    warmup_steps: int | None = flag(None, "warm-up length in steps (default: BERT 2000)", ge=0, replaces=WARMUP_LENGTHS)
+    warmup_steps: int | None = flag(
+        None, "warm-up length in steps (default: 2000 for BERT)", ge=0, replaces=WARMUP_LENGTHS
+    )
     warmup_ratio: float | None = flag(
         None, "warm-up length as a fraction of all steps", metavar="R", ge=0, replaces=WARMUP_LENGTHS
     )
@@ -238,7 +244,7 @@ class LearningRateConfig(OptimizerConfig):
     )
     lr_pieces: str | None = flag(
         None,
-        "segments of the pieces schedule, each END_EPOCH:FROM:TO[:SHAPE], as in 23:0.15:3/46:3:0.15",
+        "segments for --lr-schedule pieces, each END_EPOCH:START_LR:END_LR[:SHAPE], as in 23:0.15:3/46:3:0.15",
         metavar="E:A:B/...",
         needs=_under_schedule("lr_pieces", "pieces"),
     )

@@ -46,8 +46,8 @@ class DataConfig(Config):
     )
     shuffle: str | None = flag(
         None,
-        "read order for sharded data: shards mixes the samples of a few random shards at a time; "
-        "rows permutes all samples, and reads far more slowly (default: shards; a resumed run keeps its order)",
+        "read order for sharded data: 'shards' mixes the samples of a few random shards at a time; "
+        "'rows' shuffles all samples, but is much slower to read (default: shards; a resumed run keeps its order)",
         choices=("shards", "rows"),
         tasks=("resnet", "bert"),
     )
@@ -56,11 +56,11 @@ class DataConfig(Config):
     )
     workers: int | None = flag(
         None,
-        "data loader processes per rank that reads data (default: for built-in images on GPUs, the rank's share of "
-        "the host's spare cores; for BERT's data on GPUs, 1; on CPUs, 2 where images are decoded; otherwise 0)",
+        "data loader processes per rank (default on GPUs: up to its share of the spare cores for built-in image "
+        "data sets, 1 for BERT, else 0; on CPUs: 2 if images need decoding, else 0)",
         ge=0,
     )
-    test_io: int = flag(0, "set to 1 to only load data and print samples/s, without training", metavar="{0,1}")
+    test_io: int = flag(0, "1: measure data loading speed instead of training", metavar="{0,1}")
 
     @override
     def __post_init__(self) -> None:
@@ -87,7 +87,7 @@ class TrainingConfig(Config):
 
     preset: str | None = flag(
         None,
-        "set of defaults for all other options: resnet50-imagenet, bert-wikipedia, or your own YAML file of flags",
+        "recipe that supplies default option values: resnet50-imagenet, bert-wikipedia, or your own YAML file of flags",
         group="training",
         metavar="NAME|FILE",
         tasks=TASKS,
@@ -154,7 +154,7 @@ class TrainingConfig(Config):
         if self.batch_sizes is not None and min(self.batch_sizes, default=0) < 1:
             raise UserError(f"--batch-size {self.batch_size_text}: expected 1 or more for each pipeline")
         if self.batch_sizes is not None and max(self.batch_sizes) != self.batch_size:
-            raise UserError(f"batch_size {self.batch_size} is not the largest of batch_sizes {self.batch_size_text}")
+            raise UserError(f"batch_size {self.batch_size} must be the maximum of batch_sizes {self.batch_size_text}")
 
     @property
     def batch_size_text(self) -> str:
@@ -236,7 +236,7 @@ class PlacementConfig(Config):
     no_memory_check: bool = flag(False, "start even if the job is estimated not to fit in memory")
     bandwidth: float | None = flag(  # bytes per second
         None,
-        "bandwidth between stages, used to balance the partition: 12.3GB or 10Gbit",
+        "bandwidth between stages, used to balance the partition; for example, 12.3GB or 10Gbit (per second)",
         convert=parse_bandwidth,
         metavar="RATE",
         gt=0,
@@ -276,7 +276,7 @@ class ComputeConfig(Config):
 
     amp: str = flag(
         "off",
-        "automatic mixed precision; auto, in the training scripts, picks the 16-bit format that all GPUs support",
+        "automatic mixed precision; 'auto' (bundled scripts only) picks a 16-bit format that all GPUs support",
         group="precision and kernels",
         choices=("off", "bf16", "fp16", "auto"),
     )

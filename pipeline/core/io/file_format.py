@@ -27,10 +27,10 @@ def check_format(values: Any, *, newest: int, file: object) -> int:
     """
     number = values.get("format", 1) if isinstance(values, dict) else 1
     if type(number) is not int or number < 1:
-        raise FormatError(f"{file}: format is {number!r:.40}, expected a whole number from 1 to {newest}")
+        raise FormatError(f"{file}: format version is {number!r:.40}, expected a whole number from 1 to {newest}")
     if number > newest:
         raise FormatError(
-            f"{file}: has format {number!r:.40}, but this version of heturun reads formats up to {newest}; "
+            f"{file}: format version {number!r:.40} is too new (the newest supported version is {newest}); "
             "upgrade heturun"
         )
     return number

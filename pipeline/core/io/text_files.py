@@ -93,7 +93,7 @@ def content_lines(text: str) -> Iterator[tuple[int, str]]:
     text = _with_lf(text.removeprefix(_BOM))
     if text.count("\n") > MAX_CONFIG_LINES:
         raise ValueError(
-            f"line {MAX_CONFIG_LINES + 1}: exceeds the limit of {MAX_CONFIG_LINES:,} lines; shorten the file"
+            f"line {MAX_CONFIG_LINES + 1}: the file exceeds the limit of {MAX_CONFIG_LINES:,} lines; shorten it"
         )
     for number, line in enumerate(text.split("\n"), 1):
         if content := line.partition("#")[0].rstrip():

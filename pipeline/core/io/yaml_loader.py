@@ -147,4 +147,4 @@ def _check(events: Iterable[yaml.Event]) -> None:
             raise _RefusedYaml(event, f"nested too deeply, beyond the limit of {MAX_YAML_DEPTH} levels")
         if values > MAX_YAML_VALUES or characters > MAX_CONFIG_BYTES:
             limit = f"{MAX_YAML_VALUES:,} values" if values > MAX_YAML_VALUES else f"{MAX_CONFIG_BYTES / 1e6:g} MB"
-            raise _RefusedYaml(event, f"exceeds the limit of {limit}, once aliases are expanded")
+            raise _RefusedYaml(event, f"the file exceeds the limit of {limit} once YAML aliases are expanded")

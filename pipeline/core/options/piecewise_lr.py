@@ -57,8 +57,8 @@ def parse_lr_pieces(text: str) -> tuple[Piece, ...]:
     rising = all(before < end < float("inf") for before, end in pairwise(ends))
     if not pieces or not rising or not all(map(_is_valid, pieces)):
         raise UserError(
-            f"--lr-pieces {text}: expected END:FROM:TO[:SHAPE]/... "
-            f"with increasing epochs and one of {', '.join(SHAPES)}; try 23:0.15:3/46:3:0.15"
+            f"--lr-pieces {text}: expected END_EPOCH:START_LR:END_LR[:SHAPE]/... "
+            f"where the epochs increase and SHAPE is one of {', '.join(SHAPES)}; try 23:0.15:3/46:3:0.15"
         )
     return tuple(pieces)
 

@@ -138,7 +138,7 @@ def parse_parts(text: str) -> tuple[float, ...]:
     try:
         return tuple(float(word) for word in text.split(","))
     except ValueError:
-        raise InvalidValue("--compress-warmup-parts", text, "expected numbers, as in 0.25,0.0625") from None
+        raise InvalidValue("--compress-warmup-parts", text, "expected a list such as 0.25,0.0625") from None
 
 
 def is_path(given: str) -> bool:

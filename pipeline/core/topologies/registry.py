@@ -44,8 +44,8 @@ TOPOLOGIES: dict[str, TopologyEntry] = {
     ),
     "base-k": TopologyEntry(
         entry_point="pipeline.core.topologies.time_varying:base_k",
-        help="finite-time consensus for any number of replicas; `base-k:3` has fewer than 3 peers per step, and "
-        "`base-k` means `base-k:2`",
+        help="finite-time consensus for any number of replicas; with `base-k:K`, each has at most K - 1 peers per "
+        "step (default: K = 2)",
         number=2,
     ),
     "hypercube": TopologyEntry(

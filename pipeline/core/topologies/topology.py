@@ -142,7 +142,7 @@ def _from_plugin(given: str, pipelines: int) -> Matrices:
     wrong = [edge for edge in edges if len(edge) != 2 or any(node not in range(pipelines) for node in edge)]
     if wrong:
         raise UserError(
-            f"--topology {given} returns {wrong[0]!r:.40}: expected two pipeline indices from 0 to {pipelines - 1}"
+            f"--topology {given}: invalid edge {wrong[0]!r:.40}; expected two pipeline indices, 0 to {pipelines - 1}"
         )
     return EdgeList(given, graph_of(pipelines, edges)).of(pipelines)
 

@@ -86,7 +86,7 @@ def _split(files: list[Path], options: Options, *, seed: int | None = None) -> S
     shards = Shards(files, vocab_size=options.vocab_size, seed=seed)
     if options.sequence_length not in (None, shards.sequence_length):
         raise UserError(
-            f"{files[0]}: sequences of {shards.sequence_length} tokens, but the model expects "
+            f"{files[0]} has sequences of {shards.sequence_length} tokens, but the model expects "
             f"{options.sequence_length}; pass --sequence-length {shards.sequence_length}, or prepare shards of length "
             f"{options.sequence_length}"
         )
@@ -142,8 +142,8 @@ class Shards:
         for number, (file, shape) in enumerate(zip(files, shapes, strict=True)):
             if shape.length != self.sequence_length:
                 raise UserError(
-                    f"{file}: sequences of {shape.length} tokens, but {self.sequence_length} in {files[0]}; "
-                    "keep shards of different lengths in different directories"
+                    f"{file} has sequences of {shape.length} tokens, but those in {files[0]} have "
+                    f"{self.sequence_length}; keep shards of different lengths in different directories"
                 )
             blocks = math.ceil(shape.rows * shape.length / BLOCK_TOKENS)
             for block in range(blocks):
@@ -370,7 +370,7 @@ def _shape(stored: Any, path: Path, key: str) -> tuple[int, ...]:
     dimensions = 1 if key == "next_sentence_labels" else 2
     if not isinstance(stored, h5py.Dataset) or stored.dtype.kind not in "iu" or stored.ndim != dimensions:
         form = f"{stored.dtype} {stored.shape}" if isinstance(stored, h5py.Dataset) else "a group"
-        raise UserError(f"{path}: {key} is {form}, expected integers in {plural(dimensions, 'dimension')}")
+        raise UserError(f"{path}: {key} is {form}, expected an integer array with {plural(dimensions, 'dimension')}")
     return tuple(stored.shape)
 
 

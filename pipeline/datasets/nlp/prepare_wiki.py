@@ -360,7 +360,7 @@ def parser(prog: str = COMMAND) -> argparse.ArgumentParser:
         "--long-sentences",
         choices=("cut", "split"),
         default=Job.long_sentences,
-        help="truncate sentences longer than a sequence, as NVIDIA does, or split them (default: cut)",
+        help="cut (truncate, as NVIDIA's script does) or split sentences longer than a sequence (default: cut)",
     )
     result.add_argument(
         "--cased", action="store_true", help="keep capitals and accents (default: follow --vocab, otherwise lowercase)"
@@ -379,13 +379,13 @@ def parser(prog: str = COMMAND) -> argparse.ArgumentParser:
         type=int,
         default=Job.dup_factor,
         metavar="N",
-        help="number of times that each article is masked",
+        help="number of copies of each article, each with different masks",
     )
     result.add_argument(
         "--shards", type=int, metavar="N", help="number of training shards (default: depends on the text's size)"
     )
     result.add_argument(
-        "--test-shards", type=int, metavar="N", help="number of extra validation shards (default: 1 for a large text)"
+        "--test-shards", type=int, metavar="N", help="number of validation shards (default: 1 for a large corpus)"
     )
     result.add_argument("--seed", type=int, default=Job.seed, metavar="N")
     result.add_argument("--processes", type=int, default=threads_per_worker(1), metavar="N")
