@@ -72,8 +72,8 @@ class ModelWatch:
         self._may_warn = False
         logger.warning(
             f"warning: --compressor int8 has had no effect{when}, since {self._program_name} has not trained a "
-            "DistributedDataParallel model in its own process; FSDP, DeepSpeed and ranks that the program starts "
-            "itself are not covered, and models that are not wrapped in DDP exchange no gradients"
+            "DistributedDataParallel model in its own process; the option does not apply to FSDP, DeepSpeed, models "
+            "that are not wrapped in DDP, or ranks that the program spawns itself"
         )
 
 

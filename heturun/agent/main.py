@@ -358,7 +358,7 @@ def interface_address(interface: str) -> str:
             return socket.inet_ntop(socket.AF_INET6, bytes.fromhex(digits))
     names = ", ".join(name for _, name in socket.if_nameindex())
     raise ValueError(
-        f"interface {interface}: no address on {socket.gethostname()} (found: {names}); correct `interface`"
+        f"interface {interface}: no address on {socket.gethostname()}, whose interfaces are {names}; use another one"
     )
 
 

@@ -32,7 +32,7 @@ COMMANDS: dict[str, RegistryEntry] = {
     ),
     "export": RegistryEntry(
         entry_point="heturun.commands.export:main",
-        help="export a checkpoint's model in the format that its library loads",
+        help="export a checkpoint's model for from_pretrained, or as a safetensors file",
     ),
     "profile": RegistryEntry(
         entry_point="heturun.commands.profile:main",

@@ -94,7 +94,7 @@ def parser() -> Parser:
     add(
         "--stop-at-target",
         action="store_true",
-        help="stop a trial once it has reached --target; its learning rate follows the schedule of the whole run",
+        help="stop each trial as soon as it reaches --target, without shortening its learning-rate schedule",
     )
     add("--steps", type=int, metavar="N", help=f"measured steps per run (default: {STEPS}; with --target, all)")
     add("--warmup", type=int, default=20, metavar="N", help="unmeasured warm-up steps (default: 20)")
@@ -134,7 +134,7 @@ def main(argv: Sequence[str]) -> int:
     script_options = ScriptOptions.parse(command, os.environ)
     if script_options.resume_from:
         print(
-            "heturun: trials do not resume other runs; "
+            "heturun: a comparison's trials cannot resume an earlier run; "
             f"to start from that run's weights, pass --init {script_options.resume_from}",
             file=sys.stderr,
         )
@@ -202,8 +202,8 @@ def _compare_jobs(argv: Sequence[str]) -> int:
         name, _, _ = word.partition("=")
         if name.startswith("-") and not name[1:].isdecimal() and name not in (*FOR_DIRECTORIES, "-h", "--help"):
             raise UserError(
-                f"{name} cannot be used with directories: nothing is trained, so only {', '.join(FOR_DIRECTORIES)} "
-                "apply; remove it, or pass --run and a command after --"
+                f"{name} cannot be used when comparing existing jobs (only {', '.join(FOR_DIRECTORIES)} can); "
+                "remove it, or start new runs with --run and a command after --"
             )
     with_places = parser()
     with_places.add_argument("places", nargs="+", type=Path, help=argparse.SUPPRESS)
@@ -303,7 +303,7 @@ def _check_key_is_free(comparison: Comparison) -> None:
         with suppress(OSError):
             record = record_beside(Path(key_file)).read_text(encoding="utf-8", errors="replace")
         if not any(checkpoint in record for checkpoint in checkpoints):
-            raise UserError(f"{name} {key_file} belongs to an unfinished job that a trial would resume; use a new file")
+            raise UserError(f"{name} {key_file} would make the comparison resume an unfinished job; use a new file")
 
 
 def _has_built_in_metrics(comparison: Comparison, variants: Sequence[Variant]) -> bool:

@@ -60,15 +60,15 @@ def _check_options(options: Namespace) -> None:
         value = getattr(options, name)
         if value is not None and value is not False:
             raise UserError(
-                f"--{name.replace('_', '-')} cannot be used with --ddp, whose program needs all its ranks for the "
-                "whole run; remove it, or use heturun.fit or --trainer instead of --ddp"
+                f"--{name.replace('_', '-')} cannot be used with --ddp, since a DDP program needs a fixed set of "
+                "ranks; remove it, or use heturun.fit or --trainer instead of --ddp"
             )
     if options.compressor not in (None, INT8):
         raise UserError(
             f"--compressor {options.compressor} is not supported with --ddp; use int8, or remove the option"
         )
     if options.servers is not None:
-        raise UserError("--servers cannot be used with --ddp, whose program uses no parameter server; remove --servers")
+        raise UserError("--servers cannot be used with --ddp, since DDP uses no parameter server; remove --servers")
     if options.launcher == "threads":
         raise UserError(
             "--launcher threads runs a single process, but --ddp needs one per rank; remove --launcher threads"
@@ -89,7 +89,7 @@ def _check_command(command: Sequence[str]) -> None:
         )
     if command[0].endswith(".py") and shutil.which(command[0]) is None:
         raise UserError(
-            f"--ddp: {command[0]} does not exist on this host; if only the workers have it, write python3 {command[0]}"
+            f"--ddp: {command[0]} was not found here; if it exists only on the workers, write python3 {command[0]}"
         )
 
 

@@ -86,7 +86,7 @@ def _delete(jobs: Sequence[str]) -> None:
         for state in states.values():
             disk_use = _disk_use(_files_in(state.path))
             state.delete()
-            print(f"deleted job {state.name}: {disk_use} in {state.path}")
+            print(f"deleted job {state.name}, freeing {disk_use} in {state.path}")
         for job in jobs:
             record = record_beside(Path(job))
             if os.path.isfile(record):

@@ -61,7 +61,7 @@ def parser() -> Parser:
     add(
         "--interface",
         metavar="NAME",
-        help="network interface on which the other hosts reach this one (default: the one that leads to the launcher)",
+        help="network interface for traffic with the other hosts (default: the one used to reach the launcher)",
     )
     add(
         "--wait-for-launcher",
@@ -123,7 +123,7 @@ def _address_and_key(options: Namespace) -> tuple[str, bytes]:
     remedy = "copy the launcher's --invite file to this host"
     endpoint = read_address(path, option="invitation", remedy=remedy)
     if endpoint is None:
-        raise UserError(f"invitation {path}: expected heturun-invite/HOST:PORT/KEY, with a key of 64 digits; {remedy}")
+        raise UserError(f"invitation {path}: expected heturun-invite/HOST:PORT/KEY, with a 64-digit hex key; {remedy}")
     _check_address(endpoint.address, f"in {path}; {remedy}")
     return endpoint.address, read_key(path, remedy=remedy, option="invitation")
 

@@ -19,7 +19,7 @@ def main(argv: Sequence[str]) -> int:
     """Write the report and print its path."""
     parser = subcommand_parser("report", usage=USAGE, about=__doc__, epilog=EPILOG)
     parser.add_argument("places", nargs="+", type=Path, metavar="DIR", help="the output to report on")
-    parser.add_argument("--out", type=Path, metavar="DIR", help="output directory (default: DIR, if there is only one)")
+    parser.add_argument("--out", type=Path, metavar="DIR", help="output directory (default: the input directory)")
     options = parser.parse_args(argv)
 
     from heturun.compare.storage import find_comparisons, load_standalone_runs, read_comparison, write_report

@@ -97,7 +97,7 @@ def parser() -> Parser:
     add("-i", "--identity", "--identify", type=Path, metavar="KEYFILE", help="ssh private key for remote hosts")
     add_trainer_option(result)
     add("--split", action="store_true", help="COMMAND is an unchanged one-device PyTorch program: split its model")
-    add("--ddp", action="store_true", help="COMMAND is a program for torchrun: start one rank per worker")
+    add("--ddp", action="store_true", help="COMMAND is written for torchrun: start one rank per worker")
     add("--compressor", metavar="int8", help="with --ddp: send gradients between hosts as int8, and report slow ranks")
 
     add = result.add_argument_group("fault tolerance").add_argument
@@ -105,11 +105,11 @@ def parser() -> Parser:
         "--max-restarts",
         type=int,
         metavar="N",
-        help="maximum restarts of each pipeline, and of the whole job from its --checkpoint (default: 0; k8s: 6)",
+        help="restart each pipeline, or the whole job from --checkpoint, up to N times (default: 0; on Kubernetes, 6)",
     )
     add("--min-replicas", type=int, metavar="N", help="elastic jobs: fail with fewer than N pipelines (default: 1)")
     add("--grace", type=float, metavar="S", help="seconds allowed for saving after SIGTERM or SIGUSR1 (default: 25)")
-    add("--timeout", type=float, metavar="S", help="timeout in seconds for peers and startup (default for startup: 60)")
+    add("--timeout", type=float, metavar="S", help="seconds to wait for a peer (default: 300; at startup, 60)")
     add(
         "--no-standby",
         action="store_true",
@@ -118,19 +118,19 @@ def parser() -> Parser:
 
     add = result.add_argument_group("security").add_argument
     add("--require-encryption", action="store_true", help="refuse a job whose tensors would cross hosts unencrypted")
-    add("--no-encryption", action="store_true", help="do not encrypt traffic of elastic replicas and servers")
+    add("--no-encryption", action="store_true", help="do not encrypt an elastic job's replica and server traffic")
 
     _add_replan_options(result)
 
     add = result.add_argument_group("advanced").add_argument
-    add("-s", "--servers", type=int, metavar="N", help="without -c: N parameter servers, if the synchroniser uses them")
+    add("-s", "--servers", type=int, metavar="N", help="number of parameter servers, if any are needed; not with -c")
     add(
         "--launcher",
         choices=("auto", "mpi", "local", "ssh", "slurm", "threads"),
         default="auto",
         help="mpi: mpirun, one MPI world per pipeline; local: processes on this machine; ssh: also on remote hosts; "
-        "slurm: steps of the Slurm job that heturun runs in; threads: all workers in one process; auto (default): in "
-        "a Slurm job slurm, or local with -w; elsewhere mpi if Open MPI is installed, else local or ssh",
+        "slurm: steps of the Slurm job that heturun runs in; threads: all workers in one process; auto (default): "
+        "slurm inside a Slurm job (local if -w is set), otherwise mpi if Open MPI is installed, otherwise local or ssh",
     )
     add("--print", choices=("k8s", "slurm"), help="print a Kubernetes manifest or a Slurm batch script; start nothing")
 
@@ -165,7 +165,7 @@ def _add_replan_options(parser: Parser) -> None:
         type=float,
         metavar="S",
         help="seconds that a slowdown or a recovery must last before a relaunch (default: "
-        "30, or more if a relaunch is slow or gains little)",
+        "30, or longer if relaunching is slow or the expected speed-up is small)",
     )
     add(
         "--wait-for-hosts", type=float, metavar="S", help="seconds to wait for hosts or their snapshots (default: 3600)"

@@ -38,7 +38,7 @@ def main(argv: Sequence[str]) -> int:
     add("-c", "--config", type=Path, metavar="FILE.yml", help="cluster file, to check the layout and place servers")
     add("-w", "--workers", type=int, metavar="N", help="simulate N workers on this machine")
     add("--profile", type=Path, metavar="FILE", help="output of heturun profile (default: COMMAND's --profile)")
-    add("--replan", action="store_true", help="predict the layout that --replan chooses for devices that stay slow")
+    add("--replan", action="store_true", help="predict the layout that --replan would choose if slowdowns persist")
     add("--json", action="store_true", help="print the full prediction as JSON")
     add("--plot", type=Path, metavar="FILE.png", help="plot each synchroniser's scaling to 1,024 pipelines instead")
     add_trainer_option(parser)

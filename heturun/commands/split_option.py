@@ -24,7 +24,7 @@ def _check(options: Namespace) -> None:
         raise UserError("--split and --trainer are mutually exclusive; use only one of them")
     if options.replan or getattr(options, "invite", None):
         raise UserError(
-            f"--split cannot be used with --replan, since it cannot adapt to a change of hosts; {_ALTERNATIVES}"
+            f"--split cannot be used with --replan: your script cannot adapt to a change of hosts; {_ALTERNATIVES}"
         )
     for name in ("servers", "min_replicas"):
         if getattr(options, name) is not None:

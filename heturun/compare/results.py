@@ -388,21 +388,21 @@ def resume_comparison(
 def _check_continues(stored: Comparison, requested: Comparison, variants: Sequence[Variant], *, where: str) -> None:
     if (stored.target is None) != (requested.target is None):
         kind = "without" if stored.target is None else "with"
-        raise UserError(f"--out {where} contains a comparison {kind} --target; use another --out, or remove it")
+        raise UserError(f"--out {where} contains a comparison {kind} --target; delete it, or use another --out")
     for name, option in MUST_MATCH.items():
         if getattr(stored, name) != getattr(requested, name):
             raise UserError(
-                f"--out {where} contains a comparison with a different {option}; use another --out, or remove it"
+                f"--out {where} contains a comparison with a different {option}; delete it, or use another --out"
             )
     _check_launcher(stored, requested, where=where)
     if requested.target != stored.target and stored.has_stopped_a_trial:
         raise UserError(
-            f"--out {where} contains trials that stopped at {stored.target}; use another --out, or remove it"
+            f"--out {where} contains trials that stopped at {stored.target}; delete the directory, or use another --out"
         )
     known = {result.trial.variant.label: result.trial.variant for result in stored.results}
     for variant in variants:
         if known.get(variant.label, variant) != variant:
-            raise UserError(f"--run {variant.label}: {where} uses this name for different options; choose another name")
+            raise UserError(f"--run {variant.label}: {where} has a run of this name with other options; rename yours")
 
 
 def _check_launcher(stored: Comparison, requested: Comparison, *, where: str) -> None:
@@ -417,8 +417,8 @@ def _check_launcher(stored: Comparison, requested: Comparison, *, where: str) ->
     for result in stored.results:
         if after_a_kill and result.is_complete and _kills_pipelines(result.trial.hetero):
             raise UserError(
-                f"--out {where} has results for --hetero {result.trial.hetero}, which kills pipelines, so they depend "
-                f"on {', '.join(after_a_kill)}; pass the same values as before, or use another --out"
+                f"--out {where} has results that depend on {', '.join(after_a_kill)}, because --hetero "
+                f"{result.trial.hetero} kills pipelines; pass the same values as before, or use another --out"
             )
 
 

@@ -200,7 +200,7 @@ def parse_cluster(values: object) -> Cluster:
 def _node(entry: object, where: str) -> Node:
     if not isinstance(entry, dict):
         raise UserError(
-            f"{where}: expected a host with its keys, found {_describe(entry)}; write {{host: w0, workers: 8}}"
+            f"{where}: expected a mapping such as {{host: w0, workers: 8}}, found {_describe(entry)}; correct it"
         )
     _check_keys(entry, tuple(_CHECKS), f"{where}: key")
     if "host" not in entry:
@@ -247,7 +247,7 @@ def _environment(value: object) -> dict[str, str]:
         return {}
     if not isinstance(value, dict):
         raise UserError(
-            f"env: expected NAME: value lines, found {_describe(value)}; write, for example, NCCL_DEBUG: WARN under it"
+            f"env: expected a mapping, found {_describe(value)}; write, for example, env: {{NCCL_DEBUG: WARN}}"
         )
     return {_variable(name): _value(name, content) for name, content in value.items()}
 
@@ -272,7 +272,7 @@ def _value(name: object, content: object) -> str:
     if isinstance(content, bool) or not isinstance(content, str | int | float):
         raise UserError(f"env.{name}: expected text or a number, found {_describe(content)}; put it in quotes")
     if len(str(content)) > MAX_ENV_CHARACTERS or "\0" in str(content):
-        raise UserError(f"env.{name}: expected at most {MAX_ENV_CHARACTERS:,} characters and no NUL; correct it")
+        raise UserError(f"env.{name}: the value must not exceed {MAX_ENV_CHARACTERS:,} characters or contain NUL bytes")
     return str(content)
 
 

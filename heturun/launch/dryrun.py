@@ -49,8 +49,8 @@ def memory(plan: ProcessPlan) -> int:
     script = plan.training_script
     if script is None or not script.calls_train:  # any other program might ignore --dry-run and start working
         print(
-            "heturun: memory was not checked: that needs a script that calls heturun.fit or heturun.Pipeline, or "
-            "that passes sys.argv to parse_resnet or parse_bert and calls train",
+            "heturun: memory was not checked: for an estimate, the script must call heturun.fit or heturun.Pipeline, "
+            "or pass sys.argv to parse_resnet or parse_bert and then call train",
             file=sys.stderr,
         )
         return 0

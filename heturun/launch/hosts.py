@@ -53,7 +53,7 @@ def address_towards(host: str) -> str:
     target = resolve(host)
     if target is None:
         raise UserError(
-            f"host {host} has no address; correct its name or set its `address:` in the cluster file; "
+            f"cannot resolve host {host}; correct its name or set its `address:` in the cluster file; "
             "to run on this machine alone, pass -c config/local.yml, which heturun init writes"
         )
     family = socket.AF_INET6 if target.version == 6 else socket.AF_INET

@@ -161,7 +161,7 @@ class Pod:
                 try:
                     return event.channel.peer_address
                 except OSError:
-                    raise PodFailed("pod 0 is lost; the job has to restart") from None
+                    raise PodFailed("lost the connection to pod 0; the job has to restart") from None
 
     def _next_while_joining(self, awaited: str, began: float) -> Event:
         while (left_s := began + self._options.join_timeout - time.monotonic()) > 0:
@@ -223,7 +223,7 @@ class Pod:
             if kind in ("signal", "preempted"):
                 raise self._preempt(number)
             if kind == "closed" and channel is not None:
-                raise PodFailed(f"pod {self._peers[channel]} has failed or is lost; the job has to restart")
+                raise PodFailed(f"pod {self._peers[channel]} has failed or disconnected; the job has to restart")
             if kind == "exit" and number:
                 raise PodFailed(f"a worker exited with status {number}", number)
             if kind == "finished":

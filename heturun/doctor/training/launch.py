@@ -92,7 +92,7 @@ def _print_devices(devices: Sequence[Device], inventories: Mapping[str, Inventor
         else:
             names.append(f"the CPUs of {device.host}")
     print(f"devices: {', '.join(names)}")
-    print(f"layouts are stages x pipelines; fit and Trainer use {MICROBATCHES} micro-batches\n", flush=True)
+    print(f"AxB means A stages x B pipelines; the fit and Trainer tests use {MICROBATCHES} micro-batches\n", flush=True)
 
 
 def _run_pending(

@@ -115,8 +115,8 @@ class Report:
         has_own_gpus = all(device.kind == "gpu" and not device.shared for device in devices)
         if age > MAX_AGE and has_own_gpus and len(layout.hosts) == 1:
             self._warnings.append(
-                f"partial reduce's averages are {age:g} updates old, and should be at most {MAX_AGE} on these GPUs; "
-                "--preduce will learn less per sample, so use a larger --accumulate or --no-overlap-sync"
+                f"partial reduce's averaged weights are {age:g} updates old (expected at most {MAX_AGE} here), "
+                "so --preduce will learn less per sample; increase --accumulate, or pass --no-overlap-sync"
             )
 
     def _keep_output(self, title: str) -> None:

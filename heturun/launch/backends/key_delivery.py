@@ -92,7 +92,7 @@ def main(argv: list[str] | None = None) -> int:
     """Deliver the key, then exec the command."""
     parser = argparse.ArgumentParser(prog="python -m heturun.launch.backends.key_delivery", description=__doc__)
     parser.add_argument("--ssh-config", required=True)
-    parser.add_argument("--folder", required=True, help="directory to create on every target")
+    parser.add_argument("--folder", required=True, help="directory to create on each --to host")
     parser.add_argument("--to", action="append", required=True, type=Target.parse, help="e.g. w1=2,3")
     parser.add_argument("command", nargs="+")
     options = parser.parse_args(argv)

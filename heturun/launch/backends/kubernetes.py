@@ -327,7 +327,7 @@ def _restartable_command(plan: ProcessPlan, options: ScriptOptions) -> tuple[tup
         return (*plan.complete_command, *resume), {}
     layout = options.placement
     if layout != plan.options.placement and layout is not None:
-        raise UserError(f"--print k8s: the script sets placement={layout!r}; also pass --placement {layout}")
+        raise UserError(f"--print k8s needs the script's layout on the command line too; pass --placement {layout}")
     # The flags go in a variable, since the script may parse argv itself.
     return plan.command, {ADDED_ARGS: shlex.join([*arguments_in(plan.env, ADDED_ARGS), *resume])}
 
@@ -336,7 +336,7 @@ def _check_written_out(checkpoint: str | None) -> None:
     """Refuse a --checkpoint that a pod might expand to a directory other than the volume's mount point."""
     if checkpoint is not None and (checkpoint.startswith("~") or unset_variables(checkpoint, {})):
         raise UserError(
-            f"--print k8s: --checkpoint {checkpoint} contains ~ or a variable, so it may be outside the pod's volume",
+            f"--print k8s: --checkpoint {checkpoint} contains ~ or a variable, so it may resolve outside the volume",
             remedy="pass the full path",
         )
 

@@ -168,7 +168,7 @@ def _resumable(plan: ProcessPlan) -> tuple[str, bool]:
     Only scripts such as train_resnet.py get a default --checkpoint directory: other programs may reject the flag.
     """
     if plan.is_ddp:
-        print("heturun: note: at the time limit the program receives SIGUSR1, and the job ends", file=sys.stderr)
+        print("heturun: note: at the time limit, the program gets SIGUSR1; the job is not requeued", file=sys.stderr)
         return shlex.join(plan.command), False
     api_call = None
     if plan.training_script is not None and uses_api(plan.command):
@@ -180,8 +180,8 @@ def _resumable(plan: ProcessPlan) -> tuple[str, bool]:
     source = options.resume_from
     if source is not None and (directory is None or Path(source) != Path(directory)):
         raise UserError(
-            f"--print slurm: with --resume {source}, every requeue would go back to that checkpoint; "
-            "pass --checkpoint DIR --resume, with the checkpoint to start from in DIR"
+            f"--print slurm: with --resume {source}, every requeue would restart from that same checkpoint; "
+            "copy it into a directory DIR, and pass --checkpoint DIR --resume instead"
         )
     command = shlex.join(plan.command)
     resumes = options.resumes
@@ -190,7 +190,7 @@ def _resumable(plan: ProcessPlan) -> tuple[str, bool]:
         return command if resumes else f"--env {ADDED_ARGS}=--resume {command}", True
     if is_trainer:
         print(
-            "heturun: note: at its time limit the job saves and ends; submit it again with --resume_from_checkpoint",
+            "heturun: note: the job checkpoints and exits at its time limit; resubmit it with --resume_from_checkpoint",
             file=sys.stderr,
         )
         return command, False
