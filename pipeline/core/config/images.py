@@ -54,7 +54,7 @@ class ImageConfig(Config):
         None, "side length of the validation crops (default: --image-size)", ge=1, tasks=_RESNET
     )
     val_resize_size: int | None = flag(
-        None, "shorter side of validation images before cropping (default: 256/224 x crop size)", ge=1, tasks=_RESNET
+        None, "shorter side of validation images before cropping (default: 256 for 224 px crops)", ge=1, tasks=_RESNET
     )
     auto_augment: str | None = flag(
         None,

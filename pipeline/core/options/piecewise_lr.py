@@ -1,4 +1,4 @@
-"""Piecewise learning-rate schedules (--lr-pieces): each piece is END_EPOCH:FROM:TO[:SHAPE].
+"""Piecewise learning-rate schedules (--lr-pieces): each piece is END_EPOCH:START_LR:END_LR[:SHAPE].
 
 23:0.15:3/46:3:0.15/90:0.15:0.0015              up, down, and further down: one cycle
 

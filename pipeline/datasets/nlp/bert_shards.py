@@ -142,7 +142,7 @@ class Shards:
         for number, (file, shape) in enumerate(zip(files, shapes, strict=True)):
             if shape.length != self.sequence_length:
                 raise UserError(
-                    f"{file} has sequences of {shape.length} tokens, but those in {files[0]} have "
+                    f"{file}: its sequences have {shape.length} tokens, but those in {files[0]} have "
                     f"{self.sequence_length}; keep shards of different lengths in different directories"
                 )
             blocks = math.ceil(shape.rows * shape.length / BLOCK_TOKENS)
