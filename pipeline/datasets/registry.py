@@ -35,7 +35,7 @@ DATASETS: Mapping[str, dict[str, DatasetEntry]] = {  # kind of sample -> name ->
         ),
         "imagefolder": DatasetEntry(
             entry_point="pipeline.datasets.vision.imagefolder:load",
-            help="`--data DIR` with `train/` and `val/` (or `test/`), or shards; any classes, any size",
+            help="`--data DIR` with `train/` and `val/` (or `test/`), or shards; for your own images, of any size",
             imagenet_style=True,
         ),
         "recordio": DatasetEntry(

@@ -77,8 +77,8 @@ def adapter_names(model: Any, adapter: str) -> dict[str, str]:
         saved = get_peft_model_state_dict(model, dict(placeholders), adapter)
     if not all(id(tensor) in name_by_id for tensor in saved.values()):
         raise UserError(
-            f"peft computes the saved tensors of {type(model.peft_config[adapter]).__name__} at save time, "
-            "which heturun does not support"
+            f"heturun cannot save a {type(model.peft_config[adapter]).__name__} adapter, "
+            "because peft converts its weights to other tensors when saving them"
         )
     return {key: name_by_id[id(tensor)] for key, tensor in saved.items()}
 

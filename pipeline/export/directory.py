@@ -131,5 +131,5 @@ def _set_aside(path: Path) -> None:
     free_name = next(name for name in names if not name.exists())
     moved = path.rename(free_name)
     logger.warning(
-        f"warning: {path} is not a model config, but the export needs that file name; it was renamed to {moved}"
+        f"warning: the export would overwrite {path}, which is not a model config, so it was renamed to {moved}"
     )

@@ -184,8 +184,8 @@ def _save_directory(model: nn.Module, target: Path, directory: Path) -> None:
         write_file({key: state[name] for key, name in file.names.items()}, directory / path, file.metadata)
     if is_diffusers_model(model) and adapter_configs(model) and not lora_files:
         logger.warning(
-            f"warning: this model trains more than a LoRA adapter, so {target} contains all weights, for "
-            "load_state_dict into a model with the same adapter; for from_pretrained, export with merge=True"
+            f"warning: this model trains more than a LoRA adapter, so {target} contains all weights; load them with "
+            "load_state_dict into a model with the same adapter, or export with merge=True to use from_pretrained"
         )
 
 
@@ -241,7 +241,7 @@ def _finite(weights: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
     """Return `weights`; raise `UserError` if a tensor has no value or contains NaN."""
     for name, tensor in weights.items():
         if tensor.is_meta:
-            raise UserError(f"{name} has no value, so nothing was exported; set init= to a file that contains it")
+            raise UserError(f"{name} was never loaded, so nothing was exported; set init= to a file that contains it")
         if tensor.is_floating_point() and not is_wrapper(tensor) and bool(tensor.isnan().any()):
             raise UserError(f"{name} is NaN, so nothing was exported; train with a lower learning rate")
     return weights
@@ -253,7 +253,7 @@ def _write_state(state: Mapping[str, Tensor], target: Path, processing_class: An
         return target / WEIGHTS_FILE
     if processing_class not in (None, False):
         logger.info(
-            f"{target} is a single file, without the tokenizer or processor; to include it, pass an existing directory"
+            f"{target} will contain no tokenizer or processor; to save that as well, export to an existing directory"
         )
     return write_file(state, target)
 

@@ -169,7 +169,7 @@ def _read(source: Source, ties: Mapping[str, str], names: Mapping[str, str]) -> 
             stored_names[entry_name(key, scale)] = stored_scale
     missing = [name for name in stored_names.values() if name not in source.shapes]
     if missing:
-        raise UserError(f"{source.where} has no {missing[0]}, which its model needs; export to a .safetensors file")
+        raise UserError(f"{source.where} has no {missing[0]}; to export the other weights, pass a .safetensors path")
     return {key: source.read(name) for key, name in stored_names.items()}
 
 

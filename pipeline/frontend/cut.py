@@ -149,7 +149,7 @@ def _is_at_hand(init: str | None) -> bool:
         if isinstance(source, Source):
             return True
         reason = str(source)
-    logger.warning(f"warning: the weights of init={init!r} are not checked ({reason}); training will need them")
+    logger.warning(f"warning: init={init!r} was not checked ({reason}); it must be available for training")
     return False
 
 

@@ -99,8 +99,8 @@ class Generation:
             self._link.gather([Call.FETCH, 0], timeout_s=self._patience_s)
         except PeerLost as error:
             raise UserError(
-                f"a callback reads the weights on stage {self._link.rank}, but another stage does not send its weights "
-                f"({error}); read them on all ranks, or raise --timeout"
+                f"a callback on stage {self._link.rank} reads the model's weights, but another stage did not send its "
+                f"part ({error}); read the weights on all ranks, or raise --timeout"
             ) from None
 
     def __call__(

@@ -131,7 +131,7 @@ def check_may_run_again(settings: Settings, world: World) -> None:
     if is_second and world.launcher == "heturun" and (is_elastic or world.identity.threads):
         cause = "--launcher threads" if world.identity.threads else f"--sync {settings.synchroniser}"
         raise UserError(
-            f"a job with {cause} can train only once; start another job for the next run, with init= or resume="
+            f"a job with {cause} can train only once; to train again, start a new job and pass init= or resume="
         )
 
 
@@ -200,5 +200,5 @@ def _check_started_for(options: Options, started: Mapping[str, Any]) -> None:
         if actual != started[name]:
             raise UserError(
                 f"heturun started the job with {option(name)} {started[name]}, but argv= selects {option(name)} "
-                f"{actual}; pass the script's arguments on as argv=, or set the flag in {USER_ARGS}"
+                f"{actual}; include sys.argv[1:] in argv=, or set the flag in the environment variable {USER_ARGS}"
             )

@@ -34,8 +34,8 @@ def with_sampler(split: Any, loaded: Loaded, settings: Settings, *, pipelines: i
     order = SamplerOrder(loaded.sampler, split.size, seed=settings.seed, multiple=multiple, first_epoch=first_epoch)
     if loaded.drop_last and not order.size:
         raise UserError(
-            f"drop_last=True drops all {order.untrimmed_size} training samples, since a global batch has {multiple}; "
-            "use drop_last=False, or a smaller batch_size"
+            f"drop_last=True drops all {order.untrimmed_size} training samples, since the global batch size is "
+            f"{multiple}; use drop_last=False, or a smaller batch_size"
         )
     return replace(split, size=order.size, order=order)
 

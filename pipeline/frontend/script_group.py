@@ -43,7 +43,7 @@ def join_script_group(world: World, wrapper: DistributedDataParallel | None) -> 
     if wrapper is not None:
         private(wrapper, "_remove_autograd_hooks")()
         with logging_rank(world.rank):
-            logger.info("heturun averages the gradients instead of DDP, whose settings and hooks have no effect")
+            logger.info("heturun takes over gradient averaging from DDP, so DDP's settings and hooks have no effect")
 
 
 def _check_ranks(world: World, wrapper: DistributedDataParallel | None) -> None:

@@ -113,7 +113,7 @@ def _scale(part: str, rest: str) -> float:
     key, _, value = (rest or "scale=1").partition("=")
     if key.strip() == "scale" and _is_number(value) and 0 < float(value) < math.inf:
         return float(value)
-    raise UserError(f"--hetero {part}: expected NAME, or NAME:scale=60 to compress an hour into a minute")
+    raise UserError(f"--hetero {part}: expected NAME, or NAME:scale=60 to play the preset 60 times as fast")
 
 
 def _rules_in(file: str, read: Read) -> tuple[Rule, ...]:
@@ -124,7 +124,7 @@ def _rules_in(file: str, read: Read) -> tuple[Rule, ...]:
     except ValueError as error:
         raise UserError(f"--hetero {file}: {error}") from None
     if not isinstance(entries, list):
-        raise UserError(f"--hetero {file}: expected a list of profiles, one per line, as in - slow:pipeline=3,factor=5")
+        raise UserError(f"--hetero {file}: expected a list of profiles, with lines like '- slow:pipeline=3,factor=5'")
     rules: list[Rule] = []
     for number, entry in enumerate(entries, 1):
         rules += _rules_of_entry(
@@ -265,7 +265,7 @@ class _Arguments:
         interval = Interval(float(words[0]), float(words[-1]))
         if not (least <= interval.least <= interval.most < math.inf):
             raise self.error(
-                f"{key} is {_shown(self.given[key])}, not a number or ascending range of at least {least:g}"
+                f"{key} is {_shown(self.given[key])}, but must be at least {least:g}, and a range must be ascending"
             )
         return interval
 

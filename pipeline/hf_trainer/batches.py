@@ -83,8 +83,8 @@ class KeepingCollator(StandIn):
             if undamaged:
                 raise
             raise UserError(
-                f"the collator fails on {plural(len(samples), 'sample')} of a pipeline, all of which are None "
-                f"({type_and_message(error)}); make the data set return another sample instead of a damaged one"
+                f"the collator failed, since a pipeline's batch of {plural(len(samples), 'sample')} contains only None "
+                f"({type_and_message(error)}); make the data set return another sample in place of a damaged one"
             ) from error
         if not isinstance(batch, Mapping):
             return batch
@@ -159,9 +159,9 @@ class Batch:
             collated = self._collate(samples)
         except (IndexError, RuntimeError) as error:  # what collators and `torch.stack` raise for an empty list
             raise UserError(
-                "a batch does not have one row per sample, so heturun collates its parts separately, but the collator "
-                f"fails on {len(indices)} of its {self.size} samples ({type_and_message(error)}); if it drops damaged "
-                "samples, make the data set return None for them"
+                "a batch does not have one row per sample, so heturun collates it in parts, but the collator failed on "
+                f"a part with {len(indices)} of the {self.size} samples ({type_and_message(error)}); if the collator "
+                "drops damaged samples, make the data set return None for them instead"
             ) from error
         return dict(self._prepare(collated))
 

@@ -239,8 +239,8 @@ class Checkpoints:
                 edits = restore_scheduler(trainer.lr_scheduler, stored)
                 if edits:
                     rank_zero_logger.warning(
-                        f"warning: the script builds its scheduler with {edits}, but the stored values take "
-                        "precedence, as in torch; to apply the new ones, set the scheduler's attributes in a "
+                        f"warning: the script builds its scheduler with {edits}, but the checkpoint's values take "
+                        "precedence, as in torch; to use the script's values, set the scheduler's attributes in a "
                         "callback's on_train_begin"
                     )
             if self._attempt is not None:
@@ -249,8 +249,8 @@ class Checkpoints:
                 self._jobs.ensure_started()
         elif self._jobs.running.is_split and checkpoint is not None and Path(checkpoint, OPTIMIZER_NAME).exists():
             raise UserError(
-                f"{checkpoint} was written by transformers' stock Trainer, and cannot be loaded once the model is "
-                "split into stages; resume from it before any evaluation"
+                f"{checkpoint} was written by transformers' stock Trainer, so it must be loaded before the model is "
+                "split into stages; evaluation and training both split the model, so resume from the checkpoint first"
             )
         else:
             # The stock class's file has the state of all stages, of which each rank then reads only its own.

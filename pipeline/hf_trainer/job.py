@@ -277,9 +277,9 @@ class TrainerJob:
         if self.peers.on_any_rank(self.world.is_last_stage and shares_layers and local >= WHOLE_MODEL_SHARE * total):
             self.peers.warn_once(
                 "the last stage holds the whole model, since the loss calls the model more than once or reads its "
-                "weights; the result is correct, but the stages save no memory unless you combine the inputs into one "
-                "call; if you need several calls, use heturun --split instead of --trainer, so that each stage holds "
-                "only its own layers"
+                "weights; training is still correct, but the pipeline saves no memory; to save memory, combine the "
+                "inputs into one call, or replace --trainer with --split, which keeps the model split across "
+                "several calls"
             )
 
     def _data_of(self, batch: Batch, count: Count | None, count_items: Callable[[Any], Any]) -> UserData:

@@ -79,7 +79,7 @@ class _SamplePickler(ResultPickler):
         if not is_undecoded_image(value):
             return super().reducer_override(value)
         if value.decoderconfig:
-            raise pickle.PicklingError("a PIL image cannot be pickled undecoded after a call of its draft()")
+            raise pickle.PicklingError("cannot pickle a PIL image without decoding it once draft() has been called")
         return _opened_image, (encoded_bytes(value), value.tell(), value.filename, value.info)
 
 

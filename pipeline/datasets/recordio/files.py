@@ -90,7 +90,7 @@ def unframe(data: bytes) -> bytes:
     """
     record_chunks = list(chunks(lambda at, length: data[at : at + length], len(data)))
     if sum(chunk.begins_a_record for chunk in record_chunks) != 1:
-        raise ValueError(f"{len(data)} bytes do not contain exactly one record")
+        raise ValueError(f"expected exactly one record in the {len(data)} bytes at this offset")
     return MAGIC_BYTES.join([data[chunk.start : chunk.stop] for chunk in record_chunks])
 
 
@@ -210,9 +210,9 @@ class Records:
             return parse(record)
         except ValueError as error:
             raise UserError(
-                f"{self.place(index)}: {error}; the file is valid RecordIO with a different layout (such as detection, "
-                "multi-label or non-image data): use records with one image and one class each, as im2rec.py packs "
-                "them without --pack-label"
+                f"{self.place(index)}: {error}; the file is valid RecordIO, but may contain detection, multi-label or "
+                "non-image data; each record must have one image and one class, so create the file with im2rec.py, "
+                "without --pack-label"
             ) from error
 
     def place(self, index: int) -> str:

@@ -47,10 +47,10 @@ def unpack(data: bytes) -> ImageRecord:
         ValueError: `data` is too short.
     """
     if len(data) < HEADER.size:
-        raise ValueError(f"{len(data)} bytes are not an image record: its header alone needs {HEADER.size}")
+        raise ValueError(f"the record has {len(data)} bytes, but an image record needs {HEADER.size} for its header")
     count, label, number, _ = HEADER.unpack_from(data)
     start = HEADER.size + 4 * count
     if len(data) < start:
-        raise ValueError(f"{len(data)} bytes are not an image record: its header declares {count} labels")
+        raise ValueError(f"the record has {len(data)} bytes, too few for the {count} labels that its header declares")
     labels = struct.unpack_from(f"<{count}f", data, HEADER.size)
     return ImageRecord(labels if count else label, number, data[start:])

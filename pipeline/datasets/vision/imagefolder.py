@@ -130,8 +130,8 @@ def from_sources(train: Source | None, val: Source | None, options: Options) -> 
     num_classes = count_classes(train_images, val_images)
     if train is None:
         logger.info(
-            f"there are no training images, so the model is built with the {num_classes} classes of "
-            f"{train_images.path}; if it was trained on more, list them all in {KAGGLE_CLASSES} in --data DIR"
+            f"no training images were found, so the model's {num_classes} classes are taken from {train_images.path}; "
+            f"if the model was trained on more classes, list them all in {KAGGLE_CLASSES} in the --data directory"
         )
     _warn_of_numbered_folders(train_images, options, is_training=train is not None)
     labels = train_images.labels.numbers
@@ -167,9 +167,9 @@ def _warn_of_numbered_folders(listing: Listing, options: Options, *, is_training
         )
     elif not is_training:
         options.warn(
-            f"warning: the directories in {listing.path} are not numbered consecutively from 0, so {effect}; to use "
-            f"such weights, list all class numbers in {KAGGLE_CLASSES} in --data DIR, one per line and spelt like the "
-            "directory names"
+            f"warning: the directories in {listing.path} are not numbered consecutively from 0, so {effect}; to keep "
+            f"the original numbering, list all class numbers in {KAGGLE_CLASSES} in the --data directory, one per line "
+            "and written exactly as in the directory names"
         )
 
 

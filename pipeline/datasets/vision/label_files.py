@@ -104,7 +104,7 @@ def _match_lines(labels: Sequence[str], stems: Sequence[str], path: Path) -> dic
     if len(labels) != len(stems):
         raise UserError(
             f"{path}: {len(labels)} labels for {len(stems)} images; "
-            "write one line per image, sorted by image name, or lines with an image's name and its class"
+            "write one label per image, sorted by image name, or start each line with the image's name"
         )
     return dict(zip(sorted(stems), labels, strict=True))
 
@@ -129,7 +129,7 @@ def _read_text_file(path: Path) -> _LabelFile:
     for row in rows:
         if (len(row) > 1) != is_named:
             expected = "an image's name and its class" if is_named else "one class"
-            raise UserError(f"{path}: expected {expected} in every line, found {quoted(' '.join(row))}; correct it")
+            raise UserError(f"{path}: expected {expected} on every line; correct the line {quoted(' '.join(row))}")
     if is_named:
         return _LabelFile(_by_image(rows, path), [], _kaggle_classes(path.parent))
     labels = [_class_in(row[0], path) for row in rows]
@@ -221,7 +221,7 @@ def _through_devkit(numbers: Sequence[str], meta: bytes, path: Path) -> _LabelFi
     for line, number in enumerate(numbers, 1):
         if number not in names:
             raise UserError(
-                f"{path}: label {line} is {quoted(number)}, outside the devkit's class range 1 to {len(names)}; "
+                f"{path}: image {line} has label {quoted(number)}, outside the devkit's class range 1 to {len(names)}; "
                 f"pass the devkit's own {GROUND_TRUTH}"
             )
     return _LabelFile({}, [names[number] for number in numbers], list(names.values()))

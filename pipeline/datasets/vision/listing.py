@@ -207,7 +207,7 @@ def _matched_by_name(val: Listing, labels: ClassLabels, train_path: Path, train_
     assert labels.names is not None
     if len(set(train_names)) < len(train_names):
         raise UserError(
-            f"{train_path} has two classes with the same name, so {val.path} cannot be matched; "
+            f"{train_path} has two classes with the same name, so the labels in {val.path} cannot be matched by name; "
             "label both splits in the same way"
         )
     number_of = {name: number for number, name in enumerate(train_names)}

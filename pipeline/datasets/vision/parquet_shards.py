@@ -140,7 +140,7 @@ def list_parquet(
     cache = RowGroupCache(len(groups), max(capacity, 3 * largest_bytes), name=name, group_bytes=largest_bytes)
     images = ParquetImages(groups, shards, cache)
     if not images.encoded(0).read(1):
-        raise UserError(f"{images.place(0)}: the image is not embedded; pass the image directories instead")
+        raise UserError(f"{images.place(0)}: the image's bytes are not in the file; pass the image directories instead")
     class_labels = _with_class_names(ClassLabels.of_texts(np.array(texts)), common.class_names)
     if not shuffled or len(groups) <= window:  # read in order, or all groups fit into the cache
         return Listing(paths[0].parent, images, class_labels)
@@ -180,7 +180,7 @@ def _column(file: pq.ParquetFile, known_names: Sequence[str], path: Path) -> str
     for name in known_names:
         if name in columns:
             return name
-    raise UserError(f"{path}: no column {known_names[0]!r} among {', '.join(columns)}; rename the intended column")
+    raise UserError(f"{path}: found the columns {', '.join(columns)}; rename the right one to {known_names[0]!r}")
 
 
 def _row_groups(file: pq.ParquetFile, path: Path) -> Iterator[_RowGroup]:

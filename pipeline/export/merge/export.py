@@ -74,7 +74,7 @@ def _check_not_replaced(source: str, target: Path) -> None:
     if target.name in (WEIGHTS_FILE, DIFFUSERS_WEIGHTS_FILE, "transformer", "unet"):
         replaced.append(target.parent)
     if target.exists() and any(is_same_path(source, path) for path in replaced):
-        raise UserError(f"{target} contains source weights of the merge, which would be overwritten; use another path")
+        raise UserError(f"exporting to {target} would overwrite the weights that are being merged; use another path")
 
 
 def _finite(tensors: NamedTensors) -> NamedTensors:
@@ -101,8 +101,8 @@ def _save_pretrained(merger: LayerMerger, directory: Path) -> None:
         config["dtype"] = dtype_name(merger.dtype)
         if ties.broken:
             logger.info(
-                f"the adapter makes {ties.broken[0]} differ from the weight that it was tied to; "
-                "both are saved separately"
+                f"after merging, {ties.broken[0]} differs from the weight that it was tied to, "
+                "so the two are saved separately"
             )
             # The flag also scales the outputs of T5 and its relatives. transformers does not tie weights that differ.
             if not config.get("is_encoder_decoder"):

@@ -33,7 +33,7 @@ Readers = Mapping[str, Callable[[], Entries]]  # name in the model -> reader; a 
 def check_mergeable(config: Any) -> None:
     """Raise `UserError` for an adapter that is not a fixed change of the weights."""
     if config.is_prompt_learning or config.is_adaption_prompt or config.peft_type == "XLORA":
-        raise UserError(f"a {type(config).__name__} adapter cannot be merged, since it is not a weight update")
+        raise UserError(f"a {type(config).__name__} adapter cannot be merged: it is not a fixed change to the weights")
 
 
 class LayerMerger:
@@ -115,7 +115,7 @@ class LayerMerger:
         """Return the value of one of a module's own tensors, dequantised and in memory of its own."""
         name = prefix + key
         if name not in self._readers:
-            raise UserError(f"the weights to merge have no {name.removeprefix(PEFT_PREFIX)}, which the model needs")
+            raise UserError(f"cannot merge: {name.removeprefix(PEFT_PREFIX)} is missing from the saved weights")
         entries = self._readers[name]()
         if entries.keys() == {VALUE}:
             value = entries[VALUE].detach().to("cpu", copy=True)
@@ -126,7 +126,7 @@ class LayerMerger:
         parameter = module._parameters.get(key)
         if parameter is not None and parameter.shape != value.shape:
             raise UserError(
-                f"{name.removeprefix(PEFT_PREFIX)} has shape {tuple(value.shape)} in the weights to merge, and "
+                f"{name.removeprefix(PEFT_PREFIX)} has shape {tuple(value.shape)} in the saved weights, but "
                 f"{tuple(parameter.shape)} in the model"
             )
         return value

@@ -85,8 +85,8 @@ def merge_adapter(directory: Path, target: Path, init: str | None) -> str:
         changes_weights = str(getattr(config, "init_lora_weights", "")).lower().startswith(_CHANGES_BASE)
         if changes_weights or getattr(config, "layer_replication", None):
             raise UserError(
-                f"{directory}: this adapter's init_lora_weights or layer_replication has changed its base model; "
-                "use a checkpoint of the run, which contains the changed model"
+                f"{directory}: this adapter modified its base model (through init_lora_weights or layer_replication); "
+                "use a checkpoint of the training run instead, since it includes the modified model"
             )
         if not (directory / ADAPTER_FILE).is_file():
             raise UserError(f"{directory} has no {ADAPTER_FILE}; pass a directory that peft's save_pretrained wrote")
@@ -137,8 +137,8 @@ def _building(where: str) -> Iterator[None]:
         raise
     except Exception as error:
         raise UserError(
-            f"{where}: the adapter's model cannot be built from the configs ({type_and_message(error)}); check them "
-            f"and --init, or {skeletons.IN_THE_SCRIPT}"
+            f"{where}: the model cannot be built from the configs ({type_and_message(error)}); check the adapter's "
+            f"config and the base model (--init), or {skeletons.IN_THE_SCRIPT}"
         ) from error
 
 
@@ -147,8 +147,8 @@ def _only_adapter(directory: Path, where: str) -> tuple[str, Any]:
     folders = [path.parent for path in directory.rglob(ADAPTER_CONFIG)]
     if not folders:
         raise UserError(
-            f"{where} has no adapter config; export it without --merge, or if the model has an adapter, resume and "
-            f"{skeletons.IN_THE_SCRIPT}"
+            f"{where} has no adapter config; export it without --merge; if the model does have an adapter, resume the "
+            f"run and {skeletons.IN_THE_SCRIPT}"
         )
     if len(folders) > 1:
         raise UserError(
@@ -180,7 +180,7 @@ def _base_directory(name: str | None, where: str) -> Path:
         directory = Path(name)
     directory = model_folder(directory)
     if not (directory / "config.json").is_file():
-        raise UserError(f"{where}: its base model has no config.json at {name}; {remedy}")
+        raise UserError(f"{where}: no config.json was found for the adapter's base model, {name}; {remedy}")
     return directory
 
 
@@ -189,8 +189,8 @@ def _check_all_used(names: Iterable[str], model: nn.Module, where: str) -> None:
     unused = set(names) - {name for name, _ in named_state(model)}
     if unused:
         raise UserError(
-            f"{where} has {min(unused).removeprefix(PEFT_PREFIX)}, which is not in the model built from its configs; "
-            f"check --init, or {skeletons.IN_THE_SCRIPT}"
+            f"{where} contains {min(unused).removeprefix(PEFT_PREFIX)}, but the model built from the configs has no "
+            f"such weight; check that --init is the adapter's base model, or {skeletons.IN_THE_SCRIPT}"
         )
 
 
