@@ -238,7 +238,7 @@ def _origin(state: ModelState, name: str, source: Source, stored: str, class_nam
     if scales and name not in state.quantised:
         raise UserError(
             f"init={source.where!r}: {stored} is quantised in the file, but not in the model; "
-            "call heturun.quantize on the model, with the config of those weights"
+            "call heturun.quantize on the model with the config that was used to quantise the file"
         )
     quantisation = None
     shape = source.shapes[stored] if name in state.flexible else state.tensors[name].shape

@@ -100,7 +100,9 @@ def _select_when_started(cuda: Any) -> None:
         cuda._lazy_call(_select_expected_gpu)
     else:
         problem = missing_name("torch", "cuda._lazy_call").problem
-        logger.warning(f"warning: until the job starts, every rank uses the first GPU as its current device: {problem}")
+        logger.warning(
+            f"warning: all ranks will use GPU 0 as their current device until the job starts, since {problem}"
+        )
 
 
 def is_importing_hook() -> bool:

@@ -107,7 +107,7 @@ def _resolve(given: str, here: Networks) -> str:
 
 def _address_of_interface(name: str, here: Networks) -> str:
     if name not in here:
-        raise UserError(f"interface {name} is not up on this host, which has {', '.join(here)}; correct `interface`")
+        raise UserError(f"interface {name} is not up on this host; set `interface` to one of {', '.join(here)}")
     return _bare(here[name][0])
 
 
@@ -151,7 +151,7 @@ def set_interface(environment: MutableMapping[str, str], address: str, here: Net
     interface = environment.get("HETURUN_INTERFACE") or here.owner(address)
     if interface is None:
         have = ", ".join(f"{name} {_bare(entry)}" for name, entries in here.items() for entry in entries)
-        raise UserError(f"address {address} is not on this host, which has {have}; correct `address` or `interface`")
+        raise UserError(f"address {address} is not on this host (found: {have}); correct `address` or `interface`")
     environment.setdefault("GLOO_SOCKET_IFNAME", interface)
     if is_configured(NCCL_INTERFACES, environment):
         return

@@ -172,7 +172,7 @@ def _bytes(tensor: Tensor) -> bytes:
 def _checked(length: int, rank: int) -> int:
     if not 0 < length <= MAX_BYTES:
         raise UntrustedMessage(
-            f"rank {rank} of the group announced a value of {length} bytes; the limit is {MAX_BYTES}"
+            f"rank {rank} of the group is trying to send {length} bytes; expected 1 to {MAX_BYTES} bytes"
         )
     return length
 

@@ -145,7 +145,9 @@ class LauncherClient:
         try:
             return str(self._request({"type": "lookup", "key": key}, timeout_s)["value"])
         except Empty:
-            raise TimeoutError(f"no rank published {key!r} within {timeout_s:g} s (rank {self._rank} waited)") from None
+            raise TimeoutError(
+                f"rank {self._rank} waited {timeout_s:g} s for {key!r}, but no rank published it"
+            ) from None
 
     def peek(self, keys: Sequence[str]) -> list[str]:
         """Return the current value of each key, or "" if it has none."""
@@ -205,7 +207,7 @@ class LauncherClient:
             self._request(report, ACK_S)
         except Empty:
             raise ConnectionError(
-                f"the launcher did not confirm rank {self._rank}'s error within {ACK_S:g} s"
+                f"the launcher did not acknowledge rank {self._rank}'s error report within {ACK_S:g} s"
             ) from None
 
     def host_clock(self) -> HostClock:

@@ -34,7 +34,7 @@ def round_trip(init_method: str, *, rank: int, size: int, gpu: int, timeout_s: f
     if problem := cuda_problem(range(gpu, gpu + 1)):
         raise UserError(problem)
     if gpu >= cuda_device_count():
-        raise UserError(f"torch finds {plural(cuda_device_count(), 'GPU')}, so there is no GPU {gpu}")
+        raise UserError(f"there is no GPU {gpu}; torch detects {plural(cuda_device_count(), 'GPU')}")
     device = torch.device("cuda", gpu)
     torch.cuda.set_device(device)
     timeout = timedelta(seconds=timeout_s)

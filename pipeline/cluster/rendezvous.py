@@ -359,7 +359,7 @@ def _connect(place: tuple[str, int], *, timeout_s: float, rank_zero: str) -> Sto
         with _without_dns_warning():
             return TCPStore(place[0], place[1], is_master=False, timeout=timeout, wait_for_workers=False)
     except RuntimeError as error:
-        raise PeerLost(f"waited {timeout_s:g} s for {rank_zero} at {place[0]}, port {place[1]}") from error
+        raise PeerLost(f"cannot reach {rank_zero} at {place[0]}, port {place[1]}; waited {timeout_s:g} s") from error
 
 
 def exchange(value: Any, *, timeout_s: float) -> list[Any]:

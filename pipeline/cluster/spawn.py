@@ -38,5 +38,5 @@ def spawn(module: str, what: str, key: bytes, address: str) -> tuple[subprocess.
     if len(fields) != 2:
         process.kill()
         why = f"exited with status {process.wait()}" if ready else f"printed no address within {START_S:g} s"
-        raise PeerLost(f"{what} that was started on {address} {why}; see its output above")
+        raise PeerLost(f"{what} failed to start on {address}: it {why}; see its output above")
     return process, fields[1].decode()

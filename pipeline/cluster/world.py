@@ -150,7 +150,7 @@ class PeerInfo:
             affinity = tuple(int(core) for core in cores)
             return PeerInfo(str(host), bool(cuda), bool(shares_gpu), affinity, tunnel is True, str(vendor))
         except (TypeError, ValueError):
-            raise UntrustedMessage(f"rank {rank} is not a process of this job: it sent {values!r:.60}") from None
+            raise UntrustedMessage(f"rank {rank} sent a malformed description of itself: {values!r:.60}") from None
 
 
 def nccl_fails(peers: Sequence[PeerInfo]) -> bool:
@@ -461,8 +461,8 @@ class World:
         for rank, (host, here) in enumerate(zip(wanted, self._hosts, strict=True)):
             if host != here:
                 raise UserError(
-                    f"layout {self.placement.name} has rank {rank} on {host}, but {self.launcher} started it on "
-                    f"{here}; start the job with heturun, which puts every rank where its layout specifies"
+                    f"layout {self.placement.name} assigns rank {rank} to {host}, but {self.launcher} started it on "
+                    f"{here}; start the job with heturun, which places the ranks according to the layout"
                 )
 
     # --- groups

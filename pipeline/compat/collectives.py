@@ -77,7 +77,7 @@ class AveragingGroup:
     def gather(self, value: Any, device: torch.device) -> list[Any]:
         """All-gather a JSON-serialisable value in the order of `ranks`; it travels through `device` under NCCL."""
         by_gpu = self.handle is not None and "cpu:" not in dist.get_backend_config(self.handle)
-        with self._reporting_lost_peers("its settings"):
+        with self._reporting_lost_peers("the settings"):
             return gather_values(value, self.handle, device=device if by_gpu else torch.device("cpu"))
 
     def check_devices(self, tensors: Sequence[Tensor]) -> None:
@@ -99,7 +99,9 @@ class AveragingGroup:
         except UntrustedMessage:
             raise
         except RuntimeError as error:
-            raise PeerLost(f"rank {self.rank} waited for {what} of ranks {list(self.ranks)}: {error}") from error
+            raise PeerLost(
+                f"rank {self.rank} could not exchange {what} among ranks {list(self.ranks)}: {error}"
+            ) from error
 
 
 def make_averaging_group(rank: int, world_size: int, group: Sequence[int] | dist.ProcessGroup | None) -> AveragingGroup:

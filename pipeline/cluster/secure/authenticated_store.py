@@ -68,7 +68,7 @@ def verify(key: bytes, name: str, signed: bytes) -> bytes:
     digest = signed[:DIGEST_BYTES]
     value = signed[DIGEST_BYTES:]
     if not hmac.compare_digest(digest, _digest(key, name, value)):
-        raise UntrustedMessage(f"{len(signed)} bytes in the store under {name!r} are not signed with this job's key")
+        raise UntrustedMessage(f"the store's {len(signed)}-byte value for {name!r} is not signed with this job's key")
     return value
 
 

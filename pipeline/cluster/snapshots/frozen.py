@@ -56,7 +56,7 @@ def checksum_in(name: str) -> FileChecksum:
     """Return the checksum in a result of `file_name`; raises `ValueError` for any other name."""
     match = _FILE_NAME.fullmatch(name)
     if match is None:
-        raise ValueError(f"{name!r:.80} is not the file of a frozen weight")
+        raise ValueError(f"{name!r:.80} is not a valid name for a frozen-weight file")
     return FileChecksum(int(match[1]), int(match[2], 16))
 
 

@@ -60,7 +60,7 @@ def parse_record(text: bytes, snapshot: SnapshotId, part: int, *, version: int =
         )
     files = fields.pop("files", None)
     if fields != {"format": version, "snapshot": str(snapshot), "part": part} or not isinstance(files, dict):
-        raise ValueError("its record belongs to a different part or format")
+        raise ValueError("its record describes a different snapshot or part, or is in an unsupported format")
     for name, pair in files.items():
         is_checksum = isinstance(pair, list) and list(map(type, pair)) == [int, int]
         if not is_checksum or not re.fullmatch(_FILE_NAMES[version], name, re.ASCII):

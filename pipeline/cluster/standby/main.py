@@ -139,10 +139,10 @@ class _Standby:
             if yields:
                 os.setpriority(os.PRIO_PROCESS, 0, priority)
             if problem is not None:
-                print(f"{name} {problem}, so only the imports before it are preloaded", flush=True)
+                print(f"importing {name} {problem}, so only the modules imported before it are preloaded", flush=True)
                 self._begin_imports(recording, index)
         watched = sorted(name for name in preloader.variables_read if name.startswith(READ_LATER))
-        print(f"{len(sys.modules)} modules are preloaded; they also depend on the environment variables {watched}")
+        print(f"preloaded {len(sys.modules)} modules, whose imports read the environment variables {watched}")
         freeze_objects()  # a collection in a fork would copy their pages
         gc.enable()
         sys.stdout.flush()

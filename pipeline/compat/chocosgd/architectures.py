@@ -159,7 +159,7 @@ def model_argv(args: ParsedArgs) -> Iterator[str]:
     yield from ("--model", model, "--dataset", dataset_name(args))
     if "norm" in network.flags:
         if args["norm"] not in ("batch", "group"):
-            raise UserError(f"--norm {args['norm']}: expected batch or group; use one of them")
+            raise UserError(f"--norm {args['norm']}: unknown normalisation; use batch or group")
         yield from ("--norm", args["norm"])
     if "drop_rate" in network.flags and args["drop_rate"]:
         yield from ("--dropout", f"{args['drop_rate']:g}")

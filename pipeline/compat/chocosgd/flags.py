@@ -33,7 +33,9 @@ def epochs(text: str) -> tuple[int, ...]:
     try:
         return parse_milestones(text)
     except ValueError:
-        raise argparse.ArgumentTypeError(f"{text!r}: expected epochs, as in 150,225") from None
+        raise argparse.ArgumentTypeError(
+            f"{text!r}: expected a comma-separated list of epochs, such as 150,225"
+        ) from None
 
 
 def _text(default: str | None = None, short: str = "", **attributes: Any) -> CompatFlag:

@@ -64,7 +64,7 @@ def read_world(given: str | None, workers: int) -> list[int] | None:
         raise UserError(f"--world {given}: expected a GPU index for every worker, as in 0,1,0,1")
     if len(entries) < workers:
         raise UserError(
-            f"--world {given}: {len(entries)} GPUs for {workers} workers; list one GPU per worker, as in 0,0"
+            f"--world {given}: only {len(entries)} GPUs for {workers} workers; list one per worker, repeating if needed"
         )
     return [int(entry) for entry in entries[:workers]]
 

@@ -55,7 +55,7 @@ def learning_rate(args: ParsedArgs) -> float:
     if args["lr_scaleup_type"] == "sqrt":
         return float(args["lr"] * math.sqrt(args["n_mpi_process"] * batch / base))
     if args["lr_scaleup_type"] != "linear":
-        raise UserError(f"--lr_scaleup_type {args['lr_scaleup_type']}: expected linear or sqrt; use one of them")
+        raise UserError(f"--lr_scaleup_type {args['lr_scaleup_type']}: unknown scaling rule; use linear or sqrt")
     return rate * scale(args)
 
 
@@ -70,7 +70,7 @@ def scale(args: ParsedArgs) -> float:
     try:
         return float(factor)
     except ValueError:
-        raise UserError(f"--lr_scaleup_factor {factor}: expected graph, world or a number; use one of them") from None
+        raise UserError(f"--lr_scaleup_factor {factor}: invalid factor; use graph, world or a number") from None
 
 
 def neighbourhoods(args: ParsedArgs) -> list[int]:
@@ -114,9 +114,9 @@ def _decay(args: ParsedArgs) -> Iterator[str]:
         )
     for name, choice, known in (("schedule_scheme", scheme, SCHEMES), ("scheduler", scheduler, SCHEDULERS)):
         if choice not in (None, *known):
-            raise UserError(f"--lr_{name} {choice}: expected {', '.join(known)}; use one of them")
+            raise UserError(f"--lr_{name} {choice}: unknown schedule; choose from {', '.join(known)}")
     if decay is not None and decay <= 0:
-        raise UserError(f"--lr_decay {decay:g}: expected a number above 0; use 10, or 0.1 with --lr_scheduler")
+        raise UserError(f"--lr_decay {decay:g}: must be positive; use 0.1 with --lr_scheduler, and 10 otherwise")
     if decay is not None and decay < 1 and divides:
         raise UserError(
             f"--lr_decay {decay:g}: --lr_schedule_scheme divides by it, so the learning rate would rise; use 10"
@@ -148,7 +148,8 @@ def _plateau(args: ParsedArgs, factor: float) -> tuple[str, ...]:
             )
     if factor >= 1:
         raise UserError(
-            f"--lr_decay {args['lr_decay']:g}: the learning rate would not decay; use 10, or 0.1 with --lr_scheduler"
+            f"--lr_decay {args['lr_decay']:g}: the learning rate would not decay; "
+            "use 0.1 with --lr_scheduler, and 10 otherwise"
         )
     for name, minimum in (("lr_patience", 0), ("eval_freq", 1)):
         if args[name] < minimum:

@@ -69,7 +69,7 @@ def synchroniser_of(args: ParsedArgs) -> str:
     known = (*CHOCOSGD_NAMES, *only_ours, ADAM)
     if name not in SYNCHRONISERS or SYNCHRONISERS[name].servers:
         raise UserError(
-            f"--optimizer {optimizer}: expected {', '.join(known)}; use one of them{did_you_mean(optimizer, known)}"
+            f"--optimizer {optimizer}: not supported; choose from {', '.join(known)}{did_you_mean(optimizer, known)}"
         )
     if not SYNCHRONISERS[name].gossips and not complete:
         raise UserError(f"--optimizer {optimizer}: needs all-to-all communication; use --graph_topology complete")
@@ -117,7 +117,7 @@ def adam_argv(args: ParsedArgs) -> Iterator[str]:
     betas = (args["adam_beta_1"], args["adam_beta_2"])
     treatment = args["local_adam_memory_treatment"]
     if treatment not in (None, *TREATMENTS):
-        raise UserError(f"--local_adam_memory_treatment {treatment}: expected {', '.join(TREATMENTS)}; use one of them")
+        raise UserError(f"--local_adam_memory_treatment {treatment}: invalid; choose from {', '.join(TREATMENTS)}")
     yield from ("--optimizer", "adam", "--adam-betas", ",".join(map(format_value, betas)))
     yield from ("--adam-eps", format_value(args["adam_eps"]))
     if treatment and _mixes(args):
@@ -156,7 +156,7 @@ def _warmup_keep_ratios(args: ParsedArgs) -> list[float]:
         parts = [1 - float(dropped) for dropped in text.split(",")]
         if all(0 < part <= 1 for part in parts):
             return parts
-    raise UserError(f"--compress_warmup_values {text}: expected the fractions to drop; try 0.75,0.9375")
+    raise UserError(f"--compress_warmup_values {text}: expected a list of sparsities in [0, 1); try 0.75,0.9375")
 
 
 def compressor_of(args: ParsedArgs) -> str | None:

@@ -188,7 +188,7 @@ def _length(args: ParsedArgs) -> Iterator[str]:
         steps = str(max(1, args["num_iterations"] // args["n_mpi_process"]))
         yield from ("--epochs", steps, "--max-steps", steps)
     else:
-        raise UserError(f"--stop_criteria {args['stop_criteria']}: expected epoch or iteration; use one of them")
+        raise UserError(f"--stop_criteria {args['stop_criteria']}: unknown criterion; use epoch or iteration")
 
 
 def _clip(args: ParsedArgs) -> Iterator[str]:
@@ -230,7 +230,7 @@ def _launcher_argv(args: ParsedArgs, *, far: bool, crowded: bool) -> Iterator[st
     """Yield heturun's own options. If workers outnumber the cores (`crowded`), they run as threads of one process."""
     backends = {"mpi": "auto", "nccl": "auto", "gloo": "ssh" if far else "local"}
     if args["backend"] not in backends:
-        raise UserError(f"--backend {args['backend']}: expected {', '.join(backends)}; use one of them")
+        raise UserError(f"--backend {args['backend']}: unknown backend; choose from {', '.join(backends)}")
     yield from ("--launcher", args["launcher"] or ("threads" if crowded else backends[args["backend"]]))
     for name in (args["mpi_env"] or "").replace("-x ", " ").split():
         yield from ("--env", name)

@@ -32,7 +32,7 @@ _LAUNCHER = "accepted for torch.distributed.launch; the rank is read from the en
 
 FLAGS: FlagTable = {
     "arch": compat_flag("-a --arch", choices=ARCHITECTURES, help="the network"),
-    "depth": compat_flag("--depth", kind=int, help="number of layers (default: as in the zoo's README)"),
+    "depth": compat_flag("--depth", kind=int, help="number of layers (default: depends on --arch)"),
     "block_name": compat_flag("--block-name", "BasicBlock", choices=("basicblock", "bottleneck"), kind=str.lower),
     "cardinality": compat_flag("--cardinality", 8, help="number of groups in a resnext"),
     "widen_factor": compat_flag("--widen-factor", 4, help="width of a resnext or wrn; a wrn defaults to 10"),
@@ -44,7 +44,7 @@ FLAGS: FlagTable = {
     "memory_efficient": compat_flag(
         "--memory-efficient", False, field="memory_efficient", help="recompute a densenet's activations to save memory"
     ),
-    "recipe": compat_flag("--recipe", False, help="default to the README's epochs, learning rates and batch size"),
+    "recipe": compat_flag("--recipe", False, help="use the published hyperparameters for --arch as defaults"),
     "dataset": compat_flag("-d --dataset", "cifar10", choices=DATA, field="dataset"),
     "dataset_dir": compat_flag(
         "--dataset_dir --dataset-dir", field="data", help="data directory (default: $DATASET_DIR, else ./cifar)"
@@ -122,7 +122,7 @@ def parse(argv: Sequence[str], *, script: str = "cifar.py") -> ParsedArgs:
 
 def make_parser(script: str) -> OneLineParser:
     """Build the argument parser from the flag table."""
-    parser = OneLineParser(prog=script, description="The CIFAR zoo, on heturun.", allow_abbrev=False)
+    parser = OneLineParser(prog=script, description="Train a CIFAR classifier with heturun.", allow_abbrev=False)
     add_flags(parser, FLAGS)
     return parser
 
@@ -201,12 +201,12 @@ def model_of(args: ParsedArgs) -> str:
     }
     name = names.get(arch, arch)
     if arch == "resnext" and widening != FLAGS["widen_factor"].default:
-        raise UserError(f"--widen-factor {widening}: only resnext widths of 256, 512 and 1024 are supported; use 4")
+        raise UserError(f"--widen-factor {widening}: not supported for resnext; use 4")
     registered = find_model(name)
     # heturun's resnet50 is the ImageNet architecture; so is resnet34, whose depth is not 6n + 2 anyway.
     is_imagenet = arch == "resnet" and registered is not None and not registered.depths
     if registered is None or (is_imagenet and depth % 6 != 2):
-        raise UserError(f"--depth {depth}: expected a valid {arch} depth, {DEPTHS[arch]}")
+        raise UserError(f"--depth {depth}: the depth of a {arch} must be {DEPTHS[arch]}")
     if is_imagenet:
         raise UserError(
             f"--depth {depth}: heturun's {name} is the ImageNet model, not a CIFAR one; use {depth - 6} or {depth + 6}"

@@ -25,7 +25,7 @@ _COMMON: FlagTable = {
     "num_layers": compat_flag("--num-layers", 50, help="depth of a resnet, resnet-v1, resnext or vgg"),
     "gpus": compat_flag("--gpus", help="GPU indices, such as 0 or 0,2; leave empty for the CPU"),
     "kv_store": compat_flag("--kv-store --kvstore", "device", help="local, device, nccl, dist_sync, dist_async ..."),
-    "num_epochs": compat_flag("--num-epochs", 100, help="total number of epochs, also when resuming"),
+    "num_epochs": compat_flag("--num-epochs", 100, help="total number of epochs, including any before resuming"),
     "lr": compat_flag("--lr", 0.1, field="learning_rate", help="initial learning rate"),
     "lr_factor": compat_flag("--lr-factor", 0.1, help="learning-rate decay factor"),
     "lr_step_epochs": compat_flag(
@@ -45,24 +45,24 @@ _COMMON: FlagTable = {
     "load_epoch": compat_flag("--load-epoch", kind=int, help="resume from PREFIX-000N.params"),
     "top_k": compat_flag("--top-k", 0, help="also report top-K accuracy"),
     "loss": compat_flag("--loss", "", help="also report the loss: ce, nll_loss, or both, comma-separated"),
-    "test_io": compat_flag("--test-io", 0, help="1: only measure the reading speed"),
+    "test_io": compat_flag("--test-io", 0, help="if 1, measure the data loading speed without training"),
     "dtype": compat_flag("--dtype", "float32", help="float32 or float16"),
     "gc_type": compat_flag("--gc-type", "none", field="gc_type", help="gradient compression: none or 2bit"),
     "gc_threshold": compat_flag("--gc-threshold", 0.5, field="gc_threshold", help="threshold of 2bit compression"),
-    "macrobatch_size": compat_flag("--macrobatch-size", 0, help="lbsgd: global batch size of an update"),
-    "warmup_epochs": compat_flag("--warmup-epochs", 5, help="lbsgd: epochs of learning-rate warm-up"),
+    "macrobatch_size": compat_flag("--macrobatch-size", 0, help="effective batch size per update (lbsgd only)"),
+    "warmup_epochs": compat_flag("--warmup-epochs", 5, help="epochs of learning-rate warm-up (lbsgd only)"),
     "warmup_strategy": compat_flag("--warmup-strategy", "linear", help="warm-up: linear, power2, sqrt or lars"),
     "profile_worker_suffix": compat_flag("--profile-worker-suffix", "", unsupported=_PROFILER),
     "profile_server_suffix": compat_flag("--profile-server-suffix", "", unsupported=_PROFILER),
-    "log_file": compat_flag("--log-file", help="not in MXNet: also append the log to this file"),
-    "seed": compat_flag("--seed", 0, help="not in MXNet: seed for weights, shuffling and augmentation"),
+    "log_file": compat_flag("--log-file", help="also append the log to this file (heturun only)"),
+    "seed": compat_flag("--seed", 0, help="seed for weights, shuffling and augmentation (heturun only)"),
     "num_classes": compat_flag("--num-classes", 1000, minimum=1),
     "num_examples": compat_flag("--num-examples", 1281167, minimum=1, help="number of training images"),
     "image_shape": compat_flag("--image-shape", "3,224,224", help="channels, height, width"),
 }
 _MNIST_FLAGS: FlagTable = {
     "add_stn": compat_flag("--add_stn", False, unsupported="spatial transformers are not supported; remove the option"),
-    "data_dir": compat_flag("--data-dir", "data", help="not in MXNet: directory with MNIST's four files"),
+    "data_dir": compat_flag("--data-dir", "data", help="directory with the four MNIST files (heturun only)"),
 }
 _RECORDIO_FLAGS: FlagTable = {  # flags of train_imagenet.py and train_cifar10.py
     "data_train": compat_flag("--data-train", help="training data, as a .rec file"),
@@ -72,19 +72,19 @@ _RECORDIO_FLAGS: FlagTable = {  # flags of train_imagenet.py and train_cifar10.p
     "data_nthreads": compat_flag(
         "--data-nthreads", 4, minimum=0, help="data loader processes, limited by the available cores"
     ),
-    "benchmark": compat_flag("--benchmark", 0, help="1: use synthetic data, 500 batches or --num-examples per epoch"),
+    "benchmark": compat_flag("--benchmark", 0, help="if 1, use synthetic data (by default, 500 batches an epoch)"),
     "rgb_mean": compat_flag("--rgb-mean", "123.68,116.779,103.939"),
     "rgb_std": compat_flag("--rgb-std", "1,1,1"),
     "pad_size": compat_flag("--pad-size", 0, help="padding in pixels, added before cropping"),
     "fill_value": compat_flag("--fill-value", 127, help="pixel value used for padding"),
     "use_imagenet_data_augmentation": compat_flag(
-        "--use-imagenet-data-augmentation", 0, help="1: use the ImageNet augmentation of later MXNet versions"
+        "--use-imagenet-data-augmentation", 0, help="if 1, use the ImageNet augmentation of later MXNet versions"
     ),
     "random_crop": compat_flag("--random-crop", 1),
     "random_mirror": compat_flag("--random-mirror", 1),
-    "max_random_h": compat_flag("--max-random-h", 0, help="hue jitter, out of 180"),
-    "max_random_s": compat_flag("--max-random-s", 0, help="saturation jitter, out of 255"),
-    "max_random_l": compat_flag("--max-random-l", 0, help="lightness jitter, out of 255"),
+    "max_random_h": compat_flag("--max-random-h", 0, help="maximum random hue shift, on a 0-180 scale"),
+    "max_random_s": compat_flag("--max-random-s", 0, help="maximum random saturation shift, on a 0-255 scale"),
+    "max_random_l": compat_flag("--max-random-l", 0, help="maximum random lightness shift, on a 0-255 scale"),
     "min_random_aspect_ratio": compat_flag("--min-random-aspect-ratio", kind=float),
     "max_random_aspect_ratio": compat_flag("--max-random-aspect-ratio", 0.0),
     "max_random_rotate_angle": compat_flag("--max-random-rotate-angle", 0, help="degrees"),

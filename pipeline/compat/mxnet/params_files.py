@@ -53,14 +53,16 @@ def check_description(args: MxArgs) -> None:
     try:
         content = parse_json(path.read_bytes())
     except (OSError, ValueError) as error:
-        raise UserError(f"{path}: cannot be read ({error}); --load-epoch needs it beside the weights") from None
+        raise UserError(f"{path}: cannot be read ({error}); --load-epoch needs it as well as the weights") from None
     stored = content.get(DESCRIPTION_KEY) if isinstance(content, dict) else None
     if stored is None:
         return
     for name, value in description(args).items():
         if name != "dtype" and stored.get(name) != value:
             flag = f"--{name.replace('_', '-')}"
-            raise UserError(f"{flag} {value}: {path} uses {stored.get(name)}; use that value or another --model-prefix")
+            raise UserError(
+                f"{flag} {value}: {path} was saved with {stored.get(name)}; use that value or another --model-prefix"
+            )
 
 
 class ParamsFiles:

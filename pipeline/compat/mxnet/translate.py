@@ -198,7 +198,7 @@ def _lr_settings(args: MxArgs, first_epoch: int) -> dict[str, Any]:
     if re.fullmatch(r"pow\d+(\.\d+)?", steps):
         return {"lr_schedule": "poly", "lr_power": float(steps[3:])}
     if not re.fullmatch(r"\d+(,\d+)*", steps):
-        raise UserError(f"--lr-step-epochs {steps}: expected epochs, or pow and a number; try 30,60, or pow2")
+        raise UserError(f"--lr-step-epochs {steps}: expected a list of epochs (30,60) or a polynomial decay (pow2)")
     epochs = sorted({int(item) for item in steps.split(",")})
     left = tuple(epoch - first_epoch for epoch in epochs if epoch > first_epoch)
     current_lr = rate * factor ** (len(epochs) - len(left))
@@ -239,7 +239,7 @@ def _precision_settings(args: MxArgs, *, gpus: int) -> dict[str, Any]:
     """Return the precision settings. Elastic jobs use bfloat16, since the servers cannot skip an overflow."""
     kinds = {"float32": "off", "float16": "fp16" if _on_gpus(args, gpus) and not _elastic(args) else "bf16"}
     if args["dtype"] not in kinds:
-        raise UserError(f"--dtype {args['dtype']}: expected float32 or float16; use one of them")
+        raise UserError(f"--dtype {args['dtype']}: not supported; use float32 or float16")
     return {"amp": kinds[args["dtype"]]}
 
 
@@ -266,9 +266,7 @@ def initializer_of(args: MxArgs) -> str:
         return ""
     if name not in INITIALIZERS:
         known = ("default", *INITIALIZERS)
-        raise UserError(
-            f"--initializer {name}: expected one of {', '.join(known)}; use default{did_you_mean(name, known)}"
-        )
+        raise UserError(f"--initializer {name}: expected one of {', '.join(known)}{did_you_mean(name, known)}")
     return name
 
 

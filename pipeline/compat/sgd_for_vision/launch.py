@@ -67,7 +67,7 @@ def plan_launch(args: Mapping[str, Any], *, gpus: int, environment: Mapping[str,
     if nodes == 1:
         node = max(node, 0)
     if not 0 <= node < nodes:
-        raise UserError(f"--world-size {nodes} --rank {node}: invalid rank; use --rank 0 to {nodes - 1}")
+        raise UserError(f"--world-size {nodes} --rank {node}: invalid rank; use a --rank from 0 to {nodes - 1}")
     if by_environment:
         host = environment.get("MASTER_ADDR", LOOPBACK)
         port = int(environment.get("MASTER_PORT", 0))

@@ -43,7 +43,7 @@ _BASE_FLAGS: FlagTable = {
     ),
     "evaluate": compat_flag("-e --evaluate", False, help="only evaluate the --resume or --pretrained weights"),
     "seed": compat_flag("--seed", kind=int, help="seed shared by all processes (default: 0)"),
-    "local_sgd": compat_flag("--local-sgd", False, help="average models periodically instead of gradients every step"),
+    "local_sgd": compat_flag("--local-sgd", False, help="average the models periodically, not the gradients"),
     "local_steps": compat_flag("--local-steps", 8, field="local_steps", help="steps between model averaging rounds"),
     "initial_steps": compat_flag("--initial-steps", 0, field="initial_steps", help="steps before local SGD starts"),
     "initial_step_method": compat_flag(
@@ -51,17 +51,17 @@ _BASE_FLAGS: FlagTable = {
         METHODS[0],
         choices=METHODS,
         field="initial_step_method",
-        help="synchronisation of the initial steps: copy one process's model at the end, or average after each step",
+        help="synchronisation during --initial-steps: copy one process's model at the end, or average after every step",
     ),
     "multiprocessing_distributed": compat_flag(
         "--multiprocessing-distributed", False, help="start one process per GPU on every node"
     ),
     "nprocs": compat_flag("--nprocs", kind=int, help="processes per node (default: one per GPU, or 2 on CPUs)"),
     "world_size": compat_flag(
-        "--world-size", -1, help="number of nodes, or of processes without --multiprocessing-distributed"
+        "--world-size", -1, help="number of nodes with --multiprocessing-distributed, otherwise number of processes"
     ),
     "rank": compat_flag("--rank", -1, help="index of this node or process, from 0"),
-    "gpu": compat_flag("--gpu", kind=int, help="the only GPU to use"),
+    "gpu": compat_flag("--gpu", kind=int, help="use only the GPU with this index"),
     "dist_url": compat_flag("--dist-url", help="tcp://HOST:PORT of the rendezvous on the first node, or env://"),
     "dist_backend": compat_flag("--dist-backend", "nccl", choices=("nccl", "gloo", "mpi"), ignored=_BACKEND),
 }

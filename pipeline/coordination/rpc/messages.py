@@ -58,13 +58,15 @@ class JobRules:
         pipelines = self.pipelines
         hosts = self.hosts
         if not (stages >= 1 and pipelines >= 1 and stages * pipelines <= MAX_WORKERS):
-            raise ValueError(f"{stages} stages of {pipelines} pipelines; expected 1 to {MAX_WORKERS} workers")
+            raise ValueError(
+                f"invalid layout of {stages} stages x {pipelines} pipelines; expected 1 to {MAX_WORKERS} workers"
+            )
         if self.team < 1 or pipelines % self.team:
-            raise ValueError(f"{pipelines} pipelines cannot be divided into teams of {self.team}")
+            raise ValueError(f"{pipelines} pipelines cannot be divided into teams of {self.team} (--team)")
         if not 0 < self.heartbeat_timeout_s < inf:
             raise ValueError(f"heartbeat_timeout_s = {self.heartbeat_timeout_s}; expected a positive number")
         if hosts is not None and (len(hosts) != stages or any(len(row) != pipelines for row in hosts)):
-            raise ValueError(f"hosts do not match {stages} stages of {pipelines} pipelines")
+            raise ValueError(f"hosts do not match the layout of {stages} stages x {pipelines} pipelines")
         if not 1 <= self.server_replicas <= max(1, self.servers) <= MAX_WORKERS:
             raise ValueError(f"server_replicas = {self.server_replicas} is invalid with {self.servers} servers")
         if self.depths and (len(self.depths) != pipelines or min(self.depths) < 1 or max(self.depths) != stages):
