@@ -234,8 +234,11 @@ def script_flags(script: TrainingScript, command: Sequence[str], env: Mapping[st
     named = {word.partition("=")[0] for word in flags}
     for name in call.unknown:
         if name in SHAPES_THE_RUN and option(name) not in named:
-            what, remedy = ("**options", "them as flags") if name == "**" else (f"{name}=", option(name))
-            print(f"heturun: {script.path} computes {what}, so defaults are assumed; pass {remedy}", file=sys.stderr)
+            what, remedy = ("the options", "them as flags") if name == "**" else (f"{name}=", option(name))
+            print(
+                f"heturun: cannot infer {what} from {script.path}, so defaults are assumed; pass {remedy}",
+                file=sys.stderr,
+            )
     return _followed_by([word for words in call.keywords.values() for word in words], flags)
 
 

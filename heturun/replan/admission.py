@@ -97,7 +97,7 @@ class Member:
             self.speeds, self.memory = (tuple(map(float, column)) for column in zip(*devices, strict=True))
             are_valid = all(0 < value < math.inf for value in self.speeds + self.memory)
             if len(devices) != self.node.workers or not are_valid:
-                raise ValueError(f"expected a speed and a memory size for each of {self.node.workers} workers")
+                raise ValueError(f"expected a speed and a memory size for each of the {self.node.workers} workers")
 
 
 def free_name(wanted: str, hostname: str, taken: Collection[str]) -> str:

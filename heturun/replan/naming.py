@@ -76,8 +76,8 @@ def ask_for_directory(
     if not afresh and (has_local_job or has_keyed_job):
         sys.stderr.writelines(f"{line}\n" for line in output)
         raise StartRefused(
-            f"{failure}, which may belong to an unfinished job; "
-            "fix the error above, or pass --start-afresh to train without any snapshots"
+            f"{failure}, so heturun cannot tell whether to resume an unfinished job; "
+            "fix the error above, or pass --start-afresh to ignore existing snapshots"
         )
     note(f"warning: {failure}, so resuming this job needs a key file")  # the workers report the error, or restart
     return None

@@ -202,7 +202,7 @@ class Relauncher:
                 self._continue(record)
                 return
         except (KeyError, TypeError, ValueError) as error:
-            raise UserError(f"the hosts' record of the job cannot be read ({error}); pass --start-afresh") from None
+            raise UserError(f"cannot read the job state saved on the hosts ({error}); pass --start-afresh") from None
         if self._members.has_saved:
             self._state = self._state.continuing()
         self._pause = Pause("this launcher continues the job")

@@ -281,7 +281,7 @@ class SnapshotKeeper:
             if not reply.get("busy"):
                 return reply
             if self._closed.is_set() or monotonic() > deadline:
-                raise TimeoutError(f"{host} has not finished within {WORK_S:g} s")
+                raise TimeoutError(f"{host} did not complete the snapshot request within {WORK_S:g} s")
 
 
 def _in_parallel(act: Callable[[Any], T], items: Sequence[Any]) -> list[T]:

@@ -137,8 +137,8 @@ def _executable(name: str, arguments: Sequence[str], entry: str) -> Program:
     if not interpreter:
         flag = OPTION_OF_ENTRY[entry]
         raise UserError(
-            f"{flag}: {name} is not a Python program; pass the Python command that it runs, or remove {flag} and write "
-            f"python3 -m {entry} SCRIPT in that command"
+            f"{flag}: {name} is not a Python program; pass the Python command directly, or remove {flag} and edit "
+            f"{name} to run python3 -m {entry} SCRIPT"
         )
     return Program(path, arguments, interpreter=interpreter)
 

@@ -58,6 +58,6 @@ def _set_variables(path: str) -> None:
     except yaml.YAMLError as error:
         raise UserError(f"--config {path} is not valid YAML: {error}") from None
     if not isinstance(config, dict) or not isinstance(config.get("env", {}), dict):
-        raise UserError(f"--config {path}: expected lines of the form `name: value`, also under `env`")
+        raise UserError(f"--config {path}: expected `name: value` pairs, both at the top level and under `env`")
     for name, value in config.get("env", {}).items():
         os.environ[name] = str(value)

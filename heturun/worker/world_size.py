@@ -72,7 +72,7 @@ def _project_files(source: Path) -> list[Path]:
 def _explain(name: str, habits: Habits, size: int) -> None:
     if not habits.divides:
         logger.info(
-            f"{name} uses barriers or a process group, so WORLD_SIZE counts all {size} workers, not the pipelines"
+            f"WORLD_SIZE counts all {size} workers, not the pipelines, since {name} uses barriers or a process group"
         )
     elif size == 1 and habits.guards:
         logger.warning(

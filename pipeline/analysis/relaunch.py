@@ -118,7 +118,7 @@ def _check_lasting(hetero: Slowdowns, settings: Settings) -> None:
             changing.append(rule)
     if changing:
         raise UserError(
-            f"--hetero {settings.hetero} changes with time, and simulate predicts --replan only for constant speeds; "
+            f"--hetero {settings.hetero} changes with time, but --replan can be simulated only at constant speeds; "
             "try slow:pipeline=0,factor=3, or remove --replan"
         )
 

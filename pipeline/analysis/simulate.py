@@ -120,9 +120,9 @@ def simulate(
     if plot is not None and is_unequal:
         raise UserError("--plot needs identical pipelines; use the same stages and --partition for every pipeline")
     if plot is not None and settings.microbatch_counts:
-        raise UserError(f"--plot needs identical pipelines; use one --microbatches, not {settings.shares_option}")
+        raise UserError(f"--plot needs identical pipelines; pass a single number in {settings.shares_option}")
     if plot is not None and settings.batch_sizes:
-        raise UserError(f"--plot needs identical pipelines; use one --batch-size, not {settings.batch_size_text}")
+        raise UserError(f"--plot needs identical pipelines; use a single --batch-size, not {settings.batch_size_text}")
     if plot is not None:
         return _draw(settings, placement, plot, lambda *run: predict(*run, servers=servers, profile=profile))
 

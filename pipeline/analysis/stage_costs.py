@@ -257,7 +257,7 @@ def _outline_of(profile: Profile, tied: Sequence[TiedSize]) -> LayeredModel:
     for tie in tied:
         if not {tie.owner, tie.borrower} <= parameters.keys():
             raise UserError(
-                f"the profile ties {quoted(tie.name)} to a block that is not in the profile; run heturun profile again"
+                f"the profile's tied weight {quoted(tie.name)} refers to an unknown block; run heturun profile again"
             )
         if tie.name not in shared:
             value = torch.empty(tie.nbytes // 2, dtype=torch.float16, device="meta")

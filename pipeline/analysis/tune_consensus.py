@@ -28,7 +28,7 @@ def tune_consensus(
         UserError: a name is unknown, the options conflict, or a number is out of range.
     """
     if replicas < 2 or rounds < 1:
-        raise UserError(f"-n {replicas} --rounds {rounds}: expected at least 2 replicas and 1 round")
+        raise UserError(f"-n {replicas} --rounds {rounds}: expected at least 2 replicas and at least 1 round")
     check_outputs_writable([Output("out", picture, "whole file")])
     settings = Settings(sync="parallel_choco", topology=topology, compressor=compressor)
     tried = {gamma: replace(settings, consensus_stepsize=gamma) for gamma in stepsizes or GRID}

@@ -94,8 +94,8 @@ def find_vocabulary(settings: Settings) -> Vocabulary | None:
     of_option = None if not settings.vocab else _usable(Path(settings.vocab))
     if of_data is not None and of_option is not None and of_data.ids != of_option.ids:
         raise UserError(
-            f"--vocab {settings.vocab} is not the vocabulary next to the shards in {settings.data}; "
-            "remove --vocab, or prepare the shards with it"
+            f"--vocab {settings.vocab} differs from the vocabulary stored with the shards in {settings.data}; "
+            "remove --vocab, or prepare the shards again with that vocabulary"
         )
     vocabulary = of_data or of_option or _of_checkpoints(settings.resume_directory)
     of_weights = None if settings.init is None else _of_initial_weights(settings.init)
@@ -118,7 +118,7 @@ def _usable(path: Path) -> Vocabulary | None:
     try:
         return load_vocabulary(path)
     except UserError as error:  # training itself needs no vocabulary
-        logger.warning(f"warning: cannot build a tokenizer from {error}")
+        logger.warning(f"warning: cannot build a tokenizer: {error}")
         return None
 
 

@@ -205,7 +205,7 @@ class HookState:
         if dist.get_rank() == 0:
             logger.warning(
                 "warning: HookState's sampler= assumes that the loss is a mean over the rank's samples, not a sum "
-                f'or a global mean; {_WEIGH}, or in those cases pass reduction="sum" to ShareSampler'
+                f'or a global mean; {_WEIGH}. For a sum or a global mean, pass reduction="sum" to ShareSampler'
             )
 
     def _weight(self) -> float:

@@ -231,12 +231,12 @@ class ShareSampler(DistributedSampler[int]):
         lengths = [max(1, sizes[rank]) for sizes in batches]
         if not isinstance(loss, Tensor) or not isinstance(samples, Integral):
             kinds = f"a {type(loss).__name__} and a {type(samples).__name__}"
-            raise UserError(f"weigh got {kinds}; pass a tensor and a number, as in weigh(loss, len(labels))")
+            raise UserError(f"weigh() got {kinds}; pass a tensor and a number, as in weigh(loss, len(labels))")
         if samples not in lengths:
             expected = " or ".join(map(str, dict.fromkeys(lengths)))
             raise UserError(
-                f"weigh got {samples} samples, but a batch of rank {rank} has {expected}; "
-                "pass the mean over one whole batch of this sampler, and that batch's length"
+                f"weigh() got {samples} samples, but batches on rank {rank} have {expected}; "
+                "pass the mean loss over one whole batch from this sampler, and that batch's length"
             )
         self._weights_taken += loss.requires_grad
         weights = [self._weight(sizes, rank) for sizes in batches if max(1, sizes[rank]) == samples]
@@ -359,7 +359,7 @@ class ShareSampler(DistributedSampler[int]):
         if is_resumed and self.shuffle and not self._has_epochs and self.rank == 0:
             logger.warning(
                 "warning: the optimiser's state was restored, but ShareSampler still uses the first epoch's order; "
-                "call sampler.set_epoch(epoch) before every epoch, or resuming within a later epoch will skip samples"
+                "call sampler.set_epoch(epoch) before every epoch; otherwise a mid-epoch resume can skip samples"
             )
         if 0 in self._last_sizes and not self._weights_taken and self.rank == 0:
             logger.warning(

@@ -146,7 +146,7 @@ def split_batch(
 def _whole(lengths: list[int], microbatches: int) -> Samples:
     if microbatches > 1 and lengths:
         raise UserError(
-            f"the tensors of a batch have {' and '.join(map(str, lengths))} rows, so it cannot be split into "
-            "micro-batches; make every tensor have one row per sample, or set microbatches=1"
+            f"a batch cannot be split into micro-batches, since its tensors have {' and '.join(map(str, lengths))} "
+            "rows; give every tensor one row per sample, or set microbatches=1"
         )
     return Samples(max(1, min(lengths, default=1)), divisible=False)

@@ -79,7 +79,7 @@ class OwnBatchCheck:
         if not self._is_division_judged and _seems_divided_by_rank(self._checked):
             self._is_division_judged = True
             self._job.peers.warn_once(
-                f"the stages of a pipeline get different batches from your loader, and your script has queried "
+                f"the stages of a pipeline get different batches from your loader, and your script reads "
                 f"{batches.read_at_all}; {_BY_PIPELINE}; if the loader only shuffles the data, seed it"
             )
 

@@ -40,7 +40,8 @@ def quantize(model: Model, config: Any = None) -> Model:
     for prefix, layer in quantised_layers(model):
         if not original_layers[prefix].weight.is_meta:
             raise UserError(
-                f"heturun.quantize: {prefix}weight is already loaded; add its layer to llm_int8_skip_modules"
+                f"heturun.quantize cannot quantise {prefix}weight, which is already loaded; "
+                "add its layer to llm_int8_skip_modules"
             )
         quantise_on_meta(layer, original_layers[prefix].weight.dtype)
         layer.bias = original_layers[prefix].bias

@@ -35,7 +35,7 @@ BERT_INPUTS = ("input_ids", "token_type_ids", "attention_mask")  # transformers'
 def task_with_module(module: nn.Module, splits: Splits, criterion: Criterion, given_loss: str | None) -> Task:
     """Cut `module`. Its loss is --loss, a mean over samples, or else `criterion`, a mean over the counted labels."""
     if splits.train.places:
-        raise UserError("this data set is for stateful LSTMs written as blocks, not an nn.Module; use --dataset wiki")
+        raise UserError("this data set needs a stateful LSTM as a LayeredModel; for an nn.Module, use --dataset wiki")
     loss: Loss
     if given_loss is None:
         loss = partial(_criterion_loss, criterion)

@@ -234,7 +234,7 @@ class BackgroundWrite:
             return not unfinished_replica_checkpoints(request.directory, request.step, request.writer())
 
         if not self._until(stages_have_finished, self._timeout_s):
-            raise UserError(f"another stage has not written its part within {self._timeout_s:g} s")
+            raise UserError(f"another stage did not write its part of the checkpoint within {self._timeout_s:g} s")
         sums = [_read_result(directory, stage) for stage in stages]
         # A resume should find this step's per-replica checkpoints, but can do without a stuck pipeline's checkpoint.
         self._until(replicas_have_finished, REPLICAS_S)

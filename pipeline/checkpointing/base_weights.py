@@ -53,7 +53,7 @@ class BaseReader:
         if isinstance(source, UserError):
             raise UserError(
                 f"the frozen weights are not in the checkpoint, and reading them from {origin.source} failed "
-                f"({source}); restore them, or set init= to a copy"
+                f"({source}); restore the original files, or set init= to a copy of them"
             )
         if origin.converted_for:
             key = source.where, origin.converted_for
@@ -65,9 +65,9 @@ class BaseReader:
             if read_origin.checksum == origin.checksum:
                 return entries, replace(read_origin, source=source.address)
         raise UserError(
-            f"{source.where} has different weights from those that the run was trained on: the frozen {name} differs "
-            f"from what was read from {origin.source} at the time; set init= to the original weights, or start a new "
-            "run"
+            f"{source.where} has different weights from those that the run was trained on: the frozen weight {name} "
+            f"differs from the one originally loaded from {origin.source}; set init= to the original weights, or "
+            "start a new run"
         )
 
 

@@ -44,7 +44,7 @@ def _no_path(*parts: str) -> None:
 def _enum_member(kind: object, name: str) -> object:
     """Stand in for `getattr`, by which early releases of Python 3.11, such as Debian 12's, pickle an enum's member."""
     if kind is not metadata._MEM_FORMAT_ENCODING:
-        raise pickle.UnpicklingError(f"it reads the attribute {name!r:.60}, which tensor metadata must not do")
+        raise pickle.UnpicklingError(f"it reads the attribute {name!r:.60}, which is not allowed in metadata")
     return metadata._MEM_FORMAT_ENCODING[name]
 
 
@@ -80,7 +80,7 @@ class _Unpickler(pickle.Unpickler):
         try:
             return _KNOWN[module, name]
         except KeyError:
-            raise pickle.UnpicklingError(f"it refers to {module}.{name}, which tensor metadata must not use") from None
+            raise pickle.UnpicklingError(f"it refers to {module}.{name}, which is not allowed in metadata") from None
 
 
 class _Pickler(pickle.Pickler):

@@ -166,7 +166,7 @@ def check_can_publish(directory: Path, option: str) -> None:
             raise UserError(
                 f"{option} {directory}: checkpoints cannot be saved there, since the file system cannot {operation} "
                 f"({error.strerror}); use a directory on a local disk or a network file system, and copy the "
-                "checkpoints from there"
+                "checkpoints afterwards"
             ) from None
     finally:
         shutil.rmtree(trial, ignore_errors=True)

@@ -97,7 +97,7 @@ def warn_if_too_small(directory: Path, *, room_bytes: float, size_bytes: int, ke
     else:
         outcome = f"The oldest will be deleted before each save; free some space, or lower {option}"
     logger.warning(
-        f"warning: the disk of {directory} has room for {plural(count, 'checkpoint')} of {human_bytes(size_bytes)}, "
+        f"warning: {directory} has room for {plural(count, 'checkpoint')} of {human_bytes(size_bytes)}, "
         f"but {option} {keep} needs room for {keep + 1} during a save. {outcome}"
     )
 

@@ -40,7 +40,7 @@ def advise_going_back(problem: str, directory: str | None, world: World) -> None
         kept = Disk(DISK_S).call(lambda: _keep_newest(directory, world))
     except (OSError, UserError) as error:
         logger.warning(
-            f"{warning}, and resume an earlier checkpoint, but note that heturun could not protect it from deletion: "
+            f"{warning}, and resume from an earlier checkpoint. heturun could not protect one from deletion: "
             f"{first_line(error)}"
         )
         return

@@ -35,7 +35,7 @@ def needs_ceil_pooling(settings: Settings, resume: ResumeState | None) -> bool:
     if pooling != "ceil":
         return False
     if settings.pooling is None:
-        logger.info("these weights were trained with max pooling that rounds up, unlike MXNet's; using --pooling ceil")
+        logger.info("these weights were trained with ceil_mode=True in max pooling; using --pooling ceil")
     return True
 
 

@@ -124,7 +124,7 @@ def check_initial_weights(
     for copies in _stored_ties(state, matched).values():
         difference = _tie_difference(copies, model.name)
         if difference:
-            raise UserError(f"--init {source.where}: {difference}; pass --untied, or untie them in a custom model")
+            raise UserError(f"--init {source.where}: {difference}; pass --untied, or remove the tie in your own model")
     return _without_wrappers(state, matched.found), _describe(matched, source, left_out="newly initialised head")
 
 
@@ -212,7 +212,7 @@ def _compared_when_read(copies: list[StoredTensor], model_name: str) -> StoredTe
     def read(name: str) -> Tensor:
         difference = _tie_difference(copies, model_name)
         if difference:
-            logger.warning(f"warning: init=: {difference}, so the first is used; untie them to keep both")
+            logger.warning(f"warning: init=: {difference}, so both get the first value; untie them to keep both values")
         return copies[0].read(name)
 
     return StoredTensor(copies[0].origin, read)

@@ -226,8 +226,8 @@ def check_same(
     scales_from_one_batch = settings.scale_lr != "none" and settings.rate_batch is None
     if scales_from_one_batch and stored_size != settings.nominal_batch_size:
         logger.warning(
-            f"warning: --scale-lr treats --learning-rate as the rate for one batch, which had {stored_size} samples in "
-            f"{folder} and has {settings.nominal_batch_size} now; adjust --learning-rate to the new batch size"
+            f"warning: the batch size was {stored_size} in {folder} and is now {settings.nominal_batch_size}, but "
+            "--scale-lr does not compensate for this change; adjust --learning-rate to the new batch size"
         )
 
 

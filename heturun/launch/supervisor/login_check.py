@@ -23,8 +23,8 @@ def warn_if_logins_need_agent(config: Path | None, nodes: Sequence[Node], warn: 
         refusing = next((node for node in nodes if _refuses_login_without_agent(config, node)), None)
         if refusing is not None:
             warn(
-                f"warning: logins to {refusing.host} need your ssh agent, so nothing can be restarted there once the "
-                "agent exits, as it does when you log out; pass a key without a passphrase to heturun with -i"
+                f"warning: logins to {refusing.host} need your ssh agent, so heturun cannot restart workers there "
+                "after you log out or the agent exits; use -i to pass an ssh key that has no passphrase"
             )
 
     if config is not None and nodes and os.environ.get("SSH_AUTH_SOCK"):

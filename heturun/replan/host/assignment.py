@@ -100,7 +100,7 @@ class JobShape:
         if not seconds.keys() <= {*SECONDS_VARIABLES} or not all(0 <= value < math.inf for value in seconds.values()):
             raise ValueError(f"expected a number of seconds for {' and '.join(SECONDS_VARIABLES)}")
         if values["chief"] not in hosts or not 0 < sum(hosts.values()) <= MAX_WORKERS:
-            raise ValueError(f"expected 1 to {MAX_WORKERS} workers, and a chief among their hosts")
+            raise ValueError(f"expected 1 to {MAX_WORKERS} workers, and the chief to be one of the job's hosts")
         placement = Placement.from_json(values["placement"])
         layout = Attempt.from_json(values["layout"])
         name(placement.name, _LAYOUT_NAME)
@@ -170,7 +170,7 @@ class Assignment:
         is_coordinator = list(self.ranks) == [len(plan.processes)]
         if not self.ranks or not (is_coordinator or set(self.ranks) <= workers) or len(workers) > config.workers:
             raise UserError(
-                f"{self.host} offers {plural(config.workers, 'worker')}, and cannot run ranks {list(self.ranks)}"
+                f"{self.host} cannot run ranks {list(self.ranks)}; it has room for {plural(config.workers, 'worker')}"
             )
         attempt_variables = {ATTEMPT: str(self.attempt), HOST_DIRECTORY: str(directory)}
         message = start_message(plan, Routes(frozenset(), {}, None, None), {})(self.ranks, self.incarnation)

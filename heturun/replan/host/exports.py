@@ -106,7 +106,7 @@ def receive_export(target: Path, attempt: int, source: wire.Channel | Path) -> N
     target.mkdir(parents=True, exist_ok=True)
     total_bytes = sum(sizes.values())
     if shutil.disk_usage(target).free < total_bytes:
-        raise OSError(f"{target} does not have enough free space for {human_bytes(total_bytes)}")
+        raise OSError(f"{target} does not have enough free space; the export needs {human_bytes(total_bytes)}")
     meter = TransferMeter("the trained weights", total_bytes)
     with tempfile.TemporaryDirectory(prefix=".heturun-", dir=target) as staging:
         for name, size in sizes.items():
@@ -128,7 +128,7 @@ def _download(source: wire.Channel, attempt: int, name: str, size: int, meter: T
     while size > 0:
         chunk = source.receive_bytes(min(size, CHUNK_BYTES))
         if not chunk:
-            raise ConnectionError("the connection broke")
+            raise ConnectionError("the connection closed during the download")
         size -= len(chunk)
         meter.add(len(chunk))
         yield chunk

@@ -243,7 +243,7 @@ class HostService:
                 reason = error.strerror or error
                 problem = f"{socket.gethostname()} cannot reach a launcher at {address}: {reason}"
                 if isinstance(error, socket.gaierror) and not self._options.waits_for_name:
-                    raise UserError(f"{problem}; correct the name, or wait for it with --wait-for-launcher S") from None
+                    raise UserError(f"{problem}; check the host name, or retry with --wait-for-launcher S") from None
             if time.monotonic() >= deadline:
                 raise UserError(f"{problem}; check that it runs with --listen, and that no firewall blocks the port")
             if time.monotonic() >= remind_at:
