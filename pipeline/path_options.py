@@ -47,7 +47,7 @@ def _check_no_checkpoints_left_behind(name: str, literal: str, expanded: str) ->
     raise UserError(
         f"{as_typed(name, literal)} expands to {expanded}, which has no checkpoint, but an earlier release left "
         f"checkpoints in {_quoted(literal)}",
-        remedy=f"move that directory's contents to {shlex.quote(expanded)}, keeping the quotes, or use another path",
+        remedy=f"move that directory's contents to {shlex.quote(expanded)} (quoted as shown), or use another path",
         options=(name,),
     )
 

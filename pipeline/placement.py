@@ -306,8 +306,8 @@ def load_placement(spec: str | None, *, directory: Path) -> Placement:
         return of_depths([int(depth) for depth in spec.split("+")])
     if spec is not None and _MISSPELT_SHAPE.fullmatch(spec):
         numbers = re.findall("[0-9]+", spec)
-        as_shape = f"{'x'.join(numbers)} for stages x pipelines, or " if len(numbers) == 2 else ""
-        raise UserError(f"--placement {spec}: expected {as_shape}{'+'.join(numbers)} for the stages of each pipeline")
+        as_shape = f"{'x'.join(numbers)} (stages x pipelines) or " if len(numbers) == 2 else ""
+        raise UserError(f"--placement {spec}: expected {as_shape}{'+'.join(numbers)} (stages in each pipeline)")
     path, name = _locate(spec, directory)
     tables = _run_device_list(path)
     source = f"--placement {spec}" if spec else f"layout {name}"
@@ -336,8 +336,8 @@ def _run_device_list(path: Path) -> dict[str, Any]:
         if not isinstance(error.__cause__, ValueError | IndexError) or b"gethostname" not in path.read_bytes():
             raise
         raise UserError(
-            f"{error}; the file reads this machine's name, {socket.gethostname()}, but SDPipe's device list expects a "
-            "name like w0; hard-code the host names in the file, or pass --placement 2x2 to try the command here"
+            f"{error}; the file reads this machine's host name, {socket.gethostname()}, but SDPipe's device list "
+            "expects a name like w0; hard-code the host names in the file, or pass --placement 2x2 to run locally"
         ) from error
 
 
@@ -379,7 +379,7 @@ def spread(shape: Placement, workers: Mapping[str, int]) -> Placement:
     if shape.size > sum(workers.values()):
         raise UserError(
             f"layout {shape.name}: needs {shape.size} workers, but the cluster file's hosts have "
-            f"{sum(workers.values())}; use a smaller --placement, or add hosts or workers there"
+            f"{sum(workers.values())}; use a smaller --placement, or add hosts or workers to that file"
         )
     slots = [rcpu(host, index) for host, number in workers.items() for index in range(number)]
     devices: list[Device] = []

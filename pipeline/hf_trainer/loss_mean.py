@@ -191,7 +191,7 @@ class MeanTest:
         first = self._whole_loss(example, once)
         if not math.isfinite(first):
             logger.info(
-                "could not check whether compute_loss depends on what it stores in the trainer: a trial run failed"
+                "could not check whether compute_loss depends on values from its earlier calls: a trial run failed"
             )
             return False
         if not self._loss.recorded_in:
@@ -200,9 +200,9 @@ class MeanTest:
 
     def _to_values(self, mean: Mean, *, samples: int) -> Any:
         if mean is Mean.UNTESTED and samples > 1:
-            raise ValueError("the result is not cached, since the loss could not be tested on this batch")
+            raise ValueError("the loss could not be tested on this batch")
         if self._watch.class_weights is not None:
-            raise ValueError("the result is not cached, since the loss uses class weights")
+            raise ValueError("the loss uses class weights")
         labels = asdict(self.labels) if isinstance(self.labels, LabelCount) else None
         return {"mean": mean.name, "labels": labels, "couples_samples": self.couples_samples}
 

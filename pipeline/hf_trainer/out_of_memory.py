@@ -32,8 +32,8 @@ def explaining_lack_of_memory(trainer: Any, jobs: Jobs, *, is_evaluation: bool) 
             remedy = _remedy_for_a_step(jobs)
         detail = shorten(str(cause), 160, placeholder=" ...")
         raise UserError(
-            f"{work} needs more memory than {jobs.world.device} of {jobs.world.host} has free ({detail}), and under "
-            f"heturun auto_find_batch_size does not retry; {remedy}"
+            f"{work} needs more memory than {jobs.world.device} on {jobs.world.host} has available ({detail}), and "
+            f"heturun does not retry with a smaller batch, despite auto_find_batch_size; {remedy}"
         ) from error
 
 

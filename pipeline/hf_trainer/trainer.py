@@ -256,7 +256,9 @@ def adapt_trainer(kind: T) -> T:
     """
     report_uncaught_errors()
     if not (isinstance(kind, type) and issubclass(kind, transformers.Trainer)):
-        raise UserError(f"adapt_trainer was given {kind!r:.60}; pass a subclass of transformers.Trainer itself")
+        raise UserError(
+            f"adapt_trainer was given {kind!r:.60}; pass a subclass of transformers.Trainer, not an instance"
+        )
     return _adapted(kind)  # type: ignore[arg-type, return-value]
 
 

@@ -129,8 +129,8 @@ class Training:
 
     def _refuse_own_step(self, *_: Any, **__: Any) -> NoReturn:
         raise UserError(
-            f"{type(self._trainer).__name__} runs its own training step, which would bypass the pipeline; "
-            f"call super().training_step once for each batch and put the change into compute_loss, or {SPLIT_REMEDY}"
+            f"{type(self._trainer).__name__} runs its own training step, which would bypass the pipeline; call "
+            f"super().training_step once per batch and move your custom logic to compute_loss, or {SPLIT_REMEDY}"
         )
 
     def train(self, resume_from_checkpoint: Any, *more: Any, **named: Any) -> Any:
@@ -336,11 +336,12 @@ class Training:
             job.peers.warn_once(
                 f"the stream ends in the middle of gradient accumulation: transformers {transformers.__version__} "
                 "would carry these gradients into the next epoch, but heturun applies them now without counting a "
-                "step, so the weights differ; upgrade transformers"
+                "step, so the weights will differ from the stock Trainer's; upgrade transformers"
             )
         if not job.loss.has_labels:
             raise UserError(
-                "the model was split for predictions without labels; pass train_dataset when you create the Trainer"
+                "the model cannot be trained, since it was split into stages for prediction on unlabelled data; "
+                "pass train_dataset when you create the Trainer"
             )
         self._checkpoints.before_step()
         if not current_watch().is_training:

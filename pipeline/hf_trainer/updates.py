@@ -288,14 +288,14 @@ class Updates:
         if in_state:
             self._peers.warn_once(
                 f"compute_loss stores {_listed(in_state)} once per micro-batch, so the loss must not depend on the "
-                "stored values; numbers and dicts of numbers are sent to all stages, but other values are complete on "
-                "the last stage only"
+                "stored values; stored numbers and dicts of numbers are copied to all stages, but values of other "
+                "types are reliable only on the last stage"
             )
         if undone and self._loss.has_own_log:
             self._peers.warn_once(
                 f"the loss depends on values that compute_loss records during training ({_listed(undone)}), but they "
                 "are discarded and not logged, since compute_loss runs per micro-batch and finishes only on the last "
-                "stage; use self.state.global_step for a schedule"
+                "stage; if you use them to count steps, read self.state.global_step instead"
             )
         elif undone:
             self._peers.warn_once(

@@ -33,7 +33,7 @@ def cut_points(
     if not needs_profile(model, spec, rows_per_stage, stages_per_worker=stages_per_worker):
         return choose_partition(model, spec, rows_per_stage, stages_per_worker=stages_per_worker)
     if costs is None or len(costs) != len(model.blocks):
-        raise ValueError(f"{model.name} has {len(model.blocks)} blocks; a balanced partition needs the cost of each")
+        raise ValueError(f"a balanced partition of {model.name} needs costs for all {len(model.blocks)} blocks")
     return balance(costs, len(rows_per_stage) * stages_per_worker, bandwidth_bytes_per_s=bandwidth_bytes_per_s)
 
 

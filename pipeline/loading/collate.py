@@ -300,10 +300,10 @@ def stack_samples(samples: Sequence[Any], indices: Sequence[int], where: str = "
 
 def _outline(value: Any) -> str:
     if isinstance(value, Mapping):
-        return f"a dict of {', '.join(sorted(map(str, value)))}"
+        return f"a dict with the keys {sorted(map(str, value))}"
     if isinstance(value, tuple | list) and not is_numbers(value):
-        return f"a sequence of {len(value)}"
-    return "None" if value is None else "a value"
+        return f"a sequence of length {len(value)}"
+    return "None" if value is None else "a single value"
 
 
 def is_numbers(value: Any) -> bool:

@@ -85,7 +85,7 @@ def log_if_guessed(count: Count | None) -> None:
         shifted = ", excluding the first of each sequence" if count.shifted else ""
         logger.info(
             f"{count.why_guessed}, so its loss is assumed to be a mean over the {count.key} that are not "
-            f"{count.ignored}{shifted}; if it is not, pass count="
+            f"{count.ignored}{shifted}; if that is wrong, pass a count= function"
         )
 
 
@@ -98,7 +98,7 @@ def checked_count(count: Count, batch: Any) -> float:
         number = math.nan
     if not 0 <= number < math.inf:
         shown = " ".join(repr(value).split())
-        raise UserError(f"count returns {shown:.60}; return one non-negative number, such as the batch's token count")
+        raise UserError(f"the count= function returned {shown:.60}; expected a non-negative number of loss terms")
     return number
 
 

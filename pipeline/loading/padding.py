@@ -62,8 +62,8 @@ class Padding:
         if inputs and self._needs_mask and "attention_mask" not in rows[0]:
             if self._has_user_loss:
                 raise UserError(
-                    "the samples' input_ids differ in length, and without an attention_mask your loss= would treat "
-                    "padding as text; keep the tokenizer's attention_mask in the samples and use it, or pass collate="
+                    "the samples' input_ids differ in length, and without an attention_mask your loss function would "
+                    "treat padding as text; keep the tokenizer's mask in the samples and apply it, or pass collate="
                 )
             columns["attention_mask"] = [torch.ones_like(ids) for ids in inputs]
 

@@ -76,7 +76,7 @@ def as_pair(sample: Any) -> Any:
         return sample
     label = next((key for key in LABEL_KEYS if key in sample), None)
     if label is None or len(sample) != 2:
-        raise ValueError(f"the sample has the keys {', '.join(map(str, sample))}; expected one input and a `label`")
+        raise ValueError(f"the sample has the keys {', '.join(map(str, sample))}; expected `label` and one input key")
     pair = next(value for key, value in sample.items() if key != label), sample[label]
     return tuple(torch.as_tensor(part) if isinstance(part, np.ndarray) or is_numbers(part) else part for part in pair)
 

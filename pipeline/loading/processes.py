@@ -94,7 +94,7 @@ def _warn_once_of_ignored_start_method(method: str) -> None:
     if method not in ("fork", _default_start_method()):
         job_logger.warning(
             f"warning: your script's start method is {method!r}, but heturun forks its loader "
-            f"processes; to change that for a map-style data set, pass multiprocessing_context={method!r} to its "
+            f"processes; to use {method!r} with a map-style data set, pass multiprocessing_context={method!r} to its "
             "DataLoader"
         )
 
@@ -247,7 +247,7 @@ class LoaderProcesses:
         now = monotonic()
         if not may_replace_loader(self._replaced_at[number], now):
             raise SampleReadError(
-                f"{death}, after {MAX_REPLACEMENTS} replacements within {REPLACEMENT_WINDOW_S / 60:g} minutes; "
+                f"{death}, after being restarted {MAX_REPLACEMENTS} times in {REPLACEMENT_WINDOW_S / 60:g} minutes; "
                 f"{self._reader.describe_reads()}; if memory is short, use fewer --workers"
             )
         logger.warning(f"warning: {death}; a new process takes over its batches")
@@ -294,9 +294,9 @@ class _Process:
                 self._process.start()
             except (pickle.PicklingError, AttributeError, TypeError) as error:
                 raise UserError(
-                    f"multiprocessing_context={method!r} has to pickle the data set, its collate and its "
-                    f"worker_init_fn, but failed ({first_line(error)}); define them at the top level of a module, and "
-                    "open files lazily, on the first read"
+                    f"multiprocessing_context={method!r} has to pickle the data set, the collate function and "
+                    f"worker_init_fn, but pickling failed ({first_line(error)}); define them at the top level of a "
+                    "module, and open files lazily, on the first read"
                 ) from error
         self._thread = DeviceThread(target=self._exchange, name=name)
         self._is_set_up = Event()

@@ -159,8 +159,8 @@ class TrainSampler:
         if self.every_sample and not self.drop_last:
             if self.size < self.min_samples:
                 raise UserError(
-                    f"an epoch has {plural(self.size, 'training sample')}, but the model needs {self.min_samples} or "
-                    "more in a batch; use more data"
+                    f"an epoch has only {plural(self.size, 'training sample')}, but the model needs batches of at "
+                    f"least {self.min_samples}; use more data"
                 )
             return
         if self.batch_sizes and self.size < self._global_batch:

@@ -96,7 +96,7 @@ class _SpillFile:
             self._file.flush()
         except OSError as error:
             raise UserError(
-                "the stream's data for one update exceed the memory budget, and cannot be spilled to "
+                "the stream's batches for one update exceed the memory budget, and cannot be spilled to "
                 f"{tempfile.gettempdir()} ({error.strerror}); set TMPDIR to a larger disk, or lower --accumulate"
             ) from None
         return _Spilled(offset, size, was_pinned=any(tensor.is_pinned() for tensor in inputs))

@@ -262,7 +262,9 @@ class StreamReader:
             with as_one_process():
                 return deepcopy(self._stateful.state_dict())
         except Exception as error:  # the stream can still be skipped
-            logger.warning(f"warning: the stream's state_dict fails ({error!r:.100}), so a resume re-reads the stream")
+            logger.warning(
+                f"warning: the stream's state_dict() failed ({error!r:.100}), so resuming will re-read the stream"
+            )
             self._stateful = None
             return None
 

@@ -303,9 +303,9 @@ class _MicrobatchReader:
         for key in self.source.probed_keys():
             if not same_values(self._read([key])[1][0], self._read([key])[1][0]):
                 raise UserError(
-                    f"sample {key[1]} has a different number of labels in the loss each time it is read, but heturun "
-                    "may read a sample twice and needs the same result; in the data set and in collate, draw random "
-                    "numbers only from the global generators of torch, numpy.random or random, which heturun seeds"
+                    f"the number of labels that count towards the loss changes each time sample {key[1]} is read, but "
+                    "heturun needs repeated reads to match; in the data set and in collate, draw random numbers only "
+                    "from the global generators of torch, numpy.random or random, which heturun seeds"
                 )
 
     def compared(self, index: int) -> Batch:

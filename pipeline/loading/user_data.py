@@ -212,8 +212,8 @@ class _Columns:
         plain = all(isinstance(column, list) or getattr(column, "ndim", 0) for column in columns.values())
         if "train" in columns or not plain or len({len(column) for column in columns.values()}) != 1:
             raise UserError(
-                f"{name} is a dict of {', '.join(map(str, columns)) or 'nothing'}; "
-                f"pass one data set, such as {name}['train'], or a dict of equally long columns"
+                f"{name} is a dict with the keys {list(columns)}; "
+                f"pass a single data set, such as {name}['train'], or a dict of columns of equal length"
             )
         self._columns = columns
 
@@ -273,8 +273,8 @@ class _FlatBatches:
             sizes = sorted(len(batch) for batch in batches)
         if not sizes or len(set(sizes[1:])) > 1:
             raise UserError(
-                f"{type(batches).__name__} makes batches of {sorted(set(sizes))[:5]} samples; "
-                "expected one size, apart from the last batch; pass sampler= and batch_size= instead"
+                f"{type(batches).__name__} yields batches of sizes {sorted(set(sizes))[:5]}, but all batches except "
+                "the last must have the same size; pass sampler= and batch_size= instead"
             )
         self.batch_size = sizes[-1]
         self._size = sum(sizes)

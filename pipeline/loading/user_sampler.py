@@ -82,7 +82,8 @@ class SamplerOrder:
             indices = np.array([index.__index__() for index in drawn], dtype=np.int64)
         except (AttributeError, TypeError):
             raise UserError(
-                f"{self._name} yields {drawn[0]!r:.40}; expected indices; a batch sampler belongs in a DataLoader"
+                f"{self._name} yields {drawn[0]!r:.40}; expected indices; if it is a batch sampler, "
+                "pass it to a DataLoader as batch_sampler="
             ) from None
         if self._length not in (None, len(indices)):
             raise UserError(

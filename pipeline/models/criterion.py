@@ -98,7 +98,7 @@ class Classification:
         ignore_index: int | None = IGNORE_INDEX,
     ) -> None:
         if not 0.0 <= label_smoothing < 1.0:
-            raise ValueError(f"label smoothing {label_smoothing} is outside 0 <= x < 1")
+            raise ValueError(f"label smoothing must be at least 0 and less than 1; got {label_smoothing}")
         if any(k < 1 for k in top_k):
             raise ValueError(f"top-k needs k >= 1; got {top_k}")
         self.label_smoothing = label_smoothing

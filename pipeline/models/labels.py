@@ -102,7 +102,7 @@ def as_targets(labels: Tensor, scores: Tensor, *, ignore_index: int | None, chec
     if scores.dim() < 2 or scores.shape[1] < 2:
         raise UserError(
             f"the model returns scores of shape {tuple(scores.shape)}, one output per sample; expected (batch, "
-            f"classes) with 2 or more classes, so use one output per class (2 for yes or no); {NO_REGRESSION}"
+            f"classes), so give the model one output per class (2 for binary classification); {NO_REGRESSION}"
         )
     check_values = check_values and labels.numel() > 0 and not any(map(_has_no_values, (labels, scores)))
     late_checks: LateChecks | None = getattr(_thread, "late_checks", None) if check_values and labels.is_cuda else None

@@ -77,8 +77,8 @@ class LayeredModel:
     def __post_init__(self) -> None:
         if self.stem < 0 or self.head < 0 or self.num_body <= 0:
             raise ValueError(
-                f"{self.name}: no body blocks remain, since {len(self.blocks)} blocks include {self.stem} stem and "
-                f"{self.head} head blocks"
+                f"{self.name} needs at least one block between its stem and its head, but has {len(self.blocks)} "
+                f"blocks in total, with stem={self.stem} and head={self.head}"
             )
         if self.reference_cut is not None and sum(self.reference_cut) != self.num_body:
             raise ValueError(
@@ -276,7 +276,7 @@ def owner_of(model: LayeredModel, name: str) -> str:
         if name not in model.ties:
             return name
         name = model.ties[name]
-    raise UserError(f"the `ties` of {model.name} form a cycle at {name}; map every other name to one owner")
+    raise UserError(f"the `ties` of {model.name} form a cycle at {name}; map all aliases to the same parameter")
 
 
 def tie(model: LayeredModel, modules: Sequence[nn.Module], *, start: int = 0) -> tuple[str, ...]:

@@ -26,8 +26,10 @@ def check_enough_blocks(num_blocks: int, num_stages: int, *, stages_per_worker: 
         if stages_per_worker > 1:
             remedy = f"--stages-per-worker below {stages_per_worker}, fewer workers per pipeline"
         if num_blocks == 1:
-            raise UserError(f"the model is a single block, too few for {num_stages} stages{why}; train it on one stage")
-        raise UserError(f"{num_blocks} blocks cannot fill {num_stages} stages{why}; use {remedy} or a deeper model")
+            raise UserError(
+                f"the model is a single block, so it cannot be split into {num_stages} stages{why}; use one stage"
+            )
+        raise UserError(f"{num_blocks} blocks are too few for {num_stages} stages{why}; use {remedy} or a deeper model")
 
 
 def needs_profile(
@@ -78,7 +80,7 @@ def choose_partition(
     if len(rows_per_stage) == 1:
         return (len(model.blocks),)
     if spec == BALANCED or reference is None:
-        raise ValueError(f"{model.name} has {len(model.blocks)} blocks; a balanced partition needs the cost of each")
+        raise ValueError(f"a balanced partition of {model.name} needs costs for all {len(model.blocks)} blocks")
     return _with_stem_and_head(model, _merged(reference, rows_per_stage))
 
 
@@ -129,7 +131,7 @@ def _explicit(model: LayeredModel, spec: str, rows_per_stage: Sequence[int], *, 
     blocks = len(model.blocks)
     if len(counts) not in (rows, stages):
         wanted = f"{rows} (one per {unit})" + (f" or {stages} (one per stage)" if stages != rows else "")
-        raise UserError(f"{option} has {len(counts)} counts; this layout needs {wanted}")
+        raise UserError(f"{option} lists {len(counts)} block counts; this layout needs {wanted}")
     if sum(counts) not in (body, blocks):
         extra = f", or {blocks} with its stem and head" if blocks != body else ""
         extra += model.why_not_more_blocks()
@@ -147,7 +149,7 @@ def _parse(spec: str) -> tuple[int, ...]:
     except ValueError:
         counts = (-1,)
     if min(counts) < 0:
-        raise UserError(f"--partition {spec}: expected counts such as 4,4,4,4, or {BALANCED} or {REFERENCE}")
+        raise UserError(f"--partition {spec}: expected '{BALANCED}', '{REFERENCE}' or block counts such as 4,4,4,4")
     return counts
 
 

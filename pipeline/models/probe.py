@@ -293,7 +293,7 @@ class Probe(TorchFunctionMode):
             if original.value is None and original.version not in (-1, _version_of(original)):
                 raise UserError(
                     f"a trial forward pass at start-up changed {original.name}, which is outside the model and too "
-                    "large to be copied; change it between steps, or make it part of the model"
+                    "large to back up and restore; modify it only between steps, or make it part of the model"
                 )
 
     def _close(self) -> None:

@@ -256,7 +256,7 @@ class SharedCores:
     def __post_init__(self) -> None:
         if not 0 <= self.spread <= MAX_SPREAD or not self.reduce_bytes_per_s > 0:
             raise ValueError(
-                f"expected a core spread from 0 to {MAX_SPREAD} and a reduction speed above 0 bytes/s; got {self}"
+                f"`spread` must be between 0 and {MAX_SPREAD}, and `reduce_bytes_per_s` must be positive; got {self}"
             )
 
 
@@ -291,8 +291,8 @@ class LinkCost:
 
     def __post_init__(self) -> None:
         if not self.sizes or len(self.sizes) != len(self.seconds):
-            counts = f"{len(self.seconds)} and {len(self.sizes)}"
-            raise ValueError(f"a link needs one time per message size, and at least one of each; got {counts}")
+            counts = f"{len(self.sizes)} sizes and {len(self.seconds)} times"
+            raise ValueError(f"a link needs at least one message size, and a transfer time for each size; got {counts}")
         if self.sizes[0] < 1 or any(a >= b for a, b in pairwise(self.sizes)):
             raise ValueError(
                 f"a link's message sizes must increase, starting at 1 byte or more; got {quoted(self.sizes)}"
@@ -396,7 +396,7 @@ def read_profile_file(path: Path) -> Profile:
     except UserError as error:
         raise UserError(f"profile {path} {error}") from None
     except ValueError as error:
-        raise UserError(f"{path} is not a profile ({error}); delete it to profile again, or correct it") from error
+        raise UserError(f"{path} is not a profile ({error}); fix it, or delete it to measure a new one") from error
 
 
 def profile_values(profile: Profile) -> dict[str, Any]:

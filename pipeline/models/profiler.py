@@ -542,7 +542,7 @@ def load_profile(
 
 
 def _mismatch(path: Path, what: str) -> UserError:
-    return UserError(f"profile {path} was measured with {what}; delete it to profile again, or use another file")
+    return UserError(f"profile {path} was measured with {what}; delete it to measure a new one, or use another file")
 
 
 def blocks_and_sizes(model: LayeredModel) -> tuple[tuple[str, int], ...]:

@@ -89,8 +89,8 @@ def rebuild_wrapper(description: list[Any], inner: Mapping[str, Tensor]) -> Tens
     kind: Any = getattr(sys.modules.get(module), "__dict__", {}).get(name)
     if not (isinstance(kind, type) and issubclass(kind, torch.Tensor) and hasattr(kind, "__tensor_unflatten__")):
         raise UserError(
-            f"the stored state has a {module}.{name}, which is not a tensor class that this script has imported; "
-            "install the version of the library that wrote it"
+            f"the saved state contains a {module}.{name}, which is not a tensor class that this script has imported; "
+            "install the library version that the state was saved with"
         )
     made: Tensor = kind.__tensor_unflatten__(inner, *arguments)
     return made

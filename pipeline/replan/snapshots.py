@@ -95,7 +95,7 @@ def snapshots_for(settings: Settings) -> Snapshots | None:
         if settings.snapshot_every is not None:
             raise UserError(
                 f"--snapshot-every {settings.snapshot_every} needs heturun --replan; "
-                "add that option, or remove this one"
+                "pass --replan to heturun, or remove --snapshot-every"
             )
         return None
     begun = store.attempt()
@@ -198,9 +198,9 @@ class Snapshots:
         if not self.is_shared:
             if settings.checkpoint is not None:
                 rank_zero_logger.warning(
-                    f"warning: the hosts do not share --checkpoint {settings.checkpoint}, so it receives only the "
-                    "final checkpoint; until then the hosts keep snapshots, and the same command with --resume "
-                    "continues from those"
+                    f"warning: the hosts do not share --checkpoint {settings.checkpoint}, so only the final "
+                    "checkpoint is written there; during training the hosts save local snapshots, from which you can "
+                    "resume by repeating the command with --resume"
                 )
             decided = StorageOptions(checkpoint=None, checkpoint_every=0, resume=None)
         if snapshot is not None:

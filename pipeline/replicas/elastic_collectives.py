@@ -290,8 +290,8 @@ class ElasticCollectives:
             if shares is None and world.pipeline == 0 and (kind == "local" or number == 0):
                 what = f"{name} {number}" if kind == "local" else f"every {name}"
                 logger.warning(
-                    f"--server-balance {kind} needs {sharding.REQUIREMENTS[kind]}; otherwise "
-                    f"all servers store equal shards of {what}",
+                    f"--server-balance {kind} needs {sharding.REQUIREMENTS[kind]}; this job does not meet that "
+                    f"requirement, so all servers store equal shards of {what}",
                     extra=STDOUT,
                 )
             endpoint.shares = shares or sharding.even(len(servers))

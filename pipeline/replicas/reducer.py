@@ -236,8 +236,8 @@ class GradientReducer:
         gradient = leaf.grad
         if self._open and number < self._started:
             raise UserError(
-                f"{self._weights.slots[index].name} got a second gradient in one backward pass, after its all-reduce "
-                "had begun; if the model checkpoints activations, pass use_reentrant=False to torch.utils.checkpoint"
+                f"{self._weights.slots[index].name} received a second gradient in one backward pass, after its "
+                "all-reduce began; with activation checkpointing, pass use_reentrant=False to torch.utils.checkpoint"
             )
         if self._all_reduces and gradient is not None and not gradient.is_sparse:
             leaf.grad = self._fill(index, gradient)

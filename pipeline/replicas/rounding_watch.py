@@ -101,7 +101,7 @@ class RoundingWatch:
         if len(harmed) > MAX_NAMES:
             places += f", and parts of {len(harmed) - MAX_NAMES} more"
         logger.warning(
-            f"warning: int8 has rounded the gradients of {places} to zero in {WINDOW} updates in a row, since the "
-            "neighbouring values are far larger, so these weights do not learn; rescale the layer's inputs and the "
-            "loss terms to similar magnitudes, or train without int8"
+            f"warning: int8 has rounded the gradients of {places} to zero for {WINDOW} updates in a row, so these "
+            "weights are not learning: they share a quantisation scale with far larger gradients; rescale the layer's "
+            "inputs and the loss terms to similar magnitudes, or train without int8"
         )

@@ -89,6 +89,6 @@ class DurationForecast:
             interval = min(interval, schedule.checkpoint_every * schedule.accumulate)
         if batch_s * interval >= 2 * LONG_S:
             self._warning(
-                f"warning: this run writes a checkpoint only every {human_duration(batch_s * interval)}; "
-                "pass --checkpoint-every 30m"
+                f"warning: this run writes a checkpoint only every {human_duration(batch_s * interval)}, so a failure "
+                "can lose that much training; pass --checkpoint-every 30m"
             )

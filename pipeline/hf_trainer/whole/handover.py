@@ -81,7 +81,10 @@ class Handover:
     def check_fits_optimizer(self) -> None:
         """Raise `UserError` if the script has left the model so that no checkpoint can be taken."""
         if self._is_whole and not self._jobs.running.fits_the_stages():
-            raise UserError("the model's parameters no longer match the optimiser's state; use save_model")
+            raise UserError(
+                "cannot save a checkpoint, since the model's parameters no longer match the optimiser's state; "
+                "use save_model to save only the weights"
+            )
 
     @contextmanager
     def taking_model(self) -> Iterator[None]:

@@ -186,7 +186,8 @@ def default_loss(model: nn.Module, batch: Any) -> Tensor:
         scores = output if isinstance(output, Tensor) else getattr(output, "logits", output)
         if not isinstance(scores, Tensor):
             raise UserError(
-                f"the model returns a {type(output).__name__}, not scores; pass loss=(model, batch) -> loss"
+                f"the model returns a {type(output).__name__}, not logits; "
+                "pass loss=, a function (model, batch) -> loss"
             )
         return F.cross_entropy(scores.float(), as_targets(pair[1], scores, ignore_index=IGNORE_INDEX))
     if not isinstance(batch, Mapping):

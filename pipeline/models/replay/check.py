@@ -107,12 +107,12 @@ def _compare(recipe: Recipe, starts: Sequence[int], original: nn.Module | None, 
     if not noise <= tolerance:
         raise CannotCut(
             f"{name} gives different results each time it runs with the same seed, so its stages cannot be checked",
-            "draw random numbers with torch",
+            "use only torch's random number generators",
             "pass check=False",
         )
     if original is not None and (of_copy := _difference(expected, run(recipe.module(), [0]), tolerance, mode)):
         raise UserError(
-            f"a hook or closure of {name} does not carry over to a copy of the model, in which {of_copy}; {COPY_REMEDY}"
+            f"a hook or closure of {name} does not carry over to a copy (in the copy, {of_copy}); {COPY_REMEDY}"
         )
     changed = sorted({**recipe.plan.changed, **recipe.plan.temporary})
     hint = f" (the forward pass changes {', '.join(changed[:3])}{', ...' * (len(changed) > 3)})" if changed else ""

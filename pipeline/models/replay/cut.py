@@ -310,6 +310,6 @@ def _warn_of_second_calls(model: CutModel) -> None:
         if share > 0.25:
             logger.warning(
                 f"the forward pass calls {again[0]} and {len(again) - 1} more layers a second time, so the stage of "
-                f"{block.name} must also hold those layers ({share:.0%} of the weights) and run the second call by "
-                "itself; concatenate both inputs along the batch, and call the model once"
+                f"{block.name} must also hold those layers ({share:.0%} of the weights) and run the whole second call; "
+                "concatenate the inputs of the two calls along the batch dimension, and call the model once"
             )

@@ -47,7 +47,10 @@ def fill_buffers(model: nn.Module, stored: Stored) -> None:
     done = {id(tensor) for name, tensor in tensors if name in stored}
     for name, tensor in (named for named in tensors if isinstance(named[1], Released)):  # released by an earlier run
         if isinstance(tensor, nn.Parameter) and id(tensor) not in done:
-            raise UserError(f"{name} was trained on another stage, and is missing from init=; build the model again")
+            raise UserError(
+                f"{name} was trained on another stage, so this rank does not have its value, and init= does not "
+                "provide it; build the model again"
+            )
         give_value(tensor, torch.empty(tensor.shape, dtype=tensor.dtype, device="meta"))
     done |= {id(parameter) for adapter in adapters_of(model) for parameter in adapter.parameters.values()}
     values = [

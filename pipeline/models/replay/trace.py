@@ -315,7 +315,7 @@ def _signature(unit: Unit) -> Any:
 def _foreign_parameter(parameter: str, place: str) -> UserError:
     return UserError(
         f"the forward pass uses a trainable parameter {f'({parameter}) ' if parameter else ''}in {place} that is not "
-        "registered in the model; use the `model` argument of the loss function, and freeze what is not part of it. "
-        "heturun.cut and --launcher threads train a copy of the model, but closures and globals still refer to the "
-        "original"
+        "registered in the model; access the model through the loss function's `model` argument, and freeze any "
+        "parameters outside it (with heturun.cut or --launcher threads, a copy of the model is trained, but "
+        "closures and globals still refer to the original)"
     )

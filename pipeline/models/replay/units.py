@@ -22,7 +22,7 @@ LEVEL_SHARE = 0.4  # levels are split only if one of them has this share of all 
 SPLIT_SHARE = 0.1  # then every level with at least this share is split too
 
 COPY_REMEDY = (
-    "heturun.cut and --launcher threads train a copy, so pass the module directly to fit, with one process per worker"
+    "heturun.cut and --launcher threads both copy the model, so pass it directly to fit, with one process per worker"
 )
 
 Memo = dict[int, Any]  # id of an original -> its replacement, as `copy.deepcopy` takes it
