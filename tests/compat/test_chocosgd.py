@@ -346,7 +346,8 @@ def test_sub_processes_form_a_team_that_splits_the_batch() -> None:
     assert (alone.synchroniser, alone.team) == ("allreduce", 1), "they average gradients, which is all there is to do"
     with pytest.raises(
         UserError,
-        match="--n_sub_process 3: --batch_size 64 cannot be split evenly among the sub-processes; use a batch size divisible by 3",
+        match="--n_sub_process 3: --batch_size 64 cannot be split evenly among the sub-processes; "
+        "use a batch size divisible by 3",
     ):
         job(f"{line} --n_sub_process 3")
 
@@ -411,14 +412,17 @@ def test_both_flag_families_give_the_same_multistep_schedule() -> None:
         ("--arch rnn_lm", "--arch rnn_lm: not supported for --data cifar10; use resnet20, any of 6n + 2"),
         (f"{LANGUAGE_MODEL} --n_sub_process 2", "--n_sub_process 2: not supported for language models; set it to 1"),
         ("--partition_data other", "--partition_data other: expected random, sorted or dirichlet:ALPHA; use random"),
-        ("--optimizer lion", "--optimizer lion: expected sgd, ef_sign_sgd, allreduce, "),
+        ("--optimizer lion", "--optimizer lion: not supported; choose from sgd, ef_sign_sgd, allreduce, "),
         ("--optimizer d2 --local_step 2", "--local_step 2: --optimizer d2 does not support local steps; use 1"),
         (
             f"{STRICT},1",
             "--lr_schedule_scheme strict: expected two learning rates and an indicator (0, 1 or 2) for each of "
             "the 1 intervals",
         ),
-        ("--lr_scheduler CyclicLR", "--lr_scheduler CyclicLR: expected MultiStepLR, ExponentialLR"),
+        (
+            "--lr_scheduler CyclicLR",
+            "--lr_scheduler CyclicLR: unknown schedule; choose from MultiStepLR, ExponentialLR",
+        ),
         (
             "--lr_scheduler ReduceLROnPlateau --lr_milestones 3",
             "--lr_milestones: a plateau schedule decays when the validation loss stalls",
@@ -428,8 +432,8 @@ def test_both_flag_families_give_the_same_multistep_schedule() -> None:
             "--lr_scheduler ReduceLROnPlateau --eval_freq 0",
             "--eval_freq 0: too small for a plateau schedule",
         ),
-        ("--optimizer adam --local_adam_memory_treatment x", "expected keep, average, reset"),
-        (f"{DGC_WARMUP} 0.5,1", "--compress_warmup_values 0.5,1: expected the fractions to drop"),
+        ("--optimizer adam --local_adam_memory_treatment x", "choose from keep, average, reset"),
+        (f"{DGC_WARMUP} 0.5,1", "--compress_warmup_values 0.5,1: expected a list of sparsities in [0, 1)"),
         (
             "--optimizer dgc --graph_topology ring",
             "--optimizer dgc: needs all-to-all communication; use --graph_topology complete",

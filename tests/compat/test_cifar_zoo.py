@@ -114,11 +114,11 @@ def test_bare_arch_selects_the_readme_model_and_recipe_its_hyperparameters() -> 
 @pytest.mark.parametrize(
     ("line", "expected"),
     [
-        ("-a resnet --depth 57", "--depth 57: expected a valid resnet depth, 6n + 2"),
+        ("-a resnet --depth 57", "--depth 57: the depth of a resnet must be 6n + 2"),
         ("-a resnet --depth 50", "--depth 50: heturun's resnet50 is the ImageNet model, not a CIFAR one; use 44 or 56"),
         (
             "-a resnext --widen-factor 8",
-            "--widen-factor 8: only resnext widths of 256, 512 and 1024 are supported; use 4",
+            "--widen-factor 8: not supported for resnext; use 4",
         ),
         ("--drop 0.3", "--drop cannot be used with --model alexnet, which has no such option"),
         ("--train-batch 0", "--train-batch 0: expected 1 or more"),

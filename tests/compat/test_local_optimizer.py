@@ -451,7 +451,9 @@ def a_process_that_does_not_come_is_named_by_the_others() -> None:
     model = model_of(rank)
     optimizer = wrap(SGD(model.parameters(), lr=0.1), group=group, local_steps=1)
     if rank != 1:
-        with pytest.raises(PeerLost, match=rf"rank {rank} waited for the models of step 1 of ranks \[0, 1, 2, 3\]"):
+        with pytest.raises(
+            PeerLost, match=rf"rank {rank} could not exchange the models of step 1 among ranks \[0, 1, 2, 3\]"
+        ):
             train(model, optimizer, 1)
 
 
@@ -603,7 +605,7 @@ def test_invalid_argument_error_lists_the_choices(alg: str, arguments: Arguments
 def test_missing_process_group_or_non_optimizer_is_rejected() -> None:
     with pytest.raises(ValueError, match="call init_process_group first"):
         pipeline.get_distributed_optimizer("local_sgd", sgd(), 0, 2, None, {})
-    with pytest.raises(ValueError, match="local_optimizer must be a torch.optim.Optimizer, not a list"):
+    with pytest.raises(ValueError, match=r"local_optimizer must be a torch\.optim\.Optimizer, not a list"):
         pipeline.get_distributed_optimizer("local_sgd", [], 0, 1, None, {})  # type: ignore[arg-type]
 
 

@@ -123,8 +123,8 @@ def test_every_flag_has_an_example() -> None:
         ("--load-epoch 3", "--load-epoch 3: needs --model-prefix"),
         ("--load-epoch 80 --model-prefix m", "--load-epoch 80 with --num-epochs 80"),
         ("--image-shape 3,224", "--image-shape 3,224: expected channels"),
-        ("--lr-step-epochs soon", "--lr-step-epochs soon: expected epochs"),
-        ("--dtype int8", "--dtype int8: expected float32 or float16"),
+        ("--lr-step-epochs soon", "--lr-step-epochs soon: expected a list of epochs"),
+        ("--dtype int8", "--dtype int8: not supported; use float32 or float16"),
         ("--mom 1", "--mom 1: expected a number that is at least 0 and less than 1"),
         ("--save-period 0", "--save-period 0: expected 1 or more"),
     ],
@@ -417,7 +417,7 @@ def test_run_produces_mxnet_logs_and_files_and_resumes_from_them(
     assert Path("log/all.log").read_text().splitlines() == [f"INFO:root:{logged}" for logged in (*first, *second)]
     with pytest.raises(SystemExit):
         run(capfd, f"{line} --num-epochs 2 --load-epoch 1 --num-layers 14")
-    assert "--num-layers 14: m/m-symbol.json has 8" in capfd.readouterr().err
+    assert "--num-layers 14: m/m-symbol.json was saved with 8" in capfd.readouterr().err
 
 
 def test_failed_params_write_warns_at_once_and_raises_at_the_end(

@@ -84,7 +84,7 @@ def test_only_a_loss_that_calls_the_model_twice_or_counts_in_the_state_gets_a_wa
     before, _, after = done.stderr.partition("scenario calls_the_model_twice")
     assert "warning:" not in before
     assert after.count("warning: the last stage holds the whole model") == 1
-    assert "heturun --split instead of --trainer" in after
+    assert "replace --trainer with --split" in after
     assert after.count("warning: compute_loss stores self.state.rows, self.state.sums once per micro-batch") == 1
 
 

@@ -339,7 +339,7 @@ def test_lookup_timeout_names_the_key() -> None:
         "except TimeoutError as error:\n    print(error)"
     )
     done = heturun("-w", "1", *program(code))
-    assert "no rank published 'store' within 0.3 s" in done.stdout
+    assert "waited 0.3 s for 'store', but no rank published it" in done.stdout
 
 
 def test_client_with_a_wrong_key_is_rejected() -> None:

@@ -85,7 +85,7 @@ def test_a_killed_pod_fails_all_others_and_its_replacement_waits(start: StartPod
     replacement = start(1, "print('started')", "--join-timeout", "1", ranks="0 1 2")
     said = [pod.communicate(timeout=LIMIT_S)[0] for pod in (*pods, replacement)]  # so no worker holds a pipe
     assert [pod.returncode for pod in (*pods, replacement)] == [1, -signal.SIGKILL, 1, 1]
-    assert "pod 1 has failed or is lost" in said[0]
+    assert "pod 1 has failed or disconnected" in said[0]
     assert "waited 1 s for pod 0" in said[3] and "started" not in said[3]
 
 

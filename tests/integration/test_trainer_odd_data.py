@@ -143,12 +143,12 @@ def test_a_collator_may_drop_samples_that_are_none(kind):
 
 
 def test_a_collator_that_is_left_without_samples_gets_a_clear_message():
-    with pytest.raises(UserError, match=r"2 samples of a pipeline, all of which are None .*return another sample"):
+    with pytest.raises(UserError, match=r"a pipeline's batch of 2 samples contains only None .*return another sample"):
         KeepingCollator(collate_undamaged, seals=False)([None, None])
 
     def collate_even(samples):
         return collate([sample for sample in samples if sample["index"] % 2 == 0])
 
     batch = Batch(KeepingCollator(collate_even, seals=False)([row(0), row(1), row(3)]), collate_even, dict)
-    with pytest.raises(UserError, match=r"fails on 2 of its 3 samples .*return None"):
+    with pytest.raises(UserError, match=r"part with 2 of the 3 samples .*return None"):
         batch.part(range(1, 3))

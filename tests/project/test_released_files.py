@@ -251,7 +251,11 @@ def test_today_s_files_have_a_format_number(tmp_path):
 
 @pytest.mark.parametrize(
     ("number", "complaint"),
-    [(99, "has format 99, .* upgrade heturun$"), ("1", "format is '1', expected"), (0, "format is 0, expected")],
+    [
+        (99, "format version 99 is too new .* upgrade heturun$"),
+        ("1", "format version is '1', expected"),
+        (0, "format version is 0, expected"),
+    ],
 )
 @pytest.mark.parametrize(
     ("file", "reader"),

@@ -187,7 +187,7 @@ def a_layer_is_lazy(is_advised):
     return train(model)
 
 
-@refused_unless_advised("tie it before the first call")
+@refused_unless_advised("tie it before the model's first call")
 def weights_are_tied(is_advised):
     model = Net(tied=is_advised)
     train(model)
@@ -356,7 +356,7 @@ def an_argument_cannot_be_sent(is_advised):
     return train(model, lambda model: model(*batch(), [0.5] if is_advised else iter([0.5])).square().mean())
 
 
-@refused_unless_advised("would each see only part of the gradient")
+@refused_unless_advised("would see only partial gradients")
 def an_attribute_is_hooked_and_read_by_the_loss(is_advised):
     class Keeping(Net):
         def forward(self, tokens, features):
@@ -458,7 +458,7 @@ class Restless(Layer):
         return super().forward(x) * random.SystemRandom().uniform(1, 100)
 
 
-@habit(refusal="so its stages cannot be checked; draw random numbers with torch")
+@habit(refusal="so its stages cannot be checked; use only torch's random number generators")
 def a_layer_draws_from_the_system(folder):
     model = Net()
     model.layers[0] = Restless()

@@ -186,7 +186,7 @@ def test_an_export_does_not_advise_the_vocab_that_a_script_was_given_and_ignored
 @pytest.mark.parametrize(
     ("flags", "message"),
     [
-        ("--data shards --vocab other.txt", "is not the vocabulary next to the shards"),
+        ("--data shards --vocab other.txt", "differs from the vocabulary stored with the shards"),
         ("--data bare --validate-every 1 --eval-steps 1", "--test-shards 1"),
         ("--data bare --dynamic-masking", "needs the vocabulary that the shards were made with"),
         ("--data bare --dynamic-masking --vocab other.txt", "the samples begin with token 2"),

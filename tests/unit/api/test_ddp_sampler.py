@@ -242,7 +242,7 @@ def test_the_module_is_an_attribute_of_the_package(monkeypatch):
         (lambda: ShareSampler(range(8), [0.75, 0.25]), "a positive batch size per rank"),
         (lambda: ShareSampler(range(8), [3, 2, 1]).batch_size, "3 batch sizes for 2 ranks"),
         (lambda: ShareSampler(range(8), [3, 2], reduction="none"), 'pass "mean" or "sum"'),
-        (lambda: ShareSampler(range(12), [6, 2]).weigh(torch.ones(()), 8), "8 samples, but .* rank 0 has 6 or 3"),
+        (lambda: ShareSampler(range(12), [6, 2]).weigh(torch.ones(()), 8), "8 samples, but .* rank 0 have 6 or 3"),
         (lambda: ShareSampler(range(12), [6, 2]).weigh(torch.ones(()), torch.ones(6)), "a tensor and a number"),
         (lambda: ShareSampler(range(3), [1, 1]).weigh(torch.ones(()), 1), "cannot detect a padded last batch"),
         (lambda: comm_hook(HookState(nn.ReLU()), (None, None)), "python_reducer"),

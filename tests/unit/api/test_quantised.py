@@ -180,7 +180,7 @@ def test_a_dry_run_needs_no_weights(init, base, capfd):
     with pytest.raises(SystemExit, match="0"):
         heturun.fit(with_lora(on_meta("nf4")), ROWS, init=init, argv=["--dry-run"], **SGD)
     output = "".join(capfd.readouterr())
-    assert "blocks per stage" in output and ("are not checked" in output) == (init is not None)
+    assert "blocks per stage" in output and (f"init={init!r} was not checked" in output) == (init is not None)
 
 
 @pytest.mark.parametrize(

@@ -209,7 +209,7 @@ def test_a_lost_gradient_is_found_without_a_backward(monkeypatch):
         return to_host_data(header._replace(have_graphs=[False] * len(header.have_graphs)))
 
     monkeypatch.setattr("pipeline.models.replay.tape.to_host_data", without_graphs)
-    with pytest.raises(UserError, match=r"in stages the gradient of layers\.3\.b\.bias differs"):
+    with pytest.raises(UserError, match=r"in stages, the gradient of layers\.3\.b\.bias differs"):
         heturun.cut(Net(), (X, Y))
 
 

@@ -63,7 +63,7 @@ CRAFTED: dict[str, Callable[[str], Any]] = {
 
 @pytest.mark.parametrize("crafted", CRAFTED.values(), ids=list(CRAFTED))
 def test_malicious_metadata_is_rejected_without_running_code(tmp_path: Path, crafted: Callable[[str], Any]) -> None:
-    assert "which tensor metadata must not" in read_error(tmp_path / "list", crafted(f"touch {tmp_path}/ran"))
+    assert "which is not allowed in metadata" in read_error(tmp_path / "list", crafted(f"touch {tmp_path}/ran"))
     assert not (tmp_path / "ran").exists()
 
 

@@ -109,7 +109,7 @@ def test_job_listens_on_one_interface_and_rejects_unsigned_joins(tmp_path: Path)
     intruder.set("heturun/0/joined/1", '["here", false, false, [0]]')
     status, errors = finish(job)
     assert (status, errors) == (
-        1, "error: 27 bytes in the store under 'heturun/0/joined/1' are not signed with this job's key\n"
+        1, "error: the store's 27-byte value for 'heturun/0/joined/1' is not signed with this job's key\n"
     )  # fmt: skip
 
 

@@ -179,5 +179,5 @@ def test_bad_json_is_one_value_error(text: str | bytes) -> None:
     ],
 )
 def test_bad_yaml_is_one_value_error(text: str) -> None:
-    with pytest.raises(ValueError, match=r"^not YAML[^\n]*$"):
+    with pytest.raises(ValueError, match=r"^(not|unsupported) YAML[^\n]*$"):
         parse_yaml(text)

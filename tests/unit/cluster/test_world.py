@@ -208,7 +208,7 @@ def test_rank_zero_missing_is_named_too(tmp_path: Path) -> None:
     """
     status, errors = finish(start(tmp_path, code, **ranks_as_torchrun(4)[3]))
     assert status == 1
-    assert "PeerLost: waited 1 s for rank 0 (w0) at 127.0.0.1, port" in errors
+    assert "PeerLost: cannot reach rank 0 (w0) at 127.0.0.1, port" in errors and "; waited 1 s" in errors
 
 
 @pytest.mark.integration
@@ -469,7 +469,9 @@ def test_the_given_address_or_interface_wins_over_the_route() -> None:
     assert choose_address({"HETURUN_ADDRESS": "10.1.2.3"}, HERE, one_host=True, towards=None) == "10.1.2.3"
     assert choose_address({"HETURUN_INTERFACE": "eth0"}, HERE, one_host=False, towards=None) == "fd00::2"
     assert choose_address({}, HERE, one_host=True, towards=None) == "127.0.0.1"
-    with pytest.raises(UserError, match="interface ib0 is not up on this host, which has lo, eth1, eth0"):
+    with pytest.raises(
+        UserError, match="interface ib0 is not up on this host; set `interface` to one of lo, eth1, eth0"
+    ):
         choose_address({"HETURUN_INTERFACE": "ib0"}, HERE, one_host=False, towards=None)
 
 
@@ -484,7 +486,7 @@ def test_gloo_and_nccl_get_the_interface_that_owns_the_address() -> None:
     environment: dict[str, str] = {"NCCL_SOCKET_IFNAME": "mine"}
     set_interface(environment, "fd00::2", HERE)
     assert environment == {"GLOO_SOCKET_IFNAME": "eth0", "NCCL_SOCKET_IFNAME": "mine"}
-    with pytest.raises(UserError, match=r"address 10.9.9.9 is not on this host, which has lo 127.0.0.1, "):
+    with pytest.raises(UserError, match=r"address 10.9.9.9 is not on this host \(found: lo 127.0.0.1, "):
         set_interface({}, "10.9.9.9", HERE)
 
 

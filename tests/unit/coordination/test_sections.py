@@ -42,7 +42,7 @@ def test_other_sections_than_the_jobs_are_refused():
     job = started()
     assert job.error(declare(job, (1, 0), [[0, 1], [0, 0]])) == "refused"
     assert job.error(job.hello(0, 1)) == "refused"
-    with pytest.raises(Malformed, match="do not match"):
+    with pytest.raises(Malformed, match="does not match"):
         declare(job, (1, 0), [[0, 0], [0, 2]])
     with pytest.raises(Malformed, match="does not hold section 1"):
         job.send("ready", 1, 0, step=1, scope="", section=1)

@@ -168,7 +168,7 @@ def test_out_of_range_requests_are_rejected() -> None:
     with pytest.raises(ValueError, match="no segment has started"):
         queue.ask(0, 0, 0.0)
     queue.begin(0, 0, 5)
-    with pytest.raises(ValueError, match="requested batch 3 of segment 0; expected one from 0 to 0"):
+    with pytest.raises(ValueError, match="requested batch 3 of segment 0; expected a number from 0 to 0"):
         queue.ask(0, 3, 0.0)
 
 

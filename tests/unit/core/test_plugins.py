@@ -120,7 +120,8 @@ def test_bad_plugin_file_or_name_gives_a_one_line_error_for_every_option(folder:
         (
             "--model",
             "def f(width): ...",
-            "mine.py:f has the unknown parameter width; the available arguments are num_classes, image_size$",
+            "mine.py:f requires the argument width, which heturun cannot supply; "
+            "the available arguments are num_classes, image_size$",
         ),
         (
             "--model",

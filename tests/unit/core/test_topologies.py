@@ -223,6 +223,6 @@ def test_topology_can_be_a_plugin_function(tmp_path: Path, monkeypatch: pytest.M
     mine: Any = read_topology("mine.py:row")
     assert mine.of(5) == read_topology("chain").of(5) and mine.among([0, 3, 4]) == read_topology("chain").of(3)
     with pytest.raises(
-        UserError, match=r"^--topology mine.py:far returns \(0, 9\): expected two pipeline indices from 0 to 3$"
+        UserError, match=r"^--topology mine.py:far: invalid edge \(0, 9\); expected two pipeline indices, 0 to 3$"
     ):
         read_topology("mine.py:far").of(4)

@@ -233,8 +233,14 @@ DAMAGE: dict[str, tuple[Callable[[dict[str, np.ndarray]], Any], str]] = {
     "mask of another width": (lambda a: a.update(input_mask=np.ones((3, 15))), r"input_mask has shape \(3, 15\)"),
     "fewer labels": (lambda a: a.update(next_sentence_labels=np.ones(2)), r"next_sentence_labels has shape \(2,\)"),
     "fewer words": (lambda a: a.update(masked_lm_ids=np.ones((3, 3))), r"masked_lm_ids has shape \(3, 3\)"),
-    "flat ids": (lambda a: a.update(input_ids=np.ones(3)), r"input_ids is int32 \(3,\), expected integers in 2"),
-    "longer": (lambda a: a.update({k: np.ones((3, 20)) for k in KEYS[:3]}), "sequences of 20 tokens, but 16 in"),
+    "flat ids": (
+        lambda a: a.update(input_ids=np.ones(3)),
+        r"input_ids is int32 \(3,\), expected an integer array with 2",
+    ),
+    "longer": (
+        lambda a: a.update({k: np.ones((3, 20)) for k in KEYS[:3]}),
+        "its sequences have 20 tokens, but those in .* have 16",
+    ),
 }
 
 

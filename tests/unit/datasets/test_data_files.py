@@ -179,6 +179,6 @@ def test_the_images_of_a_face_data_set_are_read(label, tmp_path):
     ids=["detection", "short", "long"],
 )
 def test_valid_records_of_another_layout_are_not_reported_as_corrupt(record, tmp_path):
-    with pytest.raises(UserError, match="valid RecordIO with a different layout") as caught:
+    with pytest.raises(UserError, match="valid RecordIO, but may contain detection") as caught:
         load_records(tmp_path, [record] * 2)
     assert "again" not in str(caught.value)

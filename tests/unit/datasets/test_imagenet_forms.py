@@ -139,7 +139,7 @@ def test_the_counts_are_stated_with_their_difference_from_imagenets_and_the_rest
     assert "32 training images of 4 classes" in log and "12 validation images of 4 classes" in log
     assert f"ignoring {tmp_path}/ILSVRC2012_img_train_t3.tar, {tmp_path}/train/n01440764.tar" in log
     assert f"1,281,167 training images in 1,000 classes, but {tmp_path}/train has 32 (1,281,135 fewer)" in warnings[0]
-    assert "50,000 validation images" in warnings[1] and "12 (49,988 fewer) of 4" in warnings[1]
+    assert "50,000 validation images" in warnings[1] and "12 (49,988 fewer) in 4" in warnings[1]
 
 
 @pytest.mark.parametrize(

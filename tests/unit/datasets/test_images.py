@@ -482,7 +482,7 @@ def test_corrupt_cifar_files_are_reported_with_their_path(tmp_path: Path) -> Non
     after(lambda: file.write_bytes(pickle.dumps([1])), ": holds a list")
     after(lambda: file.write_bytes(pickle.dumps({"data": Path("x")})), ": damaged .*is not allowed in a CIFAR file")
     after(lambda: rewrite(file, labels=None), ": the key 'labels' is missing")
-    after(lambda: rewrite(file, data=np.zeros((12, 100), np.uint8)), r": uint8 images \(12, 100\)")
+    after(lambda: rewrite(file, data=np.zeros((12, 100), np.uint8)), r": found uint8 images of shape \(12, 100\)")
     after(lambda: rewrite(file, data=np.zeros((12, 3072), np.float32)), ": float32 images")
     after(lambda: rewrite(file, labels=[0] * 11), r".* labels \(11,\)")
     after(lambda: rewrite(file, labels=[*range(10), 10, 1]), ": label 10 is out of range for 10 classes")

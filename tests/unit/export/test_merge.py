@@ -169,7 +169,7 @@ def test_an_adapter_from_add_adapter_is_exported_and_merged():
 @thorough
 def test_pissa_is_merged_only_into_the_base_that_it_has_changed():
     model = get_peft_model(pretrained("llama"), lora(init_lora_weights="pissa"))
-    with pytest.raises(UserError, match="has changed its base model; use a checkpoint"):
+    with pytest.raises(UserError, match=r"modified its base model .*; use a checkpoint"):
         merge_in_every_way(fit(model, text(4, False)))
     model.merge_and_unload().save_pretrained("reference")
     assert_same_weights("of-result", "reference")
@@ -242,7 +242,7 @@ def test_the_base_and_the_adapter_are_not_replaced_and_a_moved_base_can_be_named
     result = fit(get_peft_model(pretrained("llama"), lora()), text(4, False), init="base")
     merge_in_every_way(result)
     for source, target in [("run", "base"), ("run", "base/model.safetensors"), ("adapter", "adapter")]:
-        with pytest.raises(UserError, match="contains source weights of the merge"):
+        with pytest.raises(UserError, match="would overwrite the weights that are being merged"):
             export([source, target, "--merge"])
     os.rename("base", "moved")
     for source in ("run", "adapter"):

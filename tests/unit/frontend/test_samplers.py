@@ -116,7 +116,7 @@ def test_a_loop_takes_a_batch_sampler_and_resumes_in_its_order():
         (ROWS, {"sampler": 3}, "pass a torch Sampler"),
         (DataLoader(ROWS), {"sampler": [0]}, "has its own"),
         (DataLoader(ROWS, batch_size=4), {"batch_size": 8}, "the DataLoader has 4"),
-        (DataLoader(ROWS, batch_sampler=[[0], [1, 2], [3, 4, 5]]), {}, "expected one size"),
+        (DataLoader(ROWS, batch_sampler=[[0], [1, 2], [3, 4, 5]]), {}, "must have the same size"),
         (ROWS, {"processing_class": "gpt2"}, "expected a tokenizer or a processor"),
     ],
 )

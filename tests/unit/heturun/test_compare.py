@@ -154,7 +154,7 @@ def test_resume_rejects_a_different_comparison() -> None:
     assert resume_comparison(begun, Comparison(command=("x",), warmup=3, steps=9), [A, B], where="d") == begun
     with pytest.raises(UserError, match="--out d contains a comparison with a different --steps"):
         resume_comparison(begun, Comparison(command=("x",), warmup=3, steps=10), [A, B], where="d")
-    with pytest.raises(UserError, match="--run b: d uses this name for different options"):
+    with pytest.raises(UserError, match="--run b: d has a run of this name with other options"):
         resume_comparison(begun, Comparison(command=("x",), warmup=3, steps=9), [Variant("b", ())], where="d")
 
 
@@ -184,7 +184,7 @@ def test_only_options_that_change_no_measurement_may_change(launcher: str, chang
 @pytest.mark.parametrize("hetero", ["spot:scale=60", "0.1+away:stays=9,lasts=9"])
 def test_restarts_are_a_part_of_the_measurement_where_a_scenario_kills_pipelines(hetero: str) -> None:
     begun = Comparison().with_result(result(Trial(B, hetero, 1)))
-    with pytest.raises(UserError, match="kills pipelines, so they depend on --max-restarts, --no-standby;"):
+    with pytest.raises(UserError, match=r"depend on --max-restarts, --no-standby, because --hetero .* kills pipelines;"):
         resume_comparison(begun, Comparison(launcher=("--max-restarts", "9", "--no-standby")), [B], where="d")
 
 

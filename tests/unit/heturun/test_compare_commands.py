@@ -116,7 +116,7 @@ def test_the_state_of_a_preset_and_of_fits_keywords_is_the_trials_own_too(trials
 
 def test_the_key_of_a_real_job_is_refused(trials, tmp_path):
     (tmp_path / "job.invite.unfinished").write_text("{}")
-    with pytest.raises(UserError, match="belongs to an unfinished job"):
+    with pytest.raises(UserError, match="would make the comparison resume an unfinished job"):
         trials(f"--run preduce -w 4 --invite {tmp_path}/job.invite {RESNET}")
 
 

@@ -292,7 +292,7 @@ def test_the_traffic_of_parameter_servers_includes_their_replies(tmp_path):
         ("exact nowhere", "nowhere: no such file or directory"),
         ("nowhere exact", "nowhere: no such file or directory"),
         ("exact runs", "runs: no training run"),
-        ("exact local --rounds 3", "--rounds cannot be used with directories: nothing is trained"),
+        ("exact local --rounds 3", "--rounds cannot be used when comparing existing jobs"),
         ("exact local --target f1=0.5", "the validations of exact report only loss, acc;"),
         ("exact/summary.json --target acc=0.5", "--target needs the metrics of exact/summary.json"),
         ("--run preduce exact", "exact is a directory, but --run needs a command"),

@@ -245,7 +245,7 @@ def test_hosts_of_two_vendors_are_healthy_and_run_nccl_apart() -> None:
 @pytest.mark.integration
 def test_a_real_nccl_rank_that_finds_no_gpu_reports_why() -> None:
     report = run_ranks([0], size=1, init_method=None, env={"CUDA_VISIBLE_DEVICES": ""}, timeout_s=100)
-    assert report.error == "GPU 0: torch finds 0 GPUs, so there is no GPU 0"
+    assert report.error == "GPU 0: there is no GPU 0; torch detects 0 GPUs"
 
 
 def test_link_responder_requires_its_token() -> None:

@@ -146,7 +146,7 @@ def test_more_copies_than_servers_are_refused_before_anything_starts() -> None:
     words = ["run", "--kvstore", "dist_async", "--server-replicas", "3"]
     plan = plan_job(this_machine(workers=2, servers=3), None, words, directory="/", env={})
     assert plan.server_copies == 3
-    with pytest.raises(UserError, match=r"--server-replicas 3 with 2 servers: .* pass -s 3"):
+    with pytest.raises(UserError, match=r"--server-replicas 3: .* has 2 servers; pass -s 3"):
         plan_job(this_machine(workers=2, servers=2), None, words, directory="/", env={})
 
 

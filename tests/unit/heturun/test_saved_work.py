@@ -120,7 +120,7 @@ def test_another_command_continues_the_job_and_plans_anew_if_its_layout_may_diff
 
 
 @pytest.mark.parametrize(
-    ("flags", "difference"), [(FLAGS.removesuffix(" --resume"), "no --resume"), (f"{FLAGS} other", "names .*other")]
+    ("flags", "difference"), [(FLAGS.removesuffix(" --resume"), "no --resume"), (f"{FLAGS} other", "points to .*other")]
 )
 def test_a_command_that_would_give_up_newer_snapshots_is_refused_and_changes_nothing(flags, difference):
     running_job().close(finished=False)

@@ -241,7 +241,7 @@ def test_a_script_that_calls_fit_keeps_its_command_line(tmp_path: Path, capsys: 
 @pytest.mark.parametrize(
     ("words", "complaint"),
     [
-        (("--print", "slurm", *TRAIN, "--checkpoint", "new", "--resume", "old"), "every requeue would go back"),
+        (("--print", "slurm", *TRAIN, "--checkpoint", "new", "--resume", "old"), "every requeue would restart"),
         (("--print", "slurm", *TRAIN, "--placement", "auto"), "would plan again after every requeue"),
         (("--launcher", "slurm", "-w", "2", "true"), "run heturun under sbatch or salloc"),
     ],

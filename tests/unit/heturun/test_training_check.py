@@ -125,7 +125,7 @@ def test_the_age_is_always_reported_but_warned_of_only_on_unshared_gpus_of_one_h
     report.finish(1.0)
     printed = capsys.readouterr().out
     assert f"partial reduce, in updates: {age};" in printed
-    assert (f"warning: partial reduce's averages are {age} updates old" in printed) == warns
+    assert (f"warning: partial reduce's averaged weights are {age} updates old" in printed) == warns
     assert report.has_passed
 
 

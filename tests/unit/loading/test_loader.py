@@ -389,7 +389,7 @@ def test_a_sample_that_kills_every_worker_is_named_after_three_replacements() ->
                 os.kill(os.getpid(), signal.SIGKILL)
             return super().__getitem__(key)
 
-    with pytest.raises(SampleReadError, match=r"after 3 replacements .* was reading sample 5; .* fewer --workers"):
+    with pytest.raises(SampleReadError, match=r"restarted 3 times .* was reading sample 5; .* fewer --workers"):
         list(MicrobatchFeed(Fatal(12), ValidationSampler(size=12, batch_size=2), workers=1))
     assert not multiprocessing.active_children()
 

@@ -152,7 +152,7 @@ def test_the_first_and_the_last_stage_see_the_same_random_masks(seed):
 def test_non_deterministic_count_function_is_rejected():
     numbers = count()
     data = prepare_data(net(), (X, Y), count=lambda batch: next(numbers))
-    with pytest.raises(UserError, match="a different number of labels in the loss each time"):
+    with pytest.raises(UserError, match="labels that count towards the loss changes each time"):
         splits_of(data)
 
 
@@ -160,7 +160,7 @@ def test_non_deterministic_count_function_is_rejected():
     ("data", "message"),
     [
         ([{"x": [1] * size} for size in (3, 4)], r"sample 0\['x'\] has shape \(3,\), .* has \(4,\).*collate"),
-        ([{"x": 1}, {"y": 1}], "a dict of x, but sample 1 is a dict of y"),
+        ([{"x": 1}, {"y": 1}], r"a dict with the keys \['x'\], but sample 1 is a dict with the keys \['y'\]"),
         ([(object(), 1)], "cannot be converted to a tensor"),
         ([], "data has no samples"),
         ({"train": [1], "test": [2]}, r"such as data\['train'\]"),

@@ -42,7 +42,7 @@ def test_slow_link_moves_the_split_to_a_small_activation():
 
 def test_too_few_blocks_are_refused_with_the_remedy():
     with pytest.raises(
-        UserError, match=r"^8 blocks cannot fill 9 stages; use a layout of at most 8 stages or a deeper"
+        UserError, match=r"^8 blocks are too few for 9 stages; use a layout of at most 8 stages or a deeper"
     ):
         balance([cost(1.0)] * 8, 9)
 
@@ -106,10 +106,10 @@ def test_workers_with_several_stages_have_a_count_for_each():
     )
     assert cut_points(MLP, None, (1,), [cost(1.0)] * 8, stages_per_worker=4) == (2, 2, 2, 2)
     assert needs_profile(MLP, None, (1,), stages_per_worker=4) and not needs_profile(MLP, None, (1,))
-    with pytest.raises(UserError, match=r"8,8 has 2 counts; this layout needs 4 \(one per stage\)$"):
+    with pytest.raises(UserError, match=r"8,8 lists 2 block counts; this layout needs 4 \(one per stage\)$"):
         choose_partition(RESNET50, "8,8", (1, 1), stages_per_worker=2)
     with pytest.raises(
-        UserError, match=r"8 blocks cannot fill 9 stages; use --stages-per-worker below 3, fewer workers"
+        UserError, match=r"8 blocks are too few for 9 stages; use --stages-per-worker below 3, fewer workers"
     ):
         choose_partition(MLP, None, (1, 1, 1), stages_per_worker=3)
 
@@ -118,13 +118,17 @@ def test_workers_with_several_stages_have_a_count_for_each():
     ("spec", "rows", "message"),
     [
         ("4,4,4,5", (1, 1, 1, 1), "--partition 4,4,4,5 adds up to 17; resnet50 has 16 blocks to divide, or 18 with"),
-        ("8,8", (1, 2, 1), "--partition 8,8 has 2 counts; this layout needs 4 (one per row) or 3 (one per stage)"),
-        ("8,8", (1, 1, 1), "--partition 8,8 has 2 counts; this layout needs 3 (one per row)"),
+        (
+            "8,8",
+            (1, 2, 1),
+            "--partition 8,8 lists 2 block counts; this layout needs 4 (one per row) or 3 (one per stage)",
+        ),
+        ("8,8", (1, 1, 1), "--partition 8,8 lists 2 block counts; this layout needs 3 (one per row)"),
         ("8,0,8", (1, 1, 1), "--partition 8,0,8 leaves stage 1 without a block"),
-        ("8,-1,9", (1, 1, 1), "--partition 8,-1,9: expected counts such as 4,4,4,4"),
-        ("half", (1, 1), "--partition half: expected counts such as 4,4,4,4, or balanced or reference"),
+        ("8,-1,9", (1, 1, 1), "--partition 8,-1,9: expected 'balanced', 'reference' or block counts such as 4,4,4,4"),
+        ("half", (1, 1), "--partition half: expected 'balanced', 'reference' or block counts such as 4,4,4,4"),
         ("reference", (1, 1), "SDPipe has no reference partition of resnet50 for 2 rows; use --partition balanced"),
-        (None, (1,) * 19, "18 blocks cannot fill 19 stages"),
+        (None, (1,) * 19, "18 blocks are too few for 19 stages"),
     ],
 )
 def test_invalid_partition_gives_a_one_line_error(spec, rows, message):
@@ -154,7 +158,7 @@ def test_balanced_overrides_the_sdpipe_partition():
 
 
 def test_balanced_partition_without_all_costs_raises_value_error():
-    with pytest.raises(ValueError, match="mlp has 8 blocks; a balanced partition needs the cost of each"):
+    with pytest.raises(ValueError, match="a balanced partition of mlp needs costs for all 8 blocks"):
         cut_points(MLP, None, (1, 1), [cost(1.0)] * 7)
 
 
@@ -304,7 +308,7 @@ def test_saved_profile_round_trips(tmp_path):
 @pytest.mark.parametrize(
     ("model", "options", "message"),
     [
-        (small(), {"batch": 8}, "was measured with batch 2, not 8; delete it to profile again"),
+        (small(), {"batch": 8}, "was measured with batch 2, not 8; delete it to measure a new one"),
         (small(), {"autocast": torch.bfloat16}, "was measured with precision float32, not bfloat16; delete"),
         (replace(small(), name="other"), {}, "was measured with model mlp, not other; delete"),
         (small(inputs=5), {}, "was measured with inputs 4, not 5; delete"),
@@ -334,7 +338,9 @@ def test_a_profile_of_another_device_is_refused(tmp_path):
 def test_malformed_profile_is_rejected(tmp_path, text):
     path = tmp_path / "profile.json"
     path.write_text(text)
-    with pytest.raises(UserError, match=r"profile\.json is not a profile .*; delete it to profile again"):
+    with pytest.raises(
+        UserError, match=r"profile\.json is not a profile .*; fix it, or delete it to measure a new one"
+    ):
         load_profile(path, small(), batch=2, device="cpu")
 
 

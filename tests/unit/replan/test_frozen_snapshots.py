@@ -297,5 +297,5 @@ def test_quantised_weights_and_their_scales_travel_only_to_a_host_with_others(jo
 @only_fit
 def test_a_host_serves_no_other_file_as_a_frozen_weight(job):
     job.hosts.keeper.prepare(1)
-    with pytest.raises(OSError, match="is not the file of a frozen weight"):
+    with pytest.raises(OSError, match="is not a valid name for a frozen-weight file"):
         job.hosts.ask("a", {"type": READ_FROZEN, "file": "../attempt.json"}, timeout_s=10)

@@ -160,7 +160,7 @@ def test_a_recovery_checkpoint_that_fails_only_warns(hosts, monkeypatch, capsys)
     monkeypatch.setattr(os, "rename", failing)
     hosts.launch(1, "a")
     fit(At(), **EVERY_STEP, checkpoint_errors="stop")
-    assert "no recovery checkpoint: checkpoint ck, step 1: " in capsys.readouterr().err
+    assert "recovery checkpoint failed: checkpoint ck, step 1: " in capsys.readouterr().err
     assert head_of(find_latest("ck")).step == 8
 
 

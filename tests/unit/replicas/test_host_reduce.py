@@ -269,5 +269,5 @@ def test_a_gradient_for_a_bucket_that_has_left_is_refused():
     _weights, reducers = reducers_of(job, models)
     reducers[0].open()
     models[0](torch.ones(4)).sum().backward()
-    with pytest.raises(UserError, match="weight got a second gradient"):
+    with pytest.raises(UserError, match="weight received a second gradient"):
         models[0](torch.ones(4)).sum().backward()

@@ -404,7 +404,7 @@ def test_two_bit_compression_matches_mxnet_and_keeps_the_residual() -> None:
         ("--kvstore dits_sync", "--kvstore dits_sync: choose from local, device, nccl, dist_sync, dist_async; did you"),
         ("--gc-type 2bit", "--gc-type 2bit needs --kvstore or --pipeline hetpipe"),
         ("--staleness 2", "--staleness needs --pipeline hetpipe"),
-        ("--pipeline hetpipe --staleness 1.5", "--staleness: expected a whole number of waves, 0 or more, or inf"),
+        ("--pipeline hetpipe --staleness 1.5", "--staleness: expected a whole number of waves (0 or more) or inf"),
         (
             "--pipeline hetpipe --async-rule dc-asgd",
             "--async-rule dc-asgd cannot be used with hetpipe: its servers receive updates, not",

@@ -117,5 +117,5 @@ def test_slow_pipeline_gets_its_mean_from_a_copy_after_the_others_moved_on() -> 
 
 def test_more_copies_than_servers_are_rejected_with_a_remedy() -> None:
     check_server_replicas(2, 2)
-    with pytest.raises(UserError, match=r"--server-replicas 2 with 1 server: .* pass -s 2"):
+    with pytest.raises(UserError, match=r"--server-replicas 2: .* has 1 server; pass -s 2"):
         check_server_replicas(2, 1)

@@ -106,7 +106,8 @@ def test_trackers_that_fail_or_hang_only_warn(tmp_path, monkeypatch, warnings):
 
     (tmp_path / "mlruns").write_text("a file in place of the directory")
     assert fit(report_to="mlflow").steps == 10
-    assert "mlflow has failed, and training continues" in warnings.pop()
+    warning = warnings.pop()
+    assert "mlflow has failed (" in warning and "); training continues" in warning
     monkeypatch.setattr(trackers, "TRACKERS", {"mlflow": Hanging})
     monkeypatch.setattr(trackers, "CLOSE_S", 0.01)
     assert fit(report_to="mlflow").steps == 10

@@ -39,7 +39,7 @@ def test_2bw_needs_two_versions_and_has_no_bubble_between_its_ends(workers):
 
 
 def test_an_order_that_runs_two_updates_ahead_cannot_have_delayed_weights():
-    with pytest.raises(UserError, match="F4 runs 2 updates ahead"):
+    with pytest.raises(UserError, match="F4 would use weights that are 2 updates stale"):
         list(updates_of(TWO_BW, PipelineSpec(stages=5, microbatches=2), 0, range(8)))
 
 

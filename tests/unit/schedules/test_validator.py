@@ -90,7 +90,7 @@ def test_circular_wait_is_reported_with_the_blocked_actions() -> None:
 
 def test_out_of_order_message_is_reported() -> None:
     programs = {(0, 0): iter(parse("SA1 SA0")), (0, 1): iter(parse("RA0 RA1"))}
-    with pytest.raises(DeadlockError, match="stage 1 at RA0 receives the mismatched message SA1 from stage 0"):
+    with pytest.raises(DeadlockError, match="stage 1 is at RA0, but the next message from stage 0 is SA1"):
         simulate(programs)
 
 

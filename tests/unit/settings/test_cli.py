@@ -222,7 +222,7 @@ def test_task_specific_options_are_unknown_to_the_other_task(capsys: pytest.Capt
         ("--checkpoint-every 3", "--checkpoint-every needs --checkpoint DIR"),
         ("--resume", "--resume has no directory to resume from"),
         ("--bandwidth fast", "argument --bandwidth: expected bytes per second"),
-        ("--wave 0", "argument --wave: expected a number of updates, 1 or more"),
+        ("--wave 0", "argument --wave: expected a number of updates (1 or more)"),
         ("--bandwidth 0", "--bandwidth 0: expected a number above 0"),
         ("--batch-size", "expected one argument"),
         ("stray", "unknown argument stray; --help lists the options"),
@@ -286,7 +286,7 @@ def test_help_shows_every_option_and_default() -> None:
 def test_the_manual_sets_choices_apart_from_the_help_and_links_to_long_lists() -> None:
     rows = flags_as_markdown(pages={"model": "models.md"}).splitlines()
     (norm,) = [row for row in rows if row.startswith("| `--norm` ")]
-    assert norm.endswith("group suits non-IID data. Choices: `batch`, `group` |")
+    assert norm.endswith("GroupNorm suits non-IID data. Choices: `batch`, `group` |")
     resnet, bert = [row for row in rows if row.startswith("| `--model` ")]
     assert "](models.md) or FILE.py:NAME" in resnet and "resnet50" not in resnet
     assert "`bert-base`, `bert-large`" in bert

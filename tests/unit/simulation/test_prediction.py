@@ -154,7 +154,7 @@ def test_the_averages_before_a_restart_still_count():
 )
 def test_a_job_that_stops_for_lack_of_replicas_gets_no_speed(flags, stays_s):
     away = f"--hetero away:pipeline=1,stays={stays_s},lasts=1e6"
-    with pytest.raises(UserError, match=r"the simulated job stops early: .*; make --hetero kill fewer pipelines"):
+    with pytest.raises(UserError, match=r"the simulated job stopped early: .*; kill fewer pipelines with --hetero"):
         predicted(f"{EMULATED} 20 --pipeline dp {flags} {away}", grid(1, 2))
 
 

@@ -155,4 +155,6 @@ def test_layers_that_must_stay_together_are_named_if_they_exceed_a_stages_share(
     model = nn.Sequential(*[nn.Linear(4, 4) for _ in range(3)], Boxing(4, 4), Unboxing(), nn.Linear(4, 4))
     cut_model = cut(model, (torch.randn(2, 4), torch.tensor([0, 1])))
     assert why_uneven(cut_model, 2) == ""
-    assert why_uneven(cut_model, 3).startswith("40% of Sequential's weights must stay on one stage (3 to 5 are one")
+    assert why_uneven(cut_model, 3).startswith(
+        "40% of Sequential's weights must stay on one stage (3 to 5 cannot be split"
+    )

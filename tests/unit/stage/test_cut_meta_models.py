@@ -108,7 +108,11 @@ def test_reset_parameters_rebuilds_a_buffer(tmp_path):
         (Table, {}, "table is on the meta device.*device='cpu'"),
         (ForgottenTable, {}, "table is on the meta device"),
         (RebuiltTable, {"second.bias": None}, "second.bias is on the meta device, and init= does not provide it"),
-        (RebuiltTable, {"second.bias": torch.zeros(3)}, r"second.bias has shape \(3,\) there, \(2,\) in the model"),
+        (
+            RebuiltTable,
+            {"second.bias": torch.zeros(3)},
+            r"second.bias has shape \(3,\) in the file, but \(2,\) in the model",
+        ),
         (NeedsItsWeights, {}, r"cannot be traced without its weights \(AssertionError: weights too small"),
     ],
 )

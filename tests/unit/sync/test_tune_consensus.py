@@ -43,7 +43,7 @@ def test_reports_when_no_step_size_converges(tmp_path: Path, capsys: pytest.Capt
             ["--out", "/dev/null/x.png"],
             "--out /dev/null/x.png: cannot be written (Not a directory); use a writable path",
         ),
-        (["-n", "1"], "-n 1 --rounds 100: expected at least 2 replicas and 1 round"),
+        (["-n", "1"], "-n 1 --rounds 100: expected at least 2 replicas and at least 1 round"),
     ],
 )
 def test_invalid_option_exits_with_a_usage_error(

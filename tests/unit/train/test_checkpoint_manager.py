@@ -133,7 +133,7 @@ def test_disk_too_small_for_keep_gets_every_checkpoint_and_one_warning(small_dis
             store.collect()
     assert steps_in(small_disk / "ck") == kept
     (warning,) = capsys.readouterr().err.splitlines()
-    assert f"has room for {len(kept)} checkpoint" in warning and "--keep 3 needs 4" in warning
+    assert f"has room for {len(kept)} checkpoint" in warning and "--keep 3 needs room for 4" in warning
 
 
 @pytest.mark.integration

@@ -79,13 +79,13 @@ def test_nothing_is_claimed_of_an_optimiser_that_cannot_be_tried_on_16_bits(tmp_
 
 @pytest.mark.parametrize(
     ("stored", "data", "reason"),
-    [([[1, "", 0.0, 0.0]], None, "a sample cannot be read"), (None, [[1, "", 0.0, 0.0]], "has no fingerprint")],
+    [([[1, "", 0.0, 0.0]], None, "a sample cannot be read"), (None, [[1, "", 0.0, 0.0]], "has no data fingerprint")],
 )
 def test_a_resume_says_why_it_has_not_compared_the_data(stored, data, reason):
     with logged_lines() as lines:
         check_resumed_data(stored, data, directory="ck", run="")
     (line,) = lines
-    assert "are not compared with those of ck" in line and reason in line
+    assert "cannot check that ck was trained on the same data" in line and reason in line
 
 
 def test_an_identity_without_its_samples_comes_with_a_warning():

@@ -264,5 +264,5 @@ def test_synchronisers_that_cannot_carry_it_refuse(tmp_path, options, message):
 
 def test_a_model_without_hidden_matrices_is_refused(tmp_path):
     model = nn.Sequential(nn.Embedding(9, 16), nn.Flatten(), nn.Linear(96, 8))
-    with pytest.raises(UserError, match="no 2-D weights .*; choose --optimizer adamw"):
+    with pytest.raises(UserError, match=r"no 2-D weights .*; choose --optimizer adamw"):
         fit(tmp_path, model, dry_run=True)

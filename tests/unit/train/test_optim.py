@@ -95,7 +95,7 @@ def test_piecewise_schedule_interpolates_each_piece() -> None:
 
 @pytest.mark.parametrize("pieces", ["2:0.1", "2:1:0/1:0:1", "2:1:0:convex", "2:1:0:round", "2:-1:0", "x"])
 def test_invalid_lr_pieces_are_rejected(pieces: str) -> None:
-    with pytest.raises(UserError, match=f"^--lr-pieces {pieces}: expected END:FROM:TO"):
+    with pytest.raises(UserError, match=f"^--lr-pieces {pieces}: expected END_EPOCH:START_LR:END_LR"):
         Settings(lr_schedule="pieces", lr_pieces=pieces)
 
 

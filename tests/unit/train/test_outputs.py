@@ -82,7 +82,9 @@ def test_only_the_checkpoint_directory_must_be_able_to_publish(
 ) -> None:
     lacking(monkeypatch, operation, errno.ENOTSUP)
     check_outputs_writable([Output("out", tmp_path, "folder"), Output("export", tmp_path / "m", "whole file")])
-    with pytest.raises(UserError, match=rf"^--checkpoint {tmp_path}: no checkpoint .* cannot {named}.*; use a"):
+    with pytest.raises(
+        UserError, match=rf"^--checkpoint {tmp_path}: checkpoints cannot be saved .* cannot {named}.*; use a"
+    ):
         check_outputs_writable([Output("checkpoint", tmp_path, "folder")])
     assert not list(tmp_path.iterdir())
 
@@ -130,7 +132,7 @@ def test_unwritable_profile_path_fails_before_profiling(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("wrong", "said"),
     [
-        ({"batch_size": 5000, "partition_data": "fixed"}, "not enough for one batch of 5000"),
+        ({"batch_size": 5000, "partition_data": "fixed"}, "fewer than one batch of 5000"),
         ({"out": "/proc/x"}, "--out /proc/x: cannot be written"),
         ({"checkpoint": "{folder}/used"}, "contains checkpoints of an earlier run "),
     ],

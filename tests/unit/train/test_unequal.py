@@ -184,7 +184,7 @@ def partitions_of(folder, spec, devices=(), **values):
 
 def test_each_pipeline_is_partitioned_for_its_own_devices(tmp_path):
     assert partitions_of(tmp_path, "2+3", partition="1,7/2,2,4") == ((1, 7), (2, 2, 4))
-    with pytest.raises(UserError, match="pipeline 1: --partition 4,4 has 2 counts; this layout needs 3"):
+    with pytest.raises(UserError, match="pipeline 1: --partition 4,4 lists 2 block counts; this layout needs 3"):
         partitions_of(tmp_path, "2+3", partition="1,7/4,4")
     small = [(0, 1e3), (3, 1e3)]  # the first stage of one pipeline, and the last of the other
     assert partitions_of(tmp_path, "2x2", small, partition="balanced/balanced") == ((1, 7), (7, 1))
