@@ -263,7 +263,7 @@ def write_file(state: Mapping[str, Tensor], target: Path, metadata: Mapping[str,
     tensors = {}
     for name, value in state.items():
         if not isinstance(value, Tensor):
-            raise UserError(f"{name} in the state dict is not a tensor, which safetensors needs; use torch.save")
+            raise UserError(f"safetensors can store only tensors, and {name} is not one; use torch.save")
         tensors[name] = dequantised(value.detach()).cpu()
     with atomic_replace(f"export to {target}", target) as unfinished:
         save_tensors(tensors, unfinished, metadata)

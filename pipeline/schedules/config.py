@@ -123,7 +123,8 @@ class ScheduleConfig(TrainingConfig):
     in_flight: int | None = flag(
         None,
         "number of batches in flight on the first stage (at least one per stage), for pipedream and hetpipe; replaces "
-        "--extra-in-flight; three or four per stage absorb short stalls, but increase memory use and staleness",
+        "--extra-in-flight; three or four per stage absorb short stalls, but need more memory and a larger "
+        "--accumulate",
         metavar="N",
         ge=1,
         needs=(_STALE,),

@@ -73,7 +73,7 @@ SCENARIOS = {
     ),
     "preduce-busy": Scenario(
         entry_point="pipeline.selfcheck.asynchronous:BusyPartialReduce",
-        help="chunked partial reduce on busy devices",
+        help="partial reduce in chunks, while the devices keep computing",
         spreads_over="replicas",
     ),
     "preduce-int8": Scenario(

@@ -538,7 +538,7 @@ class ServerConfig(ReplicaConfig):
     wave: int | str | None = flag(
         None,
         "number of updates that hetpipe pushes to the servers together, as one wave (default: the number of stages, "
-        "or fewer with --accumulate); reference: push after every update and pull after every tenth, as in SDPipe",
+        "or fewer with --accumulate); --wave reference pushes every update and pulls every tenth, as SDPipe does",
         group="parameter servers",
         convert=parse_wave,
         metavar="N",

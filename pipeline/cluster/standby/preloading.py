@@ -132,7 +132,7 @@ class Preloader:
             if problem := _side_effect(before, _ProcessState.now()):
                 return problem
         if os.path.realpath(file_of(sys.modules.get(name))) != os.path.realpath(file):
-            return f"is not {file}"
+            return f"loads a file other than {file}"
         return None
 
     @contextmanager

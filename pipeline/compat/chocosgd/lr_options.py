@@ -116,7 +116,9 @@ def _decay(args: ParsedArgs) -> Iterator[str]:
         if choice not in (None, *known):
             raise UserError(f"--lr_{name} {choice}: unknown schedule; choose from {', '.join(known)}")
     if decay is not None and decay <= 0:
-        raise UserError(f"--lr_decay {decay:g}: must be positive; use 0.1 with --lr_scheduler, and 10 otherwise")
+        raise UserError(
+            f"--lr_decay {decay:g}: must be positive; use 0.1 with --lr_scheduler or --lr_milestones, else 10"
+        )
     if decay is not None and decay < 1 and divides:
         raise UserError(
             f"--lr_decay {decay:g}: --lr_schedule_scheme divides by it, so the learning rate would rise; use 10"

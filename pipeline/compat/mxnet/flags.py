@@ -72,7 +72,9 @@ _RECORDIO_FLAGS: FlagTable = {  # flags of train_imagenet.py and train_cifar10.p
     "data_nthreads": compat_flag(
         "--data-nthreads", 4, minimum=0, help="data loader processes, limited by the available cores"
     ),
-    "benchmark": compat_flag("--benchmark", 0, help="if 1, use synthetic data (by default, 500 batches an epoch)"),
+    "benchmark": compat_flag(
+        "--benchmark", 0, help="if 1, use synthetic data: 500 batches an epoch, or --num-examples images"
+    ),
     "rgb_mean": compat_flag("--rgb-mean", "123.68,116.779,103.939"),
     "rgb_std": compat_flag("--rgb-std", "1,1,1"),
     "pad_size": compat_flag("--pad-size", 0, help="padding in pixels, added before cropping"),

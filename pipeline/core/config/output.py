@@ -44,7 +44,7 @@ class CheckpointConfig(Config):
     )
     keep: int = flag(3, "number of checkpoints to keep", metavar="K", ge=1)
     keep_every: int = flag(0, "also keep every Nth checkpoint permanently; 0: none", metavar="N", ge=0)
-    self_contained: bool = flag(False, "store frozen weights in checkpoints instead of referring to --init")
+    self_contained: bool = flag(False, "save and transfer frozen weights instead of referring to --init")
     stay_split: bool = flag(False, "keep a Trainer's model split after train() instead of gathering its weights")
     checkpoint_errors: str = flag(
         "warn",

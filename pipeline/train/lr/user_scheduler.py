@@ -308,8 +308,8 @@ class UserLRScheduler(ValuesOnly):
             )
         elif unsure:
             logger.warning(
-                "warning: the global batch has changed in a run that ends at max_steps, so the scheduler cannot match "
-                f"both the epoch and the update count: {course}; check that the schedule's length is still right"
+                "warning: the global batch size has changed, so max_steps now covers a different number of epochs: "
+                f"{course}; check that the learning-rate schedule's length is still right"
             )
         elif resized or self._progress.steps != self._progress.updates:
             logger.info(f"to match the job's position in the data, {course}")
