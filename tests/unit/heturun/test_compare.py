@@ -184,7 +184,9 @@ def test_only_options_that_change_no_measurement_may_change(launcher: str, chang
 @pytest.mark.parametrize("hetero", ["spot:scale=60", "0.1+away:stays=9,lasts=9"])
 def test_restarts_are_a_part_of_the_measurement_where_a_scenario_kills_pipelines(hetero: str) -> None:
     begun = Comparison().with_result(result(Trial(B, hetero, 1)))
-    with pytest.raises(UserError, match=r"depend on --max-restarts, --no-standby, because --hetero .* kills pipelines;"):
+    with pytest.raises(
+        UserError, match=r"depend on --max-restarts, --no-standby, because --hetero .* kills pipelines;"
+    ):
         resume_comparison(begun, Comparison(launcher=("--max-restarts", "9", "--no-standby")), [B], where="d")
 
 

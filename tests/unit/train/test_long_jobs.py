@@ -356,7 +356,7 @@ def test_the_run_says_where_a_scheduler_cannot_follow(capsys):
     shutil.rmtree("ck")
     rates_of("lambda", 12, max_steps=4, accumulate=2)
     assert rates_of("lambda", 12, max_steps=12) == plain_rates("lambda", 12)[4:]
-    assert "the scheduler cannot match both the epoch and the update count" in printed(capsys)
+    assert "so max_steps now covers a different number of epochs" in printed(capsys)
 
 
 def test_a_loop_is_told_that_loading_replaces_the_size_of_its_scheduler(capsys):
