@@ -11,6 +11,7 @@ import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -335,6 +336,19 @@ def test_ranks(case):
     assert reported("FAILED", done) == ["test_ranks[fails]"]
     assert "only on rank 1" in done.stdout
     assert " 2 launches" in done.stdout
+
+
+def test_scenarios_divide_the_cost_of_their_forked_job_by_their_durations(tmp_path):
+    (tmp_path / "events").write_text("cpu\tlaunches\t18\ncpu\tother_layout\t5\ncpu\tordinary\t7\n")
+    collected = costs.Costs(tmp_path / "events")
+    for test, duration, shared in [
+        ("launches", 1.0, {"scenario_layout": "2x2"}),
+        ("follows", 8.0, {"scenario_layout": "2x2"}),
+        ("other_layout", 1.0, {"scenario_layout": "2x1"}),
+        ("ordinary", 1.0, {}),
+    ]:
+        collected.pytest_runtest_logreport(SimpleNamespace(nodeid=test, duration=duration, passed=True, **shared))
+    assert collected.cpu_seconds_by_test() == {"launches": 2, "follows": 16, "other_layout": 5, "ordinary": 7}
 
 
 def test_a_free_port_is_given_out_once_and_a_job_can_listen_on_it(monkeypatch: pytest.MonkeyPatch) -> None:

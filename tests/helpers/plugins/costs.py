@@ -1,7 +1,8 @@
 """The pytest plugin that measures what tests cost, and ends every run with the totals and the dearest tests.
 
 A test is charged for its fixtures and for every process that it starts, forked scripts included. So the first test
-that needs a shared launch pays for it. A process that outlives its parent is missed.
+that needs a fixture's launch pays for it. Scenarios divide the cost of their shared job by their durations, since
+they may belong to different tiers. A process that outlives its parent is missed.
 
 A *launch* is a command that runs Python, such as a job or a single script, or a start of ranks on the simulated GPU.
 Processes report their imports of torch, and the fork server its scripts, through `forking/site/cost_events.py`.
@@ -84,6 +85,7 @@ class Costs:
         self._outcomes: dict[str, str] = {}  # of the tests that have failed or skipped
         self._finished: dict[str, list[str]] = defaultdict(list)  # the tests of each row; see `tiers._cost_row`
         self._num_cases: dict[str, int] = {}  # of each row
+        self._scenarios: dict[str, list[str]] = defaultdict(list)  # by layout
         self._workers_cpu_s = 0.0
         self._num_workers = 0
 
@@ -94,6 +96,8 @@ class Costs:
         self.launches[test] += getattr(report, "launches", 0)
         if not report.passed:
             self._outcomes[test] = report.outcome
+        if hasattr(report, "scenario_layout"):
+            self._scenarios[report.scenario_layout].append(test)
         if hasattr(report, "cost_row"):
             self._finished[report.cost_row].append(test)
             self._num_cases[report.cost_row] = report.cases_in_row
@@ -104,6 +108,9 @@ class Costs:
         for kind, test, value in cost_events.read(self._events):
             if kind == cost_events.CPU_SECONDS and test in cpu_s:
                 cpu_s[test] += float(value)
+        for tests in self._scenarios.values():
+            cores = sum(cpu_s[test] for test in tests) / sum(self.wall_s[test] for test in tests)
+            cpu_s |= {test: cores * self.wall_s[test] for test in tests}
         return cpu_s
 
     @pytest.hookimpl(optionalhook=True)
@@ -190,6 +197,8 @@ def pytest_runtest_makereport(item: pytest.Item) -> Iterator[pytest.TestReport]:
     if report.when == "teardown":
         report.cpu_s = max(0.0, _cpu_seconds_during(item) - item.stash[_CPU_S_AT_START])
         report.launches = len(launches_of_current_test())
+        if marker := item.get_closest_marker("scenario"):
+            report.scenario_layout = marker.args[0]
     return report
 
 
