@@ -114,7 +114,7 @@ def a_gpu_fails_and_the_script_is_edited(job: DigitsJob, net: TwoHosts) -> None:
     job.says("pipeline 1 stays out: .*ECC")
     job.edit("tanh", "relu")
     (job.folder / "bad-gpu-1").unlink()
-    job.says("pipeline 1 stays out: .*train.py changed .* computes differs")
+    job.says("pipeline 1 stays out: .*train.py changed .* results differ")
     job.edit("relu", "tanh")
 
 

@@ -318,7 +318,7 @@ def test_depth_that_does_not_suit_the_image_size_is_rejected() -> None:
     for name, side, expected in (
         ("resnet19", 28, "expected 6n"),
         ("resnet20", 224, "expected 18"),
-        ("vgg11", 8, "8 p"),
+        ("vgg11", 8, "8x8 images are too small"),
     ):
         with pytest.raises(UserError, match=expected):
             make_model(f"mxnet-{name}", image_size=side)

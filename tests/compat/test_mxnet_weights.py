@@ -53,7 +53,7 @@ def test_foreign_symbol_file_is_not_overwritten(tmp_path, first_epoch, content):
 def test_a_fresh_run_replaces_our_description_of_another_network(tmp_path):
     earlier = save_epoch(tmp_path, "--num-layers", "18")
     check_description(save_epoch(tmp_path, "--num-layers", "34"))
-    with pytest.raises(UserError, match="uses 34"):
+    with pytest.raises(UserError, match="was saved with 34"):
         check_description(earlier)
 
 

@@ -116,7 +116,7 @@ def test_the_start_names_each_card_with_its_layers_and_writes_the_tables(outputs
 
 def test_speeds_are_measured_and_printed_only_if_the_cards_differ(outputs):
     assert "float32 matmul speed: fast card 1, slow card 0.333;" in outputs["no profile"]
-    assert "bfloat16 matrix products: fast card 1, slow card 1;" in outputs["nearly equal in bfloat16"]
+    assert "bfloat16 matmul speed: fast card 1, slow card 1;" in outputs["nearly equal in bfloat16"]
     assert "the devices differ" not in outputs["equal cards"]
 
 

@@ -33,7 +33,7 @@ def test_a_job_resumes_without_pipelines_and_keeps_out_an_edited_script(tmp_path
         job.trains_on(0, 1)
         job.edit("tanh", "relu")
         job.kill(0)
-        job.says("pipeline 0 stays out: .*train.py changed .* computes differs")
+        job.says("pipeline 0 stays out: .*train.py changed .* results differ")
         assert job.final_accuracy() > 0.9
     assert job.text().count("train.py changed") == 1
 

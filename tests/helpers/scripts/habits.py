@@ -332,7 +332,7 @@ def hidden_state_of_one_layer():
     return Script(model)
 
 
-@habit(refused=r"in stages its training loss is .* in the second forward.*the forward pass changes history")
+@habit(refused=r"in stages, its training loss is .* in the second forward.*the forward pass changes history")
 def list_kept_between_forwards():
     def body(net, x):
         x = through(net, x * (1 + len(net.history)))

@@ -60,7 +60,7 @@ WRONG_FILES = {
     "no nodes": ("nodes: []", ["nodes", "list of hosts"]),
     "a list at the top": ("- a\n- b", ["a list", "nodes:"]),
     "an empty file": ("", ["nothing", "nodes:"]),
-    "env no mapping": (f"nodes: [{{{A}}}]\nenv: [A]", ["env", "NAME: value"]),
+    "env no mapping": (f"nodes: [{{{A}}}]\nenv: [A]", ["env", "expected a mapping", "env: {NCCL_DEBUG: WARN}"]),
     "env true": (f"nodes: [{{{A}}}]\nenv: {{A: true}}", ["env.A", "True", "quotes"]),
     "no YAML": ("nodes: [", ["line 1", "not YAML", "correct it"]),
 }

@@ -193,7 +193,12 @@ ORIGINAL = nn.Linear(6, 10)
         ),
         (partial(nn.Linear, 6, 10), ["a", "b"], None, "pass a batch of tensors"),
         (partial(nn.Linear, 6, 10), vectors(2, False), lambda m, b: m(b[0]), r"returns a .* of shape \(2, 10\)"),
-        (lambda: ORIGINAL, vectors(2, False), lambda m, b: ORIGINAL(b[0]).sum(), "use the `model` argument"),
+        (
+            lambda: ORIGINAL,
+            vectors(2, False),
+            lambda m, b: ORIGINAL(b[0]).sum(),
+            "through the loss function's `model` argument",
+        ),
         (FAMILIES["gpt2"].model, {"input_ids": torch.ones(2, 4).long()}, None, "no `loss` .*; add `labels`"),
     ],
 )

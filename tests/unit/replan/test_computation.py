@@ -172,7 +172,7 @@ def in_blocks(scale=1.0):
 def test_noise_and_random_buffers_hide_no_difference_and_make_none(identity, build):
     job = identity(fit, build(), rows=PAIRS)
     assert problem(job, identity(fit, build(), rows=PAIRS)) is None
-    assert "computes differs" in problem(job, identity(fit, build(scale=1.2), rows=PAIRS))
+    assert "the model's results differ" in problem(job, identity(fit, build(scale=1.2), rows=PAIRS))
 
 
 def test_samples_from_an_unseeded_generator_are_admitted(identity):

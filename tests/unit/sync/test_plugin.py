@@ -166,5 +166,5 @@ def test_defaults_see_the_members_of_the_plugin() -> None:
     ],
 )
 def test_partly_implemented_protocol_is_rejected(mine: object, expected: str) -> None:
-    with pytest.raises(UserError, match=f"^--sync mine .*{expected}"):
+    with pytest.raises(UserError, match=f"^--sync mine:? .*{expected}"):
         complete_plugin(mine, name="mine")

@@ -132,7 +132,7 @@ def test_unwritable_profile_path_fails_before_profiling(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("wrong", "said"),
     [
-        ({"batch_size": 5000, "partition_data": "fixed"}, "fewer than one batch of 5000"),
+        ({"batch_size": 5000, "partition_data": "fixed"}, "fewer than one global batch of 5000"),
         ({"out": "/proc/x"}, "--out /proc/x: cannot be written"),
         ({"checkpoint": "{folder}/used"}, "contains checkpoints of an earlier run "),
     ],
