@@ -216,7 +216,7 @@ def test_an_edited_script_resumes_the_snapshot_of_a_planned_layout(hosts: LocalH
     script.write_text(script.read_text().replace(".tanh()", ".relu()"))
     (hosts.folder / "fast").touch()
     second = same_command(hosts, *flags)
-    second.wait_for(rf"(?s)own layout, since [^\n]*computes.*resumed from [^\n]* after {saved_step} updates")
+    second.wait_for(rf"(?s)own layout, since [^\n]*results differ.*resumed from [^\n]* after {saved_step} updates")
     second.ends_with(0)
     assert hosts.states("home") == []
 
