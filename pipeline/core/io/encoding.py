@@ -42,7 +42,7 @@ def describe_parse_error(error: Exception) -> str:
     """Describe what is wrong with a file or message, given the exception that parsing it raised.
 
     >>> describe_parse_error(KeyError("costs")), describe_parse_error(ValueError("not JSON"))
-    ("no 'costs' in it", 'not JSON')
+    ("'costs' is missing", 'not JSON')
     >>> describe_parse_error(TypeError("'int' object is not iterable"))
     "TypeError: 'int' object is not iterable"
     """

@@ -292,7 +292,7 @@ def quality(matrices: Matrices) -> str:
     """Describe how fast the replicas reach consensus.
 
     >>> quality(read_topology("ring").of(8)), quality(read_topology("base-k").of(5))
-    ('spectral gap 0.195', 'all agree after 5 steps')
+    ('spectral gap 0.195', 'exact consensus after 5 steps')
     """
     steps = len(matrices)
     if is_uniform(matrices[0]) and steps == 1:
