@@ -88,7 +88,7 @@ def discard_averages() -> None:
     from pipeline.replicas.group_mean_mixer import GroupMeanMixer
 
     GroupMeanMixer._average_in_place = lambda self, x, group: None
-    StageVector.add_span = lambda self, span, delta: None
+    StageVector.add_span = lambda self, span, delta, group_size=None: None
 
 
 def spoil_trial_steps_swaps_and_rounding() -> None:

@@ -179,7 +179,7 @@ def idle_peer():
     generation.MIN_PATIENCE_S, model = 1.0, lively("gpt2")
     result = heturun.fit(model, FAMILIES["gpt2"].batch(8, False), timeout=100, argv=FLAGS)
     if result.is_main:
-        with pytest.raises(UserError, match=r"all ranks of a pipeline must call it.* longer than 10 s"):
+        with pytest.raises(UserError, match=r"all ranks of a pipeline must call it.* more than 10 s"):
             result.generate(**prompt_of("gpt2"), **LENGTH)
         Path("refused").touch()
         print("compared")
