@@ -216,9 +216,9 @@ def groups_on_other_gpus(is_bound):
 @pytest.mark.xdist_group("cuda_stand_in")
 @pytest.mark.parametrize("is_bound", [False, True], ids=["unbound", "bound"])
 def test_the_hooks_groups_are_on_the_models_gpu_whatever_the_local_rank(is_bound):
-    # The default backend of torch 2.16 binds every group to a GPU, and refuses tensors on any other.
-    env = {PRETEND_HOSTS: "2"} | ({} if is_bound else {"TORCH_DIST_USE_NCCL2": "0"})
-    results = cuda_stand_in.run_ranks(2, groups_on_other_gpus, is_bound, env=env)
+    if not is_bound and dist.ProcessGroupNCCL is getattr(dist, "ProcessGroupNCCL2", None):
+        pytest.skip("this torch binds every NCCL group to a GPU")  # and refuses tensors on any other
+    results = cuda_stand_in.run_ranks(2, groups_on_other_gpus, is_bound, env={PRETEND_HOSTS: "2"})
     for gpu, (passed, contexts) in zip((5, 3), results, strict=True):
         assert passed == [("nccl", False, None) if is_bound else ("nccl", True, gpu)]
         assert contexts == [gpu]

@@ -21,6 +21,7 @@ _EVERYWHERE = [
     "no chromium here *",
     "no systemd-analyze here",
     "this torch has no TorchScript",
+    "this torch binds every NCCL group to a GPU",
     "* is out of reach: *",  # the Hugging Face Hub
     "no model to be had: *",  # likewise
     "no library of streams: *",  # for `make search`; MosaicML's pins other releases of NumPy and transformers
