@@ -37,10 +37,18 @@ class GracePeriod:
         self.deadline: float | None = None
         self.finished = False
         self._details: dict[str, object] = {}  # extra fields of the request to save
+        self._only_drains = False  # whether the workers save for a relaunch, and no signal has arrived since
 
     def absorbs(self, number: int, now: float, *, stopping: bool) -> bool:
         """Return whether a signal starts the grace period or falls into it, rather than ending the job at once."""
         if self.number is not None:
+            if self._only_drains and number != signal.SIGINT:
+                assert self.deadline is not None
+                self._only_drains = False
+                self._note(
+                    f"{signal.Signals(number).name}: the workers are already saving for a relaunch; "
+                    f"the job stops when they finish, in at most {max(0.0, self.deadline - now):.0f} s"
+                )
             return number != signal.SIGINT
         if stopping or number not in SAVING_SIGNALS or not self._grace_s:
             return False
@@ -62,6 +70,7 @@ class GracePeriod:
         self.number = signal.SIGTERM
         self.deadline = now + grace_s
         self._details = {"drain_s": grace_s}
+        self._only_drains = True
         self._control.announce(self._request(self.number, whole_job=True))
 
     def observe(self, event: JobEvent) -> None:
