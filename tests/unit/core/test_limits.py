@@ -36,7 +36,8 @@ FILES = {
     "long aliases": ("hetero.yml", f"- &a {'x' * 500_000}\n- [{'*a, ' * 99}]", "limit of 16 MB"),
     "a circle": ("cluster.yml", "nodes: &a [*a]", "contains itself"),
     "depth": ("cluster.yml", "[" * 51 + "]" * 51, "limit of 50 levels"),
-    "endless depth": ("cluster.yml", "[" * 900_000, "not YAML.*nest"),
+    # A recent PyYAML reaches its own limit first.
+    "endless depth": ("cluster.yml", "[" * 900_000, "limit of 50 levels|exceeded maximum nesting depth"),
     "large YAML": ("cluster.yml", "#" * 1_000_001, "limit of 1 MB"),
     "large hetero": ("hetero.yml", "#" * 1_000_001, "limit of 1 MB"),
     "large profile": ("profile.json", " " * 16_000_001, "limit of 16 MB"),
