@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
 import weakref
-from collections import Counter
 from collections.abc import Sequence
 from typing import Any, Protocol
 
@@ -37,15 +37,21 @@ class Sampler(Protocol):
 def values_of_ranks(key: str, value: Any) -> list[Any]:
     """Put a JSON value in the store. Return all ranks' values on the last rank to do so, and [] on the other ranks.
 
+    A rank's nth call with a key is matched with the other ranks' nth. The store counts the calls, since a process can
+    outlive its process group.
     No rank waits, so no rank hangs if another never calls this function.
     """
     if not dist.is_initialized():
         return []
     store = default_store()
-    keys = [f"heturun/{key}/{rank}" for rank in range(dist.get_world_size())]
+    # torchrun's store may still hold the keys of an earlier attempt. A change of hosts does not count as a restart.
+    # Each host counts its own restarts. If the counts differ, the keys do too, and nothing is compared.
+    prefix = f"heturun/{key}/{os.environ.get('TORCHELASTIC_RESTART_COUNT', '0')}/{dist.get_world_size()}"
     try:
+        call = store.add(f"{prefix}/calls/{dist.get_rank()}", 1)
+        keys = [f"{prefix}/{call}/{rank}" for rank in range(dist.get_world_size())]
         store.set(keys[dist.get_rank()], json.dumps(value))
-        if store.add(f"heturun/{key}/count", 1) != len(keys):
+        if store.add(f"{prefix}/{call}/count", 1) != len(keys):
             return []
         return [json.loads(text) for text in store.multi_get(keys)]
     except RuntimeError:  # rank 0 serves the store, and may have ended after this step
@@ -65,7 +71,6 @@ class StepWatch:
         self._unchecked = weakref.WeakSet[Sampler]()
         self._seen = weakref.WeakSet[Optimizer]()
         self._compared = weakref.WeakSet[Optimizer]()
-        self._kinds = Counter[str]()  # how many optimisers of each kind have been compared
         self._is_resumed = False  # whether the current step's optimiser had a state before its first step
         self._handles: list[RemovableHandle] = []
 
@@ -118,8 +123,7 @@ class StepWatch:
         # One rank may have a further optimiser, which must not be mistaken for the other ranks' next optimiser.
         sizes = [sum(each.numel() for each in group["params"]) for group in optimizer.param_groups]
         kind = f"{type(optimizer).__name__} {len(sizes)} {sum(sizes)}"
-        self._kinds[kind] += 1
-        by_rank = values_of_ranks(f"rates/{kind}/{self._kinds[kind]}", values)
+        by_rank = values_of_ranks(f"rates/{kind}", values)
         for rank, others in enumerate(by_rank):
             for name, first in by_rank[0].items():
                 if others.get(name, first) != first:

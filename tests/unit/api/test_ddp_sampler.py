@@ -29,8 +29,8 @@ def _without_earlier_samplers():
 
 
 @contextmanager
-def as_rank(rank, size=2):
-    dist.init_process_group("fake", store=FakeStore(), rank=rank, world_size=size)
+def as_rank(rank, size=2, store=None):
+    dist.init_process_group("fake", store=store or FakeStore(), rank=rank, world_size=size)
     try:
         yield
     finally:
@@ -226,6 +226,33 @@ def test_the_optimisers_lose_their_hooks_with_the_last_sampler():
     del sampler
     make_optimizer().step()
     assert STEPS.count == before + 1
+
+
+def step_on_ranks(store, rates):
+    """Make one step as each rank in turn. A rank without a rate has died before its step."""
+    for rank, rate in reversed(list(enumerate(rates))):
+        if rate is not None:
+            with as_rank(rank, len(rates), store):
+                sampler = ShareSampler(range(24), [4, 2, 2][: len(rates)], reduction="sum")
+                next(iter(sampler))
+                torch.optim.SGD(nn.Linear(1, 1).parameters(), rate).step()
+
+
+@pytest.mark.parametrize("second_rate", [0.1, 0.2])
+@pytest.mark.parametrize(
+    ("earlier_rates", "restarts"),
+    [([], 0), ([0.3, 0.3, 0.3], 0), ([0.3, 0.3], 0), ([0.3, None, 0.3], 1)],
+    ids=["first attempt", "a host is replaced", "a host joins", "a rank has died"],
+)
+def test_only_the_rates_of_one_attempt_are_compared(earlier_rates, restarts, second_rate, monkeypatch):
+    store = dist.HashStore()  # torchrun's store can outlive an attempt
+    with logged_lines() as lines:
+        monkeypatch.setenv("TORCHELASTIC_RESTART_COUNT", "0")
+        step_on_ranks(store, earlier_rates)
+        monkeypatch.setenv("TORCHELASTIC_RESTART_COUNT", str(restarts))  # torchrun counts only failures
+        step_on_ranks(store, [0.1, second_rate, 0.1])
+    expected = "learning rate of group 0 is 0.1 on rank 0, but 0.2 on rank 1"
+    assert [expected in line for line in lines] == [True] * (second_rate == 0.2), lines
 
 
 def test_the_module_is_an_attribute_of_the_package(monkeypatch):
