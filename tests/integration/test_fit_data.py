@@ -175,10 +175,10 @@ def test_pipeline_evaluates_each_sample_from_one_read():
     rows = Noted("val", 30)
     features, labels = next(iter(DataLoader(rows, 30)))
     expected = nn.functional.cross_entropy(model(features), labels).item()
-    pipe = Pipeline(model, torch.optim.SGD(model.parameters(), 0.1), batch_size=4, workers=2)
-    pipe.evaluate(rows)
-    Noted.is_noting = True
-    assert pipe.evaluate(rows) == pytest.approx(expected, abs=1e-6)
+    with Pipeline(model, torch.optim.SGD(model.parameters(), 0.1), batch_size=4, workers=2) as pipe:
+        pipe.evaluate(rows)
+        Noted.is_noting = True
+        assert pipe.evaluate(rows) == pytest.approx(expected, abs=1e-6)
     assert reads_in("val loader") == Counter(range(30))
     assert not reads_in("val here")
 

@@ -50,7 +50,9 @@ def test_a_trainers_first_stage_runs_ahead_where_memory_allows(memory_bytes, ord
         mock.patch.object(memory_model, "host_memory", lambda: memory_bytes),
     ):
         rows = [{"points": point, "labels": -point} for point in points]
-        heturun.Trainer(model, transformers.TrainingArguments("out", **arguments), train_dataset=rows).train()
+        trainer = heturun.Trainer(model, transformers.TrainingArguments("out", **arguments), train_dataset=rows)
+        trainer.train()
+        trainer.end()
     if is_first_rank():
         assert "".join(PASSES[-6:]) == order
         torch.testing.assert_close(model.state_dict(), plain.state_dict())

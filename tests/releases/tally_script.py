@@ -103,6 +103,7 @@ def train_with_trainer():
     trainer.train(resume_from_checkpoint=any(Path("mid_epoch").glob("checkpoint-*")))
     if trainer.is_world_process_zero():
         save_file(trainer.model.state_dict(), "finished.safetensors")
+    trainer.end()
 
 
 def main(kind):

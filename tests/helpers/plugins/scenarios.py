@@ -10,6 +10,7 @@
 All selected scenarios of a layout share one launch by torchrun, and are reported one by one. Each runs in an empty
 working directory that its ranks share, with the layout in `HETURUN_ARGS`. It takes no fixtures, and its parameters
 must be picklable. A failure on any rank ends the job, and the remaining scenarios get a new one.
+A scenario that leaves a process group behind fails, since the next one may need to make its own.
 
 As a script, this file is one rank of that job.
 """
@@ -149,6 +150,8 @@ def pytest_sessionfinish() -> None:
 
 
 def run_rank() -> None:
+    import torch.distributed as dist
+
     directory = Path.cwd()
     rank = os.environ["RANK"]
     num_ranks = int(os.environ["WORLD_SIZE"])
@@ -157,6 +160,7 @@ def run_rank() -> None:
         print(f"scenario {call.function} {call.parameters}", flush=True)
         os.chdir(directory / str(index))
         getattr(importlib.import_module(call.module), call.function)(**call.parameters)
+        assert not dist.is_initialized(), f"{call.function} has left a process group; close its job or its group"
         (directory / f"passed-{index}-{rank}").touch()
         # A failure in the next scenario would end a slower rank in this one.
         while _count_passed(directory, index) < num_ranks:
