@@ -1,6 +1,7 @@
 """Jobs of a preset that a release has stopped in mid-epoch open whole and continue.
 
-Release 0.5.0 ran one under partial reduce, and 0.6.0 one under zb-h1 and one under PowerSGD.
+Release 0.5.0 ran one under partial reduce, and 0.6.0 one under zb-h1 and one under PowerSGD. Release 0.11.0 ran two
+without a preset under PipeDream, which was its default schedule.
 tests/releases/make_fixtures.py made their files.
 """
 
@@ -27,7 +28,12 @@ from tests.releases.make_fixtures import PRESET_FILE, PRESET_SCRIPT, check_out, 
 FIXTURES = Path(__file__).parents[1] / "releases"
 JOB = FIXTURES / "3738643f/stopped_preset"
 UNRELATED_WARNINGS = ("--device cuda", "ImageNet has")
-REPEATABLE_JOBS = (FIXTURES / "b7731d82/stopped_zb_h1", FIXTURES / "b7731d82/stopped_powersgd")
+REPEATABLE_JOBS = (
+    FIXTURES / "b7731d82/stopped_zb_h1",
+    FIXTURES / "b7731d82/stopped_powersgd",
+    FIXTURES / "e8e54f0a/stopped_default",
+    FIXTURES / "e8e54f0a/stopped_pipedream",
+)
 
 each_job = pytest.mark.parametrize("job", [JOB, *REPEATABLE_JOBS], ids=lambda job: job.name)
 each_repeatable_job = pytest.mark.parametrize("job", REPEATABLE_JOBS, ids=lambda job: job.name)
@@ -84,7 +90,7 @@ def test_every_stored_setting_is_restored(job):
     restored = json.loads(json.dumps(restore_settings(stored).to_values()))
     assert {name: restored[name] for name in stored} == stored
     assert ("batch_size" in stored["from_preset"]) == (stored["pipeline"] == "zb-h1")
-    assert ("predict_weights" in stored["from_preset"]) == (stored["pipeline"] == "pipedream")
+    assert ("predict_weights" in stored["from_preset"]) == (job == JOB)
 
 
 @each_job
@@ -115,7 +121,7 @@ def test_a_journal_is_read_whole_and_continued(job, tmp_path):
 
 
 @pytest.mark.integration  # not forkable: a fork server holds today's code
-@thorough(except_cases=["stopped_zb_h1"])
+@thorough(except_cases=["stopped_zb_h1", "stopped_default"])
 @each_repeatable_job
 def test_the_same_command_reaches_the_weights_that_its_release_reached(job, tmp_path):
     output = resume(job, tmp_path)

@@ -1,4 +1,4 @@
-"""Jobs that 0.7.0 to 0.10.0 have stopped in mid-epoch continue at the right sample, and so does half a comparison.
+"""Jobs that 0.7.0 to 0.11.0 have stopped in mid-epoch continue at the right sample, and so does half a comparison.
 
 tests/releases/make_fixtures.py made their files.
 """
@@ -35,6 +35,7 @@ RELEASE = ROOT / "tests/releases/adca23ca"
 RELEASE_0_8 = ROOT / "tests/releases/be493c85"
 RELEASE_0_9 = ROOT / "tests/releases/da5cbc89"
 RELEASE_0_10 = ROOT / "tests/releases/e078bc71"
+RELEASE_0_11 = ROOT / "tests/releases/e8e54f0a"
 
 
 def resume(kind, release=RELEASE):
@@ -47,9 +48,8 @@ def resume(kind, release=RELEASE):
     tally_script.forward_passes = 0
     with mock.patch.dict(os.environ, tally_variables(kind)):
         tally_script.main(kind)
-    assert (
-        0 < tally_script.forward_passes < tally_script.END * (2 if kind == "predict" else 1)
-    )  # it has not begun again
+    passes_per_update = {"predict": 2, "batch_norm": 4}.get(kind, 1)
+    assert 0 < tally_script.forward_passes < tally_script.END * passes_per_update  # it has not begun again
     if not is_first_rank():
         return None, None
     return load_file("finished.safetensors"), load_file(job / "finished.safetensors")
@@ -84,6 +84,13 @@ def test_a_job_that_predicts_its_weights_trains_the_samples_of_its_release_and_e
     if is_first_rank():
         torch.testing.assert_close(weights["tally"], released["tally"], rtol=0, atol=1e-6)
         torch.testing.assert_close(weights, released, rtol=0, atol=1e-2)  # 0.8.0 repeated the last step
+
+
+@scenario("2x1")
+def test_a_job_whose_batch_norm_saw_micro_batches_keeps_their_size_and_reaches_the_weights_of_its_release():
+    weights, released = resume("batch_norm", RELEASE_0_11)
+    if is_first_rank():
+        torch.testing.assert_close(weights, released, rtol=0, atol=1e-4)
 
 
 @thorough
@@ -203,6 +210,22 @@ def test_the_same_command_continues_a_replanned_job_of_0_10_0_from_its_newest_st
         launcher = hosts.start("home", *tally_command(kind, sys.executable, hosts.port))
         launcher.ends_with(0)
     launcher.wait_for(f"resumed from {origin} after {step} updates")
+    weights, released = (load_file(folder / "finished.safetensors") for folder in (tmp_path, job))
+    torch.testing.assert_close(weights, released, rtol=0, atol=1e-6)
+
+
+@thorough
+@pytest.mark.integration
+@pytest.mark.forkable
+@pytest.mark.parametrize("kind", ["replan_computed", "replan_trainer"])
+def test_the_same_command_continues_a_replanned_job_of_0_11_0_from_its_newest_snapshot(kind, tmp_path):
+    job = RELEASE_0_11 / f"tally_{kind}"
+    step = max(snapshot_step(part) for part in job.glob("state/snapshots/*/part-0.json"))
+    assert step > 12  # the checkpoint's
+    with killed_tally(job, tmp_path), local_hosts(tmp_path, [], **tally_variables(kind)) as hosts:
+        launcher = hosts.start("home", *tally_command(kind, sys.executable, hosts.port))
+        launcher.ends_with(0)
+    assert int(launcher.wait_for(RESUMED)[1]) == step
     weights, released = (load_file(folder / "finished.safetensors") for folder in (tmp_path, job))
     torch.testing.assert_close(weights, released, rtol=0, atol=1e-6)
 

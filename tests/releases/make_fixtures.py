@@ -27,6 +27,7 @@ The run `stopped_preset` of preset_script.py gets SIGTERM in its first epoch. It
 before.txt likewise, stopped.jsonl (its metrics), and stopped.safetensors (the checkpoint's export). finished.jsonl has
 the metrics after the release has resumed the job and run it to its end. `stopped_zb_h1` and `stopped_powersgd` train on
 the same images, and also leave the weights at that end, in finished.safetensors. Their mid_epoch/ has the journal.
+`stopped_default` and `stopped_pipedream` are such jobs without a preset.
 b7731d82/torch_2_16 holds the last checkpoint of `stopped_zb_h1` and its export, from a resume under torch 2.16.
 
 The runs `tally_KIND` of tally_script.py get SIGTERM too. They leave mid_epoch/, and finished.safetensors from the
@@ -34,7 +35,8 @@ release's own resume. The runs `tally_replan*` are killed instead, so the snapsh
 checkpoint in mid_epoch/. Those whose name ends in `_key` also leave job.key and job.key.unfinished; in the others,
 mid_epoch/replan-job.json names the job. The commands of `tally_replan_computed*` do not show their directory, so no
 record names it, and it names no job. In e078bc71's `tally_replan` and `tally_replan_key`, the kill came before a
-snapshot had followed the checkpoint. `killed_tally` in stopped_jobs.py restores such a job.
+snapshot had followed the checkpoint. In e8e54f0a, a worker has named the directory, also for `tally_replan_trainer`.
+`killed_tally` in stopped_jobs.py restores such a job.
 
 `half_compare` is the output directory of a comparison that got SIGTERM in the second of its two trials, which runs
 local SGD. In `half_compare_preduce`, that trial runs partial reduce.
@@ -113,13 +115,17 @@ PRESET_JOBS = {
         "--pipeline dp --sync powersgd --compressor low-rank:2 --placement 1x2 --global-batch 8 --batch-size 4 "
         "--epochs 2",
     ),
+    "stopped_default": (2, "--placement 2x1 --partition 1,1 --batch-size 4 --epochs 2"),
+    "stopped_pipedream": (2, "--pipeline pipedream --placement 2x1 --partition 1,1 --batch-size 4 --epochs 2"),
 }
+WITHOUT_PRESET = ("stopped_default", "stopped_pipedream")
 TALLY_SCRIPT = "tally_script.py"
 TALLY_VARIABLES = {"HETURUN_ARGS": "--placement 1x2", "HETURUN_PRETEND_HOSTS": "2"}
 TALLY_REPLAN_FLAGS = "--placement 1x2 --checkpoint mid_epoch --resume --snapshot-every 1s"
 TALLY_COMPUTED_FLAGS = "--placement 1x2 --snapshot-every 1s"  # only the script knows its directory, and that it resumes
 TALLY_FLAGS = {
     "predict": "--placement 2x1",
+    "batch_norm": "--placement 2x1",
     "overlap": "--placement 1x2 --preduce",
     "preduce": "--placement 1x2 --preduce",
     "hetpipe": "--placement 2x2 --pipeline hetpipe",
@@ -130,6 +136,7 @@ TALLY_FLAGS = {
     "replan_preduce_key": f"{TALLY_REPLAN_FLAGS} --preduce",
     "replan_computed": TALLY_COMPUTED_FLAGS,
     "replan_computed_key": TALLY_COMPUTED_FLAGS,
+    "replan_trainer": TALLY_COMPUTED_FLAGS,
 }
 SGD = "--optimizer sgd --learning-rate 0.05 --momentum 0.9"
 TWO_STAGES, TWO_REPLICAS = "--placement local_2x1 --partition 1,2", "--placement local_1x2 --pipeline gpipe"
@@ -187,6 +194,7 @@ TRAININGS = {
     "be493c85": {},
     "da5cbc89": {},
     "e078bc71": {},
+    "e8e54f0a": {},
 }
 LORA_RUNS = dict.fromkeys(("7a7ab9a0", "7ddd3acf"), ("trainer_with_dropout", "stopped_fit", "stopped_trainer"))
 LORA_RUNS["4f0b6f8c"] = ("stopped_fit",)
@@ -214,6 +222,7 @@ OTHER_STOPPED_RUNS = {
         "tally_replan_computed",
         "tally_replan_computed_key",
     ),
+    "e8e54f0a": (*WITHOUT_PRESET, "tally_batch_norm", "tally_replan_computed", "tally_replan_trainer"),
 }
 STOPPED_FLAGS = {
     "7a7ab9a0": "--replan --key-file job.key",
@@ -259,6 +268,7 @@ OTHERS = {
     "be493c85": {"compare": ("compared/results.json", COMPARED_TO_A_TARGET.split())},
     "da5cbc89": {"compare": ("compared/results.json", COMPARED_TO_A_TARGET.split())},
     "e078bc71": {"compare": ("compared/results.json", COMPARED_TO_A_TARGET.split())},
+    "e8e54f0a": {},
 }
 KEPT = ("checkpoint", "result.safetensors", "metrics.jsonl", "out/summary.json", "out/trace.json", "trace")
 
@@ -267,7 +277,8 @@ def preset_command(name: str, python: str = "python3") -> list[str]:
     """Return the words behind `heturun` that start or continue one of `PRESET_JOBS`."""
     workers, flags = PRESET_JOBS[name]
     preset = PRESET_FILE if name == "stopped_zb_h1" else "resnet50-imagenet"
-    script = f"{PRESET_SCRIPT} --preset {preset} {PRESET_FLAGS} {flags}"
+    recipe = "--dataset imagefolder" if name in WITHOUT_PRESET else f"--preset {preset}"
+    script = f"{PRESET_SCRIPT} {recipe} {PRESET_FLAGS} {flags}"
     return ["-w", str(workers), "--launcher", "local", python, *script.split()]
 
 

@@ -52,7 +52,7 @@ def wait_if_held():
     forward_passes += 1
     if waits_for_checkpoint and Path("hold").exists():
         time.sleep(0.1)  # for the checkpoint's write to keep up
-        if not Path("mid_epoch/latest").exists():
+        if not (Path("mid_epoch/latest").exists() or any(Path("mid_epoch").glob("checkpoint-*"))):
             held_at = forward_passes + HELD_AFTER_CHECKPOINT
     while forward_passes >= held_at and Path("hold").exists():
         Path("held").touch()
@@ -80,13 +80,13 @@ def fit(model, data, **options):
     result.export("finished.safetensors")
 
 
-def fit_slowly(model, data, **options):
-    """Train for long enough that snapshots are taken before the job is held."""
+def slowed(model):
+    """Make the model train for long enough that snapshots are taken before the job is held."""
     model.register_forward_hook(lambda *_: time.sleep(0.2 if Path("hold").exists() else 0))
-    fit(model, data, **options)
+    return model
 
 
-def train_with_trainer():
+def train_with_trainer(model, **options):
     import transformers
 
     arguments = transformers.TrainingArguments(
@@ -98,8 +98,9 @@ def train_with_trainer():
         max_grad_norm=0,
         disable_tqdm=True,
         use_cpu=True,
+        **options,
     )
-    trainer = heturun.Trainer(Tallying(8), arguments, data_collator=add_noise, train_dataset=ROWS)
+    trainer = heturun.Trainer(model, arguments, data_collator=add_noise, train_dataset=ROWS)
     trainer.train(resume_from_checkpoint=any(Path("mid_epoch").glob("checkpoint-*")))
     if trainer.is_world_process_zero():
         save_file(trainer.model.state_dict(), "finished.safetensors")
@@ -108,7 +109,7 @@ def train_with_trainer():
 
 def main(kind):
     global waits_for_checkpoint
-    waits_for_checkpoint = kind.startswith(("preduce", "hetpipe", "replan"))
+    waits_for_checkpoint = kind.startswith(("preduce", "hetpipe", "replan", "batch_norm"))
     if kind == "stream":
         fit(Tallying(8), DataLoader(Stream(), BATCH_SIZE, num_workers=2, collate_fn=add_noise))
     elif kind == "int8":
@@ -120,10 +121,16 @@ def main(kind):
         fit(Tallying(8), ROWS, batch_size=BATCH_SIZE, overlap_sync=True)
     elif kind in ("preduce", "hetpipe", "hetpipe_predict"):
         fit(Tallying(8), ROWS, batch_size=BATCH_SIZE)
+    elif kind == "batch_norm":
+        model = Tallying(8)
+        model.layers.insert(1, nn.BatchNorm1d(8))
+        fit(model, ROWS, batch_size=2 * BATCH_SIZE)
+    elif kind == "replan_trainer":
+        train_with_trainer(slowed(Tallying(8)), save_steps=12)
     elif kind.startswith("replan"):
-        fit_slowly(Tallying(8), ROWS, batch_size=BATCH_SIZE)
+        fit(slowed(Tallying(8)), ROWS, batch_size=BATCH_SIZE)
     else:
-        train_with_trainer()
+        train_with_trainer(Tallying(8))
 
 
 if __name__ == "__main__":
