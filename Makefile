@@ -92,7 +92,7 @@ compare: $(TRAIN_STAMP)
 	    --hetero turns:factor=3,lasts=2+link:between=replicas,bandwidth=10Gbit \
 	    --hetero link:between=replicas,bandwidth=30Mbit \
 	    --target acc=94% --warmup 10 --out out/compare $(COMPARE_ARGS) \
-	    -- python3 train_resnet.py --placement 2x3 --model examples/paced.py:perceptron --partition 1,1 \
+	    -- python3 train_resnet.py --placement 2x3 --pipeline pipedream --model examples/paced.py:perceptron --partition 1,1 \
 	    --dataset examples/paced.py:digits --batch-size 16 --epochs 2 --eval-steps 10 --disp-batches 5 --no-plots \
 	    --learning-rate 0.1 --momentum 0.5 --lr-schedule linear --warmup-steps 6 --heartbeat-timeout 60
 

@@ -48,7 +48,7 @@ RECIPE = (
     "--placement 2x3 --heartbeat-timeout 120 "  # six workers share two cores, so that a heartbeat can be late
     "--dataset bench/fashion_models.py:images --model bench/fashion_models.py:paced_perceptron --partition 1,1 "
     "--batch-size 128 --epochs 6 --learning-rate 0.05 --nesterov --lr-schedule linear --warmup-epochs 0.5 "
-    "--weight-decay 0 --eval-steps 0.05"
+    "--weight-decay 0 --eval-steps 0.05 --pipeline pipedream"
 )
 
 

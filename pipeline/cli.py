@@ -9,13 +9,11 @@ This module does not import torch.
 from __future__ import annotations
 
 import os
-import sys
 from argparse import SUPPRESS, Action, ArgumentTypeError, Namespace, RawDescriptionHelpFormatter
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from itertools import groupby
-from pathlib import Path
 from types import MappingProxyType
 from typing import Any, NoReturn
 
@@ -30,16 +28,13 @@ from pipeline.core.options.flags import NAMES, Convert, Flag, option
 from pipeline.core.options.presets import read_preset
 from pipeline.core.options.value_parsers import InvalidValue
 from pipeline.core.plugins import PLUGIN_SYNTAX
-from pipeline.core.sections import are_unequal
 from pipeline.core.startup import resume_gc
 from pipeline.core.trials import with_own_state
 from pipeline.errors import UserError
 from pipeline.path_options import with_expanded_paths
-from pipeline.placement import Placement, load_placement
 from pipeline.precedence import Layer, Merged, merge
 from pipeline.preset_defaults import settings_with_preset
 from pipeline.settings import FIT_FLAGS, FLAGS, TASKS, Settings, default_settings
-from pipeline.sync.registry import ALLREDUCE, chosen
 from pipeline.zoo.bert_config import config_beside_weights
 
 logger = get_logger(__name__, rank_zero_only=True)
@@ -314,7 +309,7 @@ def _parse(argv: Sequence[str], parser: OneLineParser, *, task: str) -> Settings
     def build(merged: Merged) -> Settings:
         values = defaults | values_of_run(merged)
         set_log_level(values["log_level"])
-        values["pipeline"] = merged.values.get("pipeline") or _default_schedule(values, defaults["pipeline"])
+        values["pipeline"] = merged.schedule
         has_typed_model = "model" in merged.values and "model" not in merged.from_preset
         if task == "bert" and values["init"] and values["bert_config"] is None and not has_typed_model:
             values["bert_config"] = config_beside_weights(values["init"], values["model"])
@@ -335,21 +330,6 @@ def _parse(argv: Sequence[str], parser: OneLineParser, *, task: str) -> Settings
             return settings_with_preset(read_preset(preset, os.environ), [of_variable, of_command], build, task=task)
         except UserError as error:
             parser.error(str(error))
-
-
-def _default_schedule(given: Mapping[str, Any], usual: str) -> str:
-    """Return a script's default schedule: 1F1B for micro-batch shares, and if unequal pipelines all-reduce."""
-    if isinstance(given["microbatches"], tuple):
-        return "1f1b"
-    if chosen(given.get) != ALLREDUCE:
-        return usual
-    depths: Sequence[int] = ()
-    with suppress(UserError):  # joining the job reports the error
-        if started := os.environ.get("HETURUN_PLACEMENT"):
-            depths = Placement.from_json(started).depths
-        elif given["placement"] != "auto" and (given["placement"] or any(map(os.environ.get, _RANK_VARIABLES))):
-            depths = load_placement(given["placement"], directory=Path(sys.argv[0]).parent).depths
-    return "1f1b" if are_unequal(given["partition"], depths) else usual
 
 
 def _argument(flag: Flag, names: Collection[str], default: Any) -> dict[str, Any]:

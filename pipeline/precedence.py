@@ -85,6 +85,20 @@ class Merged:
         """The fields that have their values from a preset."""
         return tuple(name for name in self.values if self.layer_of(name).preset is not None)
 
+    @property
+    def schedule(self) -> str:
+        """A script's --pipeline: as given; else the default, unless the strongest layer that cares needs PipeDream."""
+        if "pipeline" in self.values:
+            return str(self.values["pipeline"])
+        if chosen(self.values.get) == "hetpipe":
+            return "pipedream"
+        default: str = FLAGS_BY_FIELD["pipeline"].default
+        for name in sorted(self.values, key=self.changed_by.__getitem__, reverse=True):
+            suited = [each for each in (default, "pipedream") if suits_schedule(name, self.values[name], each)]
+            if len(suited) == 1:
+                return suited[0]
+        return default
+
     def add(self, layer: Layer) -> None:
         """Apply a layer over the earlier ones."""
         number = len(self.layers)
@@ -123,6 +137,11 @@ class Merged:
         self.changed_by[name] = by
 
 
+def suits_schedule(name: str, value: object, schedule: str) -> bool:
+    """Return whether an option with this value can be used under a schedule."""
+    return not any(FLAGS_BY_FIELD[name].unmet_needs(value, {"pipeline": schedule}))
+
+
 def merge(layers: Sequence[Layer], build: Callable[[Merged], T]) -> T:
     """Combine layers, the weakest first, and return what `build` makes of the result.
 
@@ -153,14 +172,16 @@ def by_declarations(merged: Merged) -> Merged:
 
     The values may be the flags' text, and need not be all of a script's options.
     """
-    for error in _unmet_needs(merged.values):
+    for error in _unmet_needs(merged):
         if merged.loser_of(error) is not None:
             raise error
     return merged
 
 
-def _unmet_needs(values: Mapping[str, Any]) -> Iterator[UserError]:
-    others = {flag.field: flag.default for flag in FLAGS} | dict(values)
+def _unmet_needs(merged: Merged) -> Iterator[UserError]:
+    values = merged.values
+    others = {flag.field: flag.default for flag in FLAGS} | values
+    others["pipeline"] = merged.schedule
     others[SYNCHRONISER] = chosen(values.get)
     for name, value in values.items():
         flag = FLAGS_BY_FIELD[name]

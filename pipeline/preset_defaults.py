@@ -79,7 +79,11 @@ def with_choice(settings: Settings, options: Mapping[str, Any]) -> Settings:
     defaults = {name: FLAGS_BY_FIELD[name].default for name in (*adaptable, *choice)}
     layers = [Layer(adaptable, settings.preset), Layer(choice), Layer(options)]
     typed = tuple(sorted({*settings.typed, *options}))
-    return merge(layers, lambda merged: replace(settings, typed=typed, **(defaults | merged.values)))
+
+    def build(merged: Merged) -> Settings:
+        return replace(settings, typed=typed, **(defaults | merged.values | {"pipeline": merged.schedule}))
+
+    return merge(layers, build)
 
 
 def _depends_on_choice(flag: Flag) -> bool:

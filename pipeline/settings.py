@@ -150,7 +150,6 @@ FIT_FLAGS = tuple(flag for flag in FLAGS if flag.field not in _BUILT_IN_ONLY)
 FIT_DEFAULTS: Mapping[str, Any] = {
     "model": "user",
     "dataset": "user",
-    "pipeline": "1f1b",
     "optimizer": "adamw",
     "learning_rate": Default(1e-3),
     "lr_schedule": "constant",

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from pipeline.analysis.stage_costs import StageCosts, check_model
 from pipeline.core.attempt import Attempt
 from pipeline.core.config.base import FIT
-from pipeline.errors import UserError, attempt
+from pipeline.errors import UserError
 from pipeline.hetero.slowdowns import Selector, Slow, Slowdowns
 from pipeline.models.min_batch_size import has_batch_norm
 from pipeline.models.profile_file import LARGEST_COUNT, BlockCost, Conditions, DeviceCosts, Profile, ProfiledData
@@ -25,7 +25,7 @@ from pipeline.replan.planner import Offer, predict, replan
 from pipeline.replan.workload import Workload
 from pipeline.settings import Settings
 from pipeline.train.attempts.attempt_settings import check_options, decided_by
-from pipeline.train.attempts.workload_report import FLUSHED, layout_of, least_sizes
+from pipeline.train.attempts.workload_report import layout_of, least_sizes
 from pipeline.train.choices.layout_costs import strategy_of
 from pipeline.train.choices.microbatches import overhead_samples
 from pipeline.train.choices.overlap import with_least_memory
@@ -155,7 +155,6 @@ def _workload(first: Attempted) -> Workload:
         normalises_batches = has_batch_norm(model)
         overhead = overhead_samples(model, "cuda" if on_gpus else CPU)
     least_samples, least_share = least_sizes(settings, has_batch_norm=normalises_batches)
-    can_flush = not isinstance(attempt(lambda: settings.trying_schedule(FLUSHED)), UserError)
 
     partitions = tuple(tuple(costs.of(pipeline).counts) for pipeline in range(pipelines))
     batch_sizes = [settings.batch_size_of(pipeline) for pipeline in range(pipelines)]
@@ -170,7 +169,6 @@ def _workload(first: Attempted) -> Workload:
         strategy=strategy,
         samples=sum(batch_sizes) if strategy.shared else settings.nominal_batch_size,
         first_pipelines=pipelines,
-        other_schedule=FLUSHED if can_flush and not settings.is_chosen("pipeline") and not normalises_batches else "",
         least_samples=least_samples,
         least_share=least_share,
         overhead=overhead / (overhead + samples),

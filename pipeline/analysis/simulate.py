@@ -115,8 +115,6 @@ def simulate(
     """
     settings = settings_of(script, argv, profile=profile)
     is_unequal = are_unequal(settings.partition, placement.depths)
-    if is_unequal and settings.synchroniser == "allreduce" and not settings.is_chosen("pipeline"):
-        settings = replace(settings, pipeline="1f1b")  # as in training
     if plot is not None and is_unequal:
         raise UserError("--plot needs identical pipelines; use the same stages and --partition for every pipeline")
     if plot is not None and settings.microbatch_counts:

@@ -60,8 +60,8 @@ MAY_CHANGE: Mapping[tuple[str, ...], str] = MappingProxyType(  # fields -> the e
         (
             "pipeline",
             "microbatches",
-        ): "they apply from the next batch; `fit` and `Pipeline` keep the checkpoint's micro-batches unless you set "
-        "a number",
+        ): "they apply from the next batch; unless you set them, a run keeps the checkpoint's micro-batches, and a "
+        "script its schedule",
         (
             "learning_rate",
             "lr_schedule",

@@ -90,7 +90,14 @@ class ScheduleConfig(TrainingConfig):
         flushes_each_batch: as in `PipelineSpec`; start-up decides it.
     """
 
-    pipeline: str = flag("pipedream", "pipeline schedule", group="pipeline schedule", choices=SCHEDULES, plugin=True)
+    pipeline: str = flag(
+        "1f1b",
+        "pipeline schedule; a script runs pipedream if the command or its preset sets an option that needs it, and "
+        "a resumed script keeps its schedule",
+        group="pipeline schedule",
+        choices=SCHEDULES,
+        plugin=True,
+    )
     stages_per_worker: int | None = flag(
         None,
         "virtual stages per worker, for interleaved and zb-interleaved (default: 2)",

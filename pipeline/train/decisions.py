@@ -67,6 +67,10 @@ class Decided(TypedDict, total=False):
     overlap_sync: bool
     consensus_stepsize: float | None
     norm_rule: str
+    extra_in_flight: int
+    in_flight: int | None
+    stages_per_worker: int | None
+    batchnorm: str
     predict_weights: bool
     pooling: str
     shuffle: str

@@ -36,7 +36,7 @@ from pipeline.sync.registry import ASYNCHRONOUS
 from pipeline.train.attempts.attempt_settings import check_options, reads_in_order
 from pipeline.train.checks.precision import compute_dtype
 from pipeline.train.choices.layout_costs import strategy_of
-from pipeline.train.choices.microbatches import depends_on_batch, may_compare_samples, overhead_samples
+from pipeline.train.choices.microbatches import may_compare_samples, overhead_samples
 from pipeline.train.choices.overlap import with_least_memory
 from pipeline.train.emulated import emulated_block_costs, emulated_profile
 from pipeline.train.plan import AMP, RunPlan, Task, microbatch_size
@@ -168,7 +168,7 @@ def workload_of(plan: RunPlan, memory: MemoryModel, *, profile: ProfileCache, sp
         strategy=replace(strategy, schedule=layout.schedule, footprint=footprint),
         samples=plan.batch.global_size if strategy.shared else settings.nominal_batch_size,
         first_pipelines=len(settings.nominal_batch_sizes or layout.partitions),
-        other_schedule=FLUSHED if _may_change_schedule(settings, task) else "",
+        other_schedule=_other_schedule(settings, task),
         least_samples=least_samples,
         least_share=least_share,
         overhead=0.0 if task.emulated_timing else overhead / (overhead + microbatch_samples),
@@ -277,12 +277,8 @@ def layout_of(
     return Layout(partitions, tuple(shares), name, settings.num_stages_per_worker)
 
 
-def _may_change_schedule(settings: Settings, task: Task) -> bool:
-    """Return whether the user has left the schedule to heturun, and 1F1B can replace it."""
-    if settings.task == FIT:
-        return task.chooses_schedule and settings.stages_per_worker is None
-    is_default = settings.pipeline == "pipedream" and not settings.is_chosen("pipeline")
-    if not is_default or depends_on_batch(task):
-        return False
-    flushed_settings = attempt(lambda: settings.trying_schedule(FLUSHED))  # which checks the other options
-    return not isinstance(flushed_settings, UserError)
+def _other_schedule(settings: Settings, task: Task) -> str:
+    """Return `Workload.other_schedule`. A script's relaunch is told its schedule, which may be a checkpoint's."""
+    if settings.task != FIT:
+        return "" if settings.is_chosen("pipeline") else settings.pipeline
+    return FLUSHED if task.chooses_schedule and settings.stages_per_worker is None else ""

@@ -1,24 +1,61 @@
-"""The schedule of `fit` where none is given: a V schedule if that keeps tied weights on one worker, else 1F1B."""
+"""The schedule where none is given.
+
+`fit` takes a V schedule if that keeps tied weights on one worker, else 1F1B. A resumed script keeps its schedule.
+"""
 
 from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, cast
 
 from torch import nn
 
 from pipeline.checkpointing.resume import ResumeState
+from pipeline.core.config.base import FIT
+from pipeline.core.log import get_logger
+from pipeline.errors import UserError, attempt
 from pipeline.models.layered import LayeredModel
 from pipeline.models.profiler import tied_size
 from pipeline.models.replay.cut import CutModel
+from pipeline.placement import Placement
 from pipeline.planning.balance import MAX_LOAD
 from pipeline.planning.problem import MIN_GAIN
 from pipeline.replicas.collectives import Collectives
-from pipeline.settings import Settings
+from pipeline.schedules.orders import SCHEDULES
+from pipeline.settings import FLAGS, Settings
 from pipeline.stage.rng import GENERATOR_LOCK
+from pipeline.train.checks.layout import check_layout
 from pipeline.train.choices.partitioning import balance, check_before_measuring, resumed_partition, static_partition
+from pipeline.train.decisions import Decided, Decisions
 from pipeline.train.profiling.memory_model import MemoryModel
 from pipeline.train.profiling.profile_cache import ProfileCache
 
+logger = get_logger(__name__, rank_zero_only=True)
+
 # The modules of these libraries change no gradient in place, which a split backward would refuse.
 LIBRARIES = ("torch", "transformers", "peft")
+
+
+def kept_schedule(decisions: Decisions, stored: Mapping[str, Any], placement: Placement) -> Decided:
+    """Return and log the schedule of a checkpoint's `stored` settings, if a script has none and can still run it."""
+    settings = decisions.settings
+    name = stored.get("pipeline")
+    is_open = settings.task != FIT and "pipeline" not in settings.typed and "pipeline" not in decisions.by_launcher
+    if not is_open or name == settings.pipeline or name not in SCHEDULES:
+        return Decided()
+    if name == "hetpipe":  # keeping it would change the synchroniser too
+        return Decided()
+
+    kept: dict[str, Any] = {"pipeline": name}
+    for flag in FLAGS:
+        if flag.field in settings.from_preset and any(flag.unmet_needs(getattr(settings, flag.field), kept)):
+            kept[flag.field] = flag.default
+    decided = cast(Decided, kept)
+    if isinstance(attempt(lambda: check_layout(decisions.add(**decided).settings, placement)), UserError):
+        logger.info(f"running {settings.pipeline}, since the checkpoint's --pipeline {name} does not suit this run")
+        return Decided()
+    logger.info(f"keeping --pipeline {name} from the checkpoint; pass --pipeline {settings.pipeline} to change that")
+    return decided
 
 
 def choose_schedule(
