@@ -14,7 +14,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from pipeline.cluster.slurm_env import in_job
 from pipeline.core.all_reduce_codecs import INT8
 from pipeline.core.extra_arguments import STARTED_FOR
 from pipeline.core.python_command import DDP_ENTRY, launcher_in, with_entry, with_plain_module_option
@@ -48,8 +47,6 @@ def apply_ddp(options: Namespace) -> None:
         options.command = with_entry(options.command, DDP_ENTRY, python=python)
     if options.print == "k8s":  # the pods set the variables of each rank
         options.env = [f"{RUN_ID}=heturun", *options.env]
-    if options.launcher == "auto" and not options.print and not in_job(os.environ):
-        options.launcher = "ssh"  # the program needs no MPI
 
 
 def _check_options(options: Namespace) -> None:

@@ -130,7 +130,7 @@ def parser() -> Parser:
         default="auto",
         help="mpi: mpirun, one MPI world per pipeline; local: processes on this machine; ssh: also on remote hosts; "
         "slurm: steps of the Slurm job that heturun runs in; threads: all workers in one process; auto (default): "
-        "slurm inside a Slurm job (local if -w is set), otherwise mpi if Open MPI is installed, otherwise local or ssh",
+        "mpi if COMMAND has --backend mpi, otherwise slurm inside a Slurm job (local if -w is set), otherwise ssh",
     )
     add("--print", choices=("k8s", "slurm"), help="print a Kubernetes manifest or a Slurm batch script; start nothing")
 
@@ -264,6 +264,9 @@ def planned(argv: Sequence[str]) -> tuple[argparse.Namespace, ProcessPlan]:
     script_options = ScriptOptions.parse(command, _worker_variables(options, cluster_file))
     if script_options.preset is not None:
         options.env = [*options.env, f"{PRESET_VARIABLE}={script_options.preset.to_json()}"]
+
+    if options.launcher == "auto" and script_options.backend == "mpi" and not (options.replan or options.print):
+        options.launcher = "mpi"
 
     options.guesses_layout = _guesses_layout(options, script_options)
     if script_options.placement == "auto" and not options.guesses_layout:

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import os
 import secrets
 from argparse import Namespace
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from pipeline.cluster.slurm_env import in_job
 from pipeline.core.extra_arguments import SPLIT_SEED
 from pipeline.errors import UserError
 
@@ -46,8 +44,6 @@ def apply_split(options: Namespace) -> None:
     if options.print:
         return
     options.env = [*options.env, f"{SPLIT_SEED}={secrets.randbits(32)}"]
-    if options.launcher == "auto" and not in_job(os.environ):
-        options.launcher = "ssh"  # the stages need no MPI
 
 
 def with_program_on_first_host(pipeline: Placement) -> Placement:

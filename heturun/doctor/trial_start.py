@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import sys
 import tempfile
 from pathlib import Path
@@ -12,10 +13,10 @@ from heturun.doctor.checks import Finding
 
 def check_start(config: Path | None, *, identity: Path | None, within_s: float) -> Finding:
     """Return whether a job starts on the cluster of the file `config`, or else on this machine."""
-    argv = ["-w", "1"] if config is None else ["-c", str(config)]
+    hosts = ["-w", "1"] if config is None else ["-c", str(config)]
     if identity is not None:
-        argv += ["-i", str(identity)]
-    argv += ["--timeout", f"{within_s:g}", sys.executable, "-I", "-c", "pass"]
+        hosts += ["-i", str(identity)]
+    argv = [*hosts, "--timeout", f"{within_s:g}", sys.executable, "-I", "-c", "pass"]
 
     output: list[str] = []
     with exit_on_signal(), tempfile.TemporaryDirectory(prefix="heturun-") as directory:
@@ -23,4 +24,4 @@ def check_start(config: Path | None, *, identity: Path | None, within_s: float) 
     if status == 0:
         return Finding("start", "an empty job ran on every worker")
     error = last_line("".join(output))
-    return Finding("start", f"an empty job failed: {error}", "if mpirun is the cause, pass --launcher ssh to heturun")
+    return Finding("start", f"an empty job failed: {error}", f"for details, run heturun {shlex.join(hosts)} true")

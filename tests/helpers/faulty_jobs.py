@@ -33,7 +33,7 @@ def tiny_job(
     epochs: int = 1,
     epoch_s: float = 5.0,
     faults: dict[int, str] | None = None,
-    launcher: str = "local",
+    launcher: str = "auto",
     restarts: int = 0,
     more: tuple[str, ...] = (),
     **settings: Any,

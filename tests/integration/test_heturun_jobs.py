@@ -84,10 +84,17 @@ def test_variables_from_shell_cluster_file_and_env_option_reach_workers(launcher
 
 @needs_mpi
 def test_nested_job_ignores_the_outer_jobs_environment() -> None:
-    inner = [*HETURUN, "-w", "2", *program("print(rank, os.environ['WORLD_SIZE'])")]
-    done = heturun("-w", "1", *inner)
+    inner = [*HETURUN, "--launcher", "mpi", "-w", "2", *program("print(rank, os.environ['WORLD_SIZE'])")]
+    done = heturun("--launcher", "mpi", "-w", "1", *inner)
     assert done.returncode == 0, done.stderr
     assert sorted(done.stdout.splitlines()) == [f"[localhost/0/0] [localhost/0/{i}] {i} 2" for i in range(2)]
+
+
+@needs_mpi
+@pytest.mark.parametrize(("flags", "size"), [((), "None"), (("--backend", "gloo"), "None"), (("--backend=mpi",), "2")])
+def test_mpirun_starts_the_workers_only_for_the_mpi_backend(flags: tuple[str, ...], size: str) -> None:
+    done = heturun("-w", "2", *program("print(os.environ.get('OMPI_COMM_WORLD_SIZE'))"), *flags)
+    assert [line.split()[-1] for line in done.stdout.splitlines()] == [size] * 2, done.stderr
 
 
 @needs_mpi

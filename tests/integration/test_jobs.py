@@ -28,7 +28,7 @@ def heturun(
     folder: Path,
     layout: str,
     *,
-    launcher: str = "mpi",
+    launcher: str = "auto",
     task: dict[str, Any] | None = None,
     status: int = 0,
     servers: int = 0,

@@ -134,7 +134,6 @@ def _launch(
         )
         layout_file.write_text(layout_text, encoding="utf-8")
 
-        # Plain processes, since mpirun would fix the ranks of each pipeline.
         argv = ["-c", str(cluster_file), "--launcher", "ssh"]
         argv += ["--env", f"{USER_ARGS}=--placement {shlex.quote(str(layout_file))}"]
         for variable in VARIABLES:

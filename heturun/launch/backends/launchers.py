@@ -87,7 +87,7 @@ def choose(launcher: str, plan: ProcessPlan) -> mpi.Mpirun | None:
         remote = [node.host for node in plan.all_nodes if not hosts.is_here(node.host, node.address)]
         if remote:
             raise UserError(f"--launcher local: {remote[0]} is another machine; use --launcher ssh, mpi or auto")
-    return mpi.find_mpirun() if launcher == "auto" and not slurm.avoids_mpirun(plan, os.environ) else None
+    return None
 
 
 def find_routes(plan: ProcessPlan, *, folder: Path, identity: Path | None, nodes: Sequence[Node] = ()) -> Routes:
@@ -272,9 +272,10 @@ def _interfaces(plan: ProcessPlan, routes: Routes) -> tuple[str | None, str | No
     if names and all(node.interface is not None for node in plan.nodes):
         listed = ",".join(sorted(names))
         return listed, listed if len(names) == 1 else routes.subnet  # Open MPI 5's mpirun crashes at random on a list
-    if any(env.get(mpi.EXCLUDED_NETWORKS) for env in (plan.env, *(node.env for node in plan.nodes))):
-        return None, None  # the user has chosen the networks
-    return routes.subnet, None
+    # Open MPI refuses to include networks if the user has excluded others.
+    has_chosen_for_messages = any(env.get(mpi.EXCLUDED_NETWORKS) for env in (plan.env, *(n.env for n in plan.nodes)))
+    has_chosen_for_mpirun = any(os.environ.get(name) for name in mpi.OWN_NETWORKS)
+    return None if has_chosen_for_messages else routes.subnet, None if has_chosen_for_mpirun else routes.subnet
 
 
 MIN_COLUMNS = 40  # minimum width of a rank's terminal

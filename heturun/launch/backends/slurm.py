@@ -23,11 +23,6 @@ KEPT = re.compile(
 MEMORY_LIMITS = ("SLURM_MEM_PER_NODE", "SLURM_MEM_PER_CPU", "SLURM_MEM_PER_GPU")
 
 
-def avoids_mpirun(plan: ProcessPlan, environ: Mapping[str, str]) -> bool:
-    """Return whether `--launcher auto` does without mpirun, which kills its ranks a second after Slurm's SIGTERM."""
-    return in_job(environ) and plan.options.backend != "mpi"
-
-
 def with_job_steps(
     plan: ProcessPlan, launcher: str, environ: Mapping[str, str], allocation: Allocation | None = None
 ) -> ProcessPlan:
@@ -42,7 +37,7 @@ def with_job_steps(
     if not in_job(environ):
         return plan
     remote = [node for node in plan.all_nodes if not hosts.is_here(node.host, node.address)]
-    if launcher == "slurm" or (launcher == "auto" and avoids_mpirun(plan, environ) and (allocation or remote)):
+    if launcher == "slurm" or (launcher == "auto" and (allocation or remote)):
         plan = replace(plan, allocation=allocation or read_allocation(environ))
     outside = [node.host for node in remote if allocated_node(plan, node.host) is None]
     if outside and launcher == "slurm":
@@ -71,6 +66,7 @@ def step_prefix(job: Allocation, node: AllocatedNode, environ: Mapping[str, str]
     unset = [word for name in (*options, "HETURUN_KEY") for word in ("-u", name)]
     srun = ["srun", f"--jobid={job.job}", "--job-name=heturun", f"--nodelist={node.name}", "--nodes=1", "--ntasks=1"]
     srun += ["--overlap", "--whole", "--mem=0", "--mpi=none", "--export=ALL", "--quiet"]
+    srun += ["--cpu-bind=none"]  # a site's default would bind the one task, and so all its workers, to one core
     if node.gpus:  # Slurm rejects --gres in a job that used --gpus, and --gpus unless it selects with cons_tres
         srun += [f"--gres=gpu:{node.gpus}" if job.gpus_by_node else f"--gpus={node.gpus}"]
     variables = [f"{name}={environ[name]}" for name in MEMORY_LIMITS if name in environ]

@@ -13,7 +13,7 @@ from heturun.commands.run import planned
 from heturun.launch import allocation as allocation_module
 from heturun.launch.allocation import AllocatedNode, Allocation, read_allocation
 from heturun.launch.backends import slurm
-from heturun.launch.backends.launchers import LaunchCommands, choose, find_routes
+from heturun.launch.backends.launchers import LaunchCommands, find_routes
 from heturun.launch.process_plan import ProcessPlan
 from pipeline.errors import UserError
 from tests.helpers.heturun_jobs import ROOT
@@ -106,7 +106,7 @@ def test_a_layout_larger_than_the_allocation_is_refused(
 def test_options_keep_their_meaning_in_an_allocation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     local = plan_in(monkeypatch, "-w", "3", "true")
     assert places(local) == "localhost:- localhost:- localhost:-" and local.allocation is None
-    assert choose("auto", local) is None, "mpirun would kill the ranks before they have saved"
+    assert plan_in(monkeypatch, *TRAIN, "--backend", "mpi").allocation is None, "mpirun starts no job steps"
 
     file = tmp_path / "c.yml"
     file.write_text("nodes: [{host: localhost, workers: 1, chief: true}, {host: 198.51.100.2, workers: 2}]")

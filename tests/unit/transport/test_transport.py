@@ -246,7 +246,7 @@ def test_auto_selects_the_fastest_available_backend(
     [
         ("nccl", "cpu", "--backend nccl needs a GPU for every rank; .* choose mpi or gloo"),
         ("nccl", "cuda", "--backend nccl needs a separate GPU for every rank; choose mpi or gloo"),
-        ("mpi", "cpu", "--backend mpi needs an MPI world: .* or choose gloo"),
+        ("mpi", "cpu", "--backend mpi needs an MPI world; .* --launcher mpi, or choose gloo"),
     ],
 )
 def test_a_backend_that_cannot_work_is_refused_with_a_remedy(backend: str, device: str, message: str) -> None:
