@@ -20,8 +20,9 @@ from pipeline.export.final_weights import IS_NONE, ORIGIN, LeftOutWeights, with_
 from pipeline.export.formats import export_model, export_path, whole_model
 from pipeline.export.model_files import checked_processing_class
 from pipeline.frontend.generation import Generation
-from pipeline.models.layered import LayeredModel
+from pipeline.models.layered import LayeredModel, owner_of
 from pipeline.models.replay.cut import CutModel
+from pipeline.models.replay.units import named_state
 from pipeline.settings import Settings
 from pipeline.stage.state_dict import unpacked
 
@@ -72,15 +73,20 @@ class Result:
 
     @cached_property
     def weights(self) -> Mapping[str, Any] | None:
-        """On the main rank, the final state dict; a tied weight appears under one of its names.
+        """On the main rank, the final state dict. A tied weight is the same tensor under each of its names.
 
         Raises:
             UserError: the frozen weights of a peft model are read from `init` now, and have changed there.
         """
         if self._weights is None:
             return None
+        return _with_tied_names(self._module, self._distinct_weights)
+
+    @cached_property
+    def _distinct_weights(self) -> dict[str, Any]:
+        """The final state dict, with a tied weight under only one of its names."""
         frozen_weights = self._left_out.read(self._left_out.origins)
-        return frozen_weights | dict(self._weights)
+        return frozen_weights | dict(self._weights or {})
 
     @property
     def is_main(self) -> bool:
@@ -98,9 +104,9 @@ class Result:
 
         The model is built on first use, without the other ranks.
         """
-        if self.weights is None:
+        if self._weights is None:
             return None
-        return whole_model(self._model, {**self.weights, **self._unset})
+        return whole_model(self._model, {**self._distinct_weights, **self._unset})
 
     def generate(self, *args: Any, **kwargs: Any) -> Any:
         """Return the result of the trained model's `generate` in evaluation mode, on all ranks of this pipeline.
@@ -147,7 +153,7 @@ class Result:
             frozen_weights = self._left_out.read(self._left_out.part_of_adapters(self._module))
             weights = {**frozen_weights, **(self._weights or {}), **self._unset}
         else:
-            weights = {**(self.weights or {}), **self._unset}
+            weights = {**self._distinct_weights, **self._unset}
         return export_model(self._model, weights, target, init=self.settings.init, processing_class=processor)
 
     def _write_merged(self, target: Path, processor: Any) -> Path:
@@ -165,6 +171,15 @@ class Result:
             reason = str(error) if isinstance(error, UserError) else f"merging failed ({type_and_message(error)})"
             unmerged = self._write(_unmerged_path(target), processor)
             raise UserError(f"{reason}; the result is exported unmerged, to {unmerged}") from error
+
+
+def _with_tied_names(model: nn.Module | LayeredModel, weights: Mapping[str, Any]) -> dict[str, Any]:
+    """Return `weights` with each tied weight under all its names."""
+    if isinstance(model, LayeredModel):
+        return {**weights, **{name: weights[owner_of(model, name)] for name in model.ties}}
+    state = dict(named_state(model))
+    values = {id(tensor): weights[name] for name, tensor in state.items() if name in weights}
+    return {**weights, **{name: values[id(tensor)] for name, tensor in state.items() if id(tensor) in values}}
 
 
 def _unmerged_path(target: Path) -> Path:

@@ -34,7 +34,8 @@ def are_in_training_mode(modules: Sequence[nn.Module]) -> bool:
 def enter_training_mode(model: nn.Module) -> None:
     """Call `model.train()`. If the model is in that mode already, parts that were set to `eval()` stay so.
 
-    The parts of a pretrained model are switched all the same, since `from_pretrained` returns them in evaluation mode.
+    `from_pretrained` returns its models in evaluation mode, so that mode counts as a choice only if all their
+    parameters are frozen as well, and not because peft has frozen them.
     """
     in_eval_mode = list(_set_to_eval(model)) if model.training else []
     model.train()
@@ -42,12 +43,17 @@ def enter_training_mode(model: nn.Module) -> None:
         part.training = False
 
 
-def _set_to_eval(module: nn.Module) -> Iterator[nn.Module]:
+def _set_to_eval(module: nn.Module, *, is_in_peft: bool = False) -> Iterator[nn.Module]:
     if module.training:
+        is_peft = type(module).__module__.startswith("peft.")
         for child in module.children():
-            yield from _set_to_eval(child)
-    elif not any(map(_is_pretrained, module.modules())):
+            yield from _set_to_eval(child, is_in_peft=is_peft)
+    elif (_is_frozen(module) and not is_in_peft) or not any(map(_is_pretrained, module.modules())):
         yield from (part for part in module.modules() if not part.training)
+
+
+def _is_frozen(module: nn.Module) -> bool:
+    return {parameter.requires_grad for parameter in module.parameters()} == {False}
 
 
 def _is_pretrained(module: nn.Module) -> bool:

@@ -79,7 +79,7 @@ def _run_fit(job):
 
     def run_reference(**changes):
         plain = plain_results(job, resumed_step=resumed_step, adapters=adapters, **changes)
-        names = set(weights)  # a tied weight has only one of its names
+        names = set(weights)
         if job.api == "fit":
             names |= plain.trained_names
         expected = {

@@ -83,22 +83,23 @@ def _trace_training(trial: Trial, plan: Plan, trace: Trace) -> list[Tracer]:
         for name, tensor in (*module.named_parameters(recurse=False), *module.named_buffers(recurse=False))
         if id(tensor) in trial.probe.written and not isinstance(module, NormBase)
     } & state
-    counters = [
+    changing = [
         name
         for name, tensor in held_tensors(trial.model)
-        if name not in state
-        and name.startswith(inside)
-        and (id(tensor) in trial.probe.written or (name in first.changed and name in buffers))
+        if name in plan.written
+        or (name not in state and name.startswith(inside) and name in first.changed and name in buffers)
     ]
-    if not first.changed and not counters:
+    if not first.changed and not changing:
         return [first]
     trial.reset()
     first = trace(first.changed)
-    before = {name: tensor.clone() for name, tensor in held_tensors(trial.model) if name in counters}
+    before = {name: tensor.clone() for name, tensor in held_tensors(trial.model) if name in changing}
     second = trace(first.changed)
     second.follow_attributes()
     after = held_tensors(trial.model)
-    plan.counters = {name for name, tensor in after if name in before and not torch.equal(tensor, before[name])}
+    counters = {name for name, tensor in after if name in before and not torch.equal(tensor, before[name])}
+    plan.counters = {name for name in counters if name.startswith(inside)}
+    plan.carried |= counters - plan.counters
     return [first, second]
 
 

@@ -15,6 +15,7 @@ from torch import nn
 
 import heturun
 from pipeline.errors import UserError
+from pipeline.models.modes import training_mode
 from tests.conftest import thorough
 from tests.helpers.scripts.habits import HABITS, STEPS, Layer, Net, Script, X, Y, plain_loop, script_of, train
 
@@ -138,6 +139,55 @@ def test_a_pretrained_part_trains_in_training_mode():
     modes = []
     heturun.fit(nn.Sequential(Pretrained().eval(), nn.Linear(6, 3)), (X, Y), **QUIET)
     assert modes == [True]
+
+
+class Backbone(nn.Sequential):
+    from_pretrained = None
+
+
+def frozen_backbone_and_head():
+    torch.manual_seed(0)
+    backbone = Backbone(nn.Linear(6, 6), nn.BatchNorm1d(6), nn.Dropout(0.5))
+    return nn.Sequential(backbone.requires_grad_(False).eval(), nn.Linear(6, 3))
+
+
+@pytest.mark.parametrize("api", ["fit", "loop"])
+def test_a_frozen_pretrained_part_stays_in_evaluation_mode(api):
+    train(Script(frozen_backbone_and_head()), api, "w.safetensors")
+    assert_close(load_file("w.safetensors"), trained_plainly(Script(frozen_backbone_and_head())))
+
+
+def test_a_base_model_that_peft_has_frozen_trains_in_training_mode():
+    peft = pytest.importorskip("peft")
+    transformers = pytest.importorskip("transformers")
+    base = transformers.GPT2LMHeadModel(transformers.GPT2Config(n_layer=1, n_embd=8, n_head=1)).eval()
+    model = peft.get_peft_model(base, peft.PromptTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=2))
+    with training_mode(model):
+        assert base.transformer.drop.training
+
+
+@pytest.mark.parametrize("is_cut", [False, True])
+def test_the_result_has_a_tied_weight_under_both_its_names(is_cut):
+    def net():
+        model = nn.Sequential(nn.Embedding(3, 8), nn.Linear(8, 8), nn.Linear(8, 3, bias=False))
+        model[2].weight = model[0].weight
+        return model
+
+    result = heturun.fit(heturun.cut(net(), (Y, Y)) if is_cut else net(), (Y, Y), **QUIET)
+    fresh = net()
+    fresh.load_state_dict(result.weights)
+    assert_close(fresh.state_dict(), result.model.state_dict())
+
+
+def test_a_counter_outside_the_layers_is_refused_with_several_stages_on_a_worker():
+    class Counting(nn.Sequential):
+        def forward(self, x):
+            return super().forward(x * self.calls.add_(1))
+
+    model = Counting(*(nn.Linear(6, 6) for _ in range(4)))
+    model.register_buffer("calls", torch.zeros(()), persistent=False)
+    with pytest.raises(UserError, match="stores calls for the next forward"):
+        heturun.fit(model, (X, Y), pipeline="interleaved", **QUIET)
 
 
 def test_an_interrupted_fit_leaves_the_weights_trained_so_far():
