@@ -1,7 +1,9 @@
-"""Warnings about the batches that a loop brings to `heturun.Pipeline` from a loader of its own.
+"""Checks of the batches that a loop brings to `heturun.Pipeline` from a loader of its own.
 
-Only the first stage's batch is trained, so a loader that divides the data by rank loses the other stages' shares. The
-stages' batches also differ under unseeded augmentation or shuffling, which is harmless. So a warning needs two signs:
+Only the first stage's batch is trained, so a loader that divides the data by rank loses the other stages' shares. A
+DataLoader whose sampler makes more shards than there are pipelines is refused. Of any other loader, only the batches
+are known, and these also differ under unseeded augmentation or shuffling, which is harmless. So a warning needs two
+signs:
 
     who has read the number of ranks    the stages' batches
     a data set or a sampler             have no tensor in common that changes from step to step, as labels do
@@ -10,24 +12,30 @@ stages' batches also differ under unseeded augmentation or shuffling, which is h
 
 from __future__ import annotations
 
+from functools import cache, wraps
 from typing import Annotated, Any, NamedTuple
+from weakref import WeakSet
 
 import torch
 from torch import Tensor
+from torch.utils.data import dataloader
 
-from pipeline.core import rank_reads
+from pipeline.core import patches, rank_reads
 from pipeline.core.agreement import Fold
 from pipeline.core.host_data import is_host_data
+from pipeline.core.io.formatting import plural
+from pipeline.errors import UserError
+from pipeline.loading.user_data import sharding_of
 from pipeline.models.checksums import fast_checksum
 from pipeline.models.replay.rows import Rows
 from pipeline.stepped.job import SteppedJob
+from pipeline.torch_internals import private
 from pipeline.unchanged.accelerate_state import may_have_prepared_loader
 
 CHECKED_STEPS = 3  # a run's first steps are checked; each check makes the host wait for the device, and for all ranks
-_BY_PIPELINE = (
-    "if the loader shards the data by rank, only the first stage's shard is trained on; shard by pipe.pipeline and "
-    "pipe.num_pipelines, or use pipe.batches"
-)
+_REMEDY = "shard by pipe.pipeline and pipe.num_pipelines, or use pipe.batches"
+_BY_PIPELINE = f"if the loader shards the data by rank, only the first stage's shard is trained on; {_REMEDY}"
+_latest_iterator: WeakSet[Any] = WeakSet()  # of all DataLoaders, the iterator that has yielded last, until it ends
 
 
 class _Batches(NamedTuple):
@@ -58,11 +66,17 @@ class OwnBatchCheck:
         self._checked: list[_Batches] = []
         self._has_stages = max(job.world.placement.depths) > 1
         self._is_division_judged = not self._has_stages
+        _watch_iterators()
         if self._has_stages:
             rank_reads.watch_loaders()
 
     def check(self, batch: Any) -> None:
-        """Check the batch of a step on which all ranks have agreed. All ranks call this."""
+        """Check the batch of a step on which all ranks have agreed. All ranks call this.
+
+        Raises:
+            UserError: the batch is from a DataLoader whose sampler makes more shards than there are pipelines.
+        """
+        _check_sampler(pipelines=self._job.world.num_pipelines)
         if len(self._checked) == CHECKED_STEPS:
             self._check_later_epoch()
             return
@@ -125,6 +139,32 @@ class OwnBatchCheck:
                     "pipe.batches"
                 )
                 return
+
+
+@cache
+def _watch_iterators() -> None:
+    """From now on, keep `_latest_iterator` up to date."""
+    iterator_class = patches.LOADER_ITERATORS.original(dataloader, "_BaseDataLoaderIter")
+    stock_next = patches.LOADER_ITERATORS.original(iterator_class, "__next__")
+
+    @wraps(stock_next)
+    def next_batch(iterator: Any) -> Any:
+        _latest_iterator.clear()
+        batch = stock_next(iterator)
+        _latest_iterator.add(iterator)
+        return batch
+
+    patches.LOADER_ITERATORS.set(iterator_class, __next__=next_batch)
+
+
+def _check_sampler(*, pipelines: int) -> None:
+    for iterator in _latest_iterator.copy():
+        sharding = sharding_of(private(iterator, "_index_sampler"))
+        if sharding is not None and sharding.shards > pipelines:
+            raise UserError(
+                f"your loader's {sharding.sampler} has {sharding.argument}, but the job has "
+                f"{plural(pipelines, 'pipeline')}, so the other shards would never be trained on; {_REMEDY}"
+            )
 
 
 def _tells_samples_apart(tensor: Tensor) -> bool:

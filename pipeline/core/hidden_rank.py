@@ -12,7 +12,7 @@ know whose work a pool's thread is doing. All other threads, and heturun's own c
 What a stream has read earlier cannot be hidden. Left: what it has stored ("size" is the world size). Right: the result.
 
     its rank                              the ranks find that their data differ
-    the size, and it asks for its rank    a warning, since the stream does not ask for the size
+    the size, and it asks for its rank    a refusal; a warning if nothing shows that it has stored the size
     the size, and that it is rank 0       a warning, from the reads that `rank_reads.py` records
 """
 
@@ -61,6 +61,8 @@ class _Streams:
         own_the_process: whether this process is a DataLoader worker for a stream.
         asked: for "rank" and "size", the variable or module that a stream has queried first.
         earlier_size: the result of `rank_reads.size_read_without_rank`.
+        constructors_size: the result of `rank_reads.size_read_by_constructor`.
+        size_in_use: a variable that holds the world size, in the code that has queried the rank first.
         said: the kinds of line that have been printed.
     """
 
@@ -68,6 +70,8 @@ class _Streams:
     own_the_process: bool = False
     asked: dict[str, str] = field(default_factory=dict)
     earlier_size: str | None = None
+    constructors_size: str | None = None
+    size_in_use: str | None = None
     said: set[str] = field(default_factory=set)
 
 
@@ -100,9 +104,9 @@ def streams_as_one_process() -> Iterator[None]:
         yield
     finally:
         _searches.pop()
-        if _streams.exist:
-            with _logging_by_variables():
-                explain_answers()
+    if _streams.exist:
+        with _logging_by_variables():
+            check_answers()
 
 
 def hide_rank_from(*sources: Any) -> None:
@@ -121,6 +125,7 @@ def admit_stream(stream: Any) -> None:
     _adapt_libraries()
     _streams.exist = True
     _streams.earlier_size = _streams.earlier_size or rank_reads.size_read_without_rank(stream)
+    _streams.constructors_size = _streams.constructors_size or rank_reads.size_read_by_constructor(stream)
 
 
 @dataclass(frozen=True)
@@ -139,8 +144,13 @@ class RankHidingInit:
 # --- what the user is told
 
 
-def explain_answers() -> None:
-    """Log once which rank or size a stream was given, if it has asked. Call this after it has yielded a sample."""
+def check_answers() -> None:
+    """Log once which rank or size a stream was given, if it has asked. Call this after it has yielded a sample.
+
+    Raises:
+        UserError: the stream has stored the world size, and asks only for its rank.
+    """
+    _refuse_a_stored_size()
     name = _streams.earlier_size
     if name is not None and _is_first_time("warning"):
         logger.warning(
@@ -155,6 +165,19 @@ def explain_answers() -> None:
             f"the data stream queried {_streams.asked['size']} for the number of processes and got 1, since heturun "
             "itself divides the samples among the pipelines"
         )
+
+
+def _refuse_a_stored_size() -> None:
+    stored = _streams.size_in_use or _streams.constructors_size
+    if stored is None or _streams.asked.keys() != {"rank"}:
+        return
+    source = _streams.asked.pop("rank")  # a program that catches the error may go on to another stream
+    _streams.size_in_use = None
+    raise UserError(
+        f"the data stream has stored the world size ({stored}) and queries {source} for its rank, so it would yield "
+        "only one shard: heturun divides the samples itself, and tells every stream that it is rank 0 of 1; make the "
+        "stream query the world size whenever it queries its rank"
+    )
 
 
 def _warn_of_a_stored_size() -> None:
@@ -189,8 +212,12 @@ def _note_question(subject: str, source: str) -> None:
     if subject in _streams.asked:
         return
     frame = rank_reads.asker()
-    if frame is not None and not is_in(frame, rank_reads.FRAMEWORKS):
-        _streams.asked[subject] = source
+    if frame is None or is_in(frame, rank_reads.FRAMEWORKS):
+        return
+    _streams.asked[subject] = source
+    # Unless the program can have learnt the world size, a number that equals it is a coincidence.
+    if subject == "rank" and (source == _GROUP or rank_reads.size_read()):
+        _streams.size_in_use = rank_reads.size_in_use()
 
 
 def _note_question_to_group(subject: str) -> None:
@@ -220,13 +247,14 @@ def _adapt_libraries() -> None:
 
 
 def _adapt_fetcher(module: ModuleType) -> None:
-    """Let a DataLoader's first process give the warning, since its parent does not learn what the stream has asked."""
+    """Check a stream at each batch of a DataLoader, in the process that knows what the stream has asked."""
     fetcher_class = patches.HIDDEN_RANK.original(module, "_IterableDatasetFetcher")
     stock_fetch = patches.HIDDEN_RANK.original(fetcher_class, "fetch")
 
     @wraps(stock_fetch)
     def fetch(*arguments: Any, **keywords: Any) -> Any:
         batch = stock_fetch(*arguments, **keywords)
+        _refuse_a_stored_size()
         process = sys.modules["torch.utils.data"].get_worker_info()
         if process is not None and process.id == 0:
             with _logging_by_variables():

@@ -40,6 +40,11 @@ RANK_READS = Patch(
     "_Environ.__getitem__ distributed_c10d._world _World.default_pg",
     "Data that a program has divided by the number of ranks would lose samples unnoticed. It changes no answer.",
 )
+LOADER_ITERATORS = Patch(
+    "torch",
+    "dataloader._BaseDataLoaderIter _BaseDataLoaderIter.__next__",
+    "`Pipeline.step` gets only a batch, and must find the sampler behind it, which may leave out other ranks' shards.",
+)
 SINGLE_PROCESS_STATE = Patch(
     "accelerate",
     "PartialState.__init__ PartialState.distributed_type PartialState.backend PartialState.num_processes "
@@ -222,7 +227,7 @@ HIDDEN_RANK = Patch(
     "distributed_c10d._new_group_with_tag distributed_c10d._rank_not_in_group _Environ.__getitem__ "
     "fetch._IterableDatasetFetcher _IterableDatasetFetcher.fetch",
     "A stream that was written for DDP would yield only its rank's share, of which a pipeline takes only its rows. "
-    "A loader process must itself warn of one that still does.",
+    "A loader process must itself report one that still does.",
 )
 NCCL_TIMEOUT = Patch(
     "torch",

@@ -1,11 +1,12 @@
 """Record which code of a worker's program reads its rank or the number of ranks. Does not import torch.
 
 Data that the program has divided by such a number look healthy on each rank. Recording changes no value. The records
-drive the warnings of `core/hidden_rank.py`, about a stream, and of `api/own_batches.py`, about a loop's own loader.
+drive the checks of `core/hidden_rank.py`, of a stream, and of `api/own_batches.py`, of a loop's own loader.
 """
 
 from __future__ import annotations
 
+import inspect
 import os
 import sys
 from collections.abc import Iterator
@@ -45,6 +46,7 @@ _MESSENGERS = (
 )  # fmt: skip
 CONSTRUCTORS = ("__init__", "__post_init__")
 _DATA_METHODS = (*CONSTRUCTORS, "__iter__", "__next__", "__len__", "set_epoch", "fetch")
+_DEEPEST_ATTRIBUTE = 3  # as in self.options.size
 _SHARED_FILE = "heturun-size-read-by-a-loader-process"
 
 
@@ -152,14 +154,22 @@ def size_read_without_rank(stream: Any) -> str | None:
     Either a stream's constructor has read the number, or the script has read it and looked for a process group before
     one existed. Code that also reads its rank from the environment gives the ranks different shares, which they notice.
     """
-    reads = tuple(_reads)
-    of_streams = [read for read in reads if any(_is_class_of(stream, kind) for kind in read.under_construction)]
+    of_streams = _reads_of_constructors(stream)
     modules_with_rank = {read.module for read in of_streams if read.name in GLOBAL_RANK_VARIABLES}
     names = {read.name for read in of_streams if read.module not in modules_with_rank}
-    of_script = {read.name for read in reads if read.by_script}
+    of_script = {read.name for read in tuple(_reads) if read.by_script}
     if _NO_GROUP in of_script and not of_script & GLOBAL_RANK_VARIABLES:
         names |= of_script
     return min(names & SIZE_VARIABLES, default=None)
+
+
+def size_read_by_constructor(stream: Any = None) -> str | None:
+    """Return the name of a number of ranks above 1 that was read while `stream` or any `IterableDataset` was built."""
+    return min((read.name for read in _reads_of_constructors(stream) if read.is_of_size), default=None)
+
+
+def _reads_of_constructors(stream: Any) -> list[_Read]:
+    return [read for read in tuple(_reads) if any(_is_class_of(stream, kind) for kind in read.under_construction)]
 
 
 def _is_class_of(stream: Any, kind: type) -> bool:
@@ -203,6 +213,40 @@ def callers() -> Iterator[FrameType]:
 def asker() -> FrameType | None:
     """Return the frame of the code that is asking for a variable or for the process group."""
     return next((frame for frame in callers() if not is_in(frame, _MESSENGERS)), None)
+
+
+def size_in_use() -> str | None:
+    """Return a variable that equals the world size, if the `asker`, or the stream's code that called it, uses one."""
+    size = int(true_value("WORLD_SIZE") or true_value("OMPI_COMM_WORLD_SIZE") or true_value("SLURM_NTASKS") or 1)
+    frame = asker() if size > 1 else None
+    while frame is not None and not is_in(frame, (*OUR_PACKAGES, *FRAMEWORKS, "torch")):
+        for name, value in _values_in_use(frame):
+            if type(value) is int and value == size:
+                return f"{name} is {size}"
+        frame = frame.f_back
+    return None
+
+
+def _values_in_use(frame: FrameType) -> Iterator[tuple[str, Any]]:
+    """Yield a frame's locals and globals, and those of their attributes and entries that its code names."""
+    code = frame.f_code
+    names = [name for name in (*code.co_names, *code.co_consts) if isinstance(name, str)]
+    values = {name: frame.f_globals[name] for name in code.co_names if name in frame.f_globals} | dict(frame.f_locals)
+    for _ in range(_DEEPEST_ATTRIBUTE):
+        yield from values.items()
+        values = {
+            f"{path}.{name}": member
+            for path, owner in values.items()
+            for name in names
+            if (member := _member(owner, name)) is not None
+        }
+
+
+def _member(owner: object, name: str) -> Any:
+    """Return an entry or an attribute without running the owner's code; None if there is none."""
+    if isinstance(owner, dict) and name in owner:
+        return dict.__getitem__(owner, name)
+    return inspect.getattr_static(owner, name, None)
 
 
 def called_function() -> str | None:

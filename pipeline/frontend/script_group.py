@@ -36,7 +36,7 @@ def join_script_group(world: World, wrapper: DistributedDataParallel | None) -> 
     Raises:
         UserError: the group's ranks are not the replicas of the job.
     """
-    _check_ranks(world, wrapper)
+    _check_ranks(world)
     if world.size > 1 and not world.identity.threads:
         world.uses_script_group = True
         adopt_store(world.identity, default_store())
@@ -46,20 +46,15 @@ def join_script_group(world: World, wrapper: DistributedDataParallel | None) -> 
             logger.info("heturun takes over gradient averaging from DDP, so DDP's settings and hooks have no effect")
 
 
-def _check_ranks(world: World, wrapper: DistributedDataParallel | None) -> None:
+def _check_ranks(world: World) -> None:
     stages = max(world.placement.depths)
     group_size = dist.get_world_size()
     if world.size == 1 or world.identity.threads:
-        if group_size > 1 and wrapper is not None:
+        if group_size > 1:
             raise UserError(
-                f"the model is wrapped in DDP with {group_size} ranks, but no launcher has started this process, so "
+                f"the script's process group has {group_size} ranks, but no launcher has started this process, so "
                 "each rank would train alone; start the script with heturun --ddp or torchrun, without "
                 "multiprocessing.spawn"
-            )
-        if group_size > 1:
-            get_logger(__name__).warning(
-                f"warning: the script's process group has {group_size} ranks, but no launcher has started this "
-                "process, so each rank trains alone; to train together, use heturun --ddp or torchrun"
             )
     elif stages > 1:
         raise UserError(

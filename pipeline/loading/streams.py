@@ -30,7 +30,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 from typing_extensions import override
 
-from pipeline.core.hidden_rank import admit_stream, as_one_process, explain_answers
+from pipeline.core.hidden_rank import admit_stream, as_one_process, check_answers
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.loading.sampler import ENDLESS
@@ -82,7 +82,7 @@ class StreamReader:
         self._stream = stream
         self._seed = seed
         admit_stream(stream)
-        _warn_of_batches(stream)
+        _refuse_batches(stream)
         self._counter = PassCounter(stream)
         try:
             with as_one_process():
@@ -116,7 +116,7 @@ class StreamReader:
         """Return a sample.
 
         Raises:
-            UserError: the stream ends before the sample, or would have to start again and cannot.
+            UserError: the stream ends before the sample, shards by rank, or would have to start again and cannot.
         """
         if self._sent is not None:
             return self._sent[epoch, index]
@@ -139,8 +139,8 @@ class StreamReader:
                 self._begin_epoch(epoch)
             while self._epoch * self._size + self._next <= position:
                 self._advance()
+            check_answers()
             self._failed = False
-            explain_answers()
             sample, _ = self._recent[position - self._epoch * self._size - self._next]
             return sample
 
@@ -369,7 +369,7 @@ def validation_samples(stream: Iterable[Any], seed: int) -> list[Any]:
     samples = list[Any]()
     total = 0
     admit_stream(stream)
-    _warn_of_batches(stream)
+    _refuse_batches(stream)
     with seeded_for_sample(seed, VALIDATION, 0), as_one_process():
         for sample in stream:
             samples.append(_copy_of(sample))
@@ -379,7 +379,7 @@ def validation_samples(stream: Iterable[Any], seed: int) -> list[Any]:
                     f"the validation stream must fit in memory, but exceeds the size limit after {len(samples)} "
                     "samples; pass a subset, such as stream.take(1000), or a map-style data set"
                 )
-    explain_answers()
+    check_answers()
     return samples
 
 
@@ -396,10 +396,10 @@ def _has_state(stream: Any) -> bool:
     return True
 
 
-def _warn_of_batches(stream: Any) -> None:
+def _refuse_batches(stream: Any) -> None:
     if _yields_batches(stream):
-        logger.warning(
-            "warning: the stream yields batches, each of which counts as one sample; "
+        raise UserError(
+            "the stream yields batches, each of which would count as one sample; "
             "remove WebDataset's .batched() and WebLoader, and pass batch_size="
         )
 

@@ -13,7 +13,7 @@ import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from torch import Tensor
@@ -256,12 +256,30 @@ def _arrow_class() -> Any:
 def _check_sampler(sampler: Any) -> None:
     if isinstance(sampler, str | Mapping | Iterator) or not isinstance(sampler, Iterable):
         raise UserError(f"sampler cannot be {sampler!r:.60}; pass a torch Sampler, or a list of indices")
+    sharding = sharding_of(sampler)
+    if sharding is not None:
+        raise UserError(f"{sharding.sampler} shards the data by rank ({sharding.argument}); {UNSHARDED}")
+
+
+class Sharding(NamedTuple):
+    """The class of a sampler that divides the data into `shards`, and the attribute that says so, as name=value."""
+
+    sampler: str
+    argument: str
+    shards: int
+
+
+def sharding_of(sampler: Any) -> Sharding | None:
+    """Return how a sampler, or one that it wraps, divides the data among ranks; None if it does not."""
     for name in ("num_replicas", "num_processes", "world_size"):
-        if isinstance(shards := getattr(sampler, name, None), int) and shards > 1:
-            raise UserError(f"{type(sampler).__name__} shards the data by rank ({name}={shards}); {UNSHARDED}")
-    for inner in (getattr(sampler, name, None) for name in ("sampler", "batch_sampler")):
-        if isinstance(inner, Iterable) and not isinstance(inner, Iterator):
-            _check_sampler(inner)
+        shards = getattr(sampler, name, None)
+        if isinstance(shards, int) and shards > 1:
+            return Sharding(type(sampler).__name__, f"{name}={shards}", shards)
+    for name in ("sampler", "batch_sampler"):
+        inner = getattr(sampler, name, None)
+        if isinstance(inner, Iterable) and not isinstance(inner, Iterator) and (sharding := sharding_of(inner)):
+            return sharding
+    return None
 
 
 class _FlatBatches:

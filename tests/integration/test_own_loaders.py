@@ -1,4 +1,4 @@
-"""A loop's own loader that divides the data among a pipeline's stages gets a warning, and a healthy one gets none."""
+"""A loop's own loader that divides the data among a pipeline's stages is refused or warned of; a healthy one is not."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Te
 
 import heturun
 from pipeline.core import rank_reads
+from pipeline.errors import UserError
 from tests.conftest import thorough
 from tests.helpers.plugins.scenarios import scenario
 
@@ -77,16 +78,42 @@ def by_the_group_in_the_second_epoch(pipe):
     yield from DataLoader(TensorDataset(X, Y), 8, sampler=DistributedSampler(X))
 
 
+class ByTheGroup(IterableDataset):
+    def __iter__(self):
+        rank, size = dist.get_rank(), dist.get_world_size()
+        return zip(X[rank::size], Y[rank::size], strict=True)
+
+
+def streamed_by_the_group_in_the_second_epoch(pipe):
+    yield from islice(DataLoader(TensorDataset(X + pipe.pipeline, Y), 8), 3)
+    yield from DataLoader(ByTheGroup(), 8)
+
+
+def sampled_by_pipeline(pipe):
+    return DataLoader(TensorDataset(X, Y), 8, sampler=DistributedSampler(X, pipe.num_pipelines, pipe.pipeline))
+
+
+def after_a_validation_by_rank(pipe):
+    validation = iter(DataLoader(TensorDataset(X, Y), 8, sampler=DistributedSampler(X, 4, pipe.rank)))
+    next(validation)
+    yield from islice(sampled_by_pipeline(pipe), 2)
+    batches = list(sampled_by_pipeline(pipe))
+    list(validation)
+    yield from batches
+
+
 DIVIDED = {
     "stream": lambda pipe: DataLoader(ByRank(), 8),
     "blocks": lambda pipe: DataLoader(InBlocks(), 8),
     "forked": lambda pipe: DataLoader(ByRank(), 8, num_workers=1, multiprocessing_context="fork"),
     "spawned": lambda pipe: DataLoader(ByRank(), 8, num_workers=1, multiprocessing_context="spawn"),
-    "sampler": sampled_by_rank,
-    "group": by_the_group_in_the_second_epoch,
+    "listed": lambda pipe: list(sampled_by_rank(pipe)),
+    "group": streamed_by_the_group_in_the_second_epoch,
 }
 HEALTHY = {
     "augmented": lambda pipe: DataLoader(Augmented(pipe), 8),
+    "pipeline": sampled_by_pipeline,
+    "validation": after_a_validation_by_rank,
     "shuffled": shuffled_without_a_seed,
     "script": augmented_by_a_script_that_reads_the_size,
 }
@@ -112,6 +139,19 @@ def count_warnings(make_loader):
 @pytest.mark.parametrize("name", DIVIDED)
 def test_a_loader_that_divides_by_rank_gets_one_warning(name):
     assert count_warnings(DIVIDED[name]) == 1
+
+
+@scenario("2x2")
+@thorough(except_cases=["sampled_by_rank"])
+@pytest.mark.parametrize("make_loader", [sampled_by_rank, by_the_group_in_the_second_epoch])
+def test_a_sampler_with_more_replicas_than_pipelines_is_refused(make_loader):
+    model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 2))
+    with (
+        heturun.Pipeline(model, torch.optim.SGD(model.parameters(), 0.1)) as pipe,
+        pytest.raises(UserError, match="DistributedSampler has num_replicas=4, but the job has 2 pipelines"),
+    ):
+        for batch in make_loader(pipe):
+            pipe.step(batch)
 
 
 @scenario("2x2")

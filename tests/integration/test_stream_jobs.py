@@ -19,6 +19,8 @@ from torch.testing import assert_close
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 import heturun
+from pipeline.core import rank_reads
+from pipeline.errors import UserError
 from tests.conftest import thorough
 from tests.helpers import heturun_jobs
 from tests.helpers.plugins.scenarios import is_first_rank, scenario
@@ -164,6 +166,23 @@ def test_shares_with_the_same_labels_get_a_warning():
         heturun.fit(model, Images(), batch_size=BATCH, max_steps=1, **SGD)
     if is_first_rank():
         assert "the training stream begins with different inputs on rank 1" in Path("log-0").read_text()
+
+
+@scenario("2x2")
+@thorough
+def test_such_shares_are_refused_if_the_stream_itself_has_read_the_size():
+    class Images(IterableDataset):
+        def __init__(self):
+            self.rows = range(int(os.environ["RANK"]), 1000, int(os.environ["WORLD_SIZE"]))
+
+        def __iter__(self):
+            return ((torch.full((5000,), index / 10), index // 500) for index in self.rows)
+
+    rank_reads.note_reads()
+    model = nn.Sequential(nn.Linear(5000, 4), nn.Linear(4, 2))
+    with pytest.raises(UserError, match="different inputs on rank 1, and has read WORLD_SIZE"):
+        heturun.fit(model, Images(), batch_size=BATCH, max_steps=1, **SGD)
+    rank_reads._reads.clear()  # the scenarios share their processes
 
 
 @scenario("2x2")

@@ -8,10 +8,12 @@ from __future__ import annotations
 import importlib.util
 import re
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 
+from pipeline.errors import UserError
 from pipeline.loading.streams import StreamReader
 from tests.conftest import ROOT, search
 from tests.helpers.heturun_jobs import heturun
@@ -102,7 +104,7 @@ def test_a_recipe_trains_all_samples_of_an_epoch_that_is_resumed_on_another_layo
 
 
 @search
-def test_a_stream_of_batches_is_named_as_such(tmp_path, capsys):
+def test_a_stream_of_batches_is_refused(tmp_path):
     write_tar_files(tmp_path)
     wds = needs("webdataset")
 
@@ -115,5 +117,5 @@ def test_a_stream_of_batches_is_named_as_such(tmp_path, capsys):
         (wds.WebLoader(samples().batched(8), batch_size=None).unbatched(), False),
         (samples(), False),
     ]:
-        StreamReader(stream, seed=0)
-        assert ("the stream yields batches" in capsys.readouterr().err) == has_batches
+        with pytest.raises(UserError, match="the stream yields batches") if has_batches else nullcontext():
+            StreamReader(stream, seed=0)

@@ -22,7 +22,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from pipeline.core.log import get_logger
-from pipeline.core.rank_reads import size_read
+from pipeline.core.rank_reads import size_read, size_read_by_constructor
 from pipeline.core.startup import report_progress
 from pipeline.core.stateless_rng import draw
 from pipeline.errors import UserError
@@ -168,7 +168,7 @@ def check_same_data(task: Task, collectives: Collectives) -> None:
         raise UserError(problem)
     if stream is not None:
         labels = DataFingerprint(*reference["training"]), DataFingerprint(*report["training"])
-        _warn_of_other_samples(glimpse, collectives, has_other_labels=may_differ and not same_labels(*labels))
+        _check_other_samples(glimpse, collectives, has_other_labels=may_differ and not same_labels(*labels))
     if "draws" in reference:  # true on all ranks or on none
         _warn_of_copies(draws, *reference["draws"], collectives=collectives)
 
@@ -201,23 +201,33 @@ def _glimpse(stream: Split) -> list[list[float]]:
     return glimpse
 
 
-def _warn_of_other_samples(glimpse: list[list[float]], collectives: Collectives, *, has_other_labels: bool) -> None:
+def _check_other_samples(glimpse: list[list[float]], collectives: Collectives, *, has_other_labels: bool) -> None:
     """Warn if ranks have different inputs for the same labels, as two shards of a stream sorted by class do.
 
-    This is no error, since a stream may augment its samples with a generator of its own.
+    By itself this is no error, since a stream may augment its samples with a generator of its own.
 
     Args:
         has_other_labels: whether the labels differ too, which is allowed only between the stages of a single pipeline.
+
+    Raises:
+        UserError: on all ranks, if the inputs differ and a stream's constructor has read the number of ranks.
     """
     warning = None
+    problem = None
+    size = None if collectives.joined_late else size_read_by_constructor()
     for mine, theirs in zip(glimpse, collectives.reference_value(glimpse), strict=False):
         tolerance = ROUGH_TOLERANCE * max(map(abs, mine + theirs))
         if len(mine) != len(theirs) or not np.allclose(mine, theirs, rtol=0, atol=tolerance):
+            difference = f"the training stream begins with different inputs on rank {collectives.world.rank}"
             warning = (
-                f"warning: the training stream begins with different inputs on rank {collectives.world.rank}, though "
-                "with the same labels; unless the cause is random augmentation, some samples are skipped; "
-                f"{_STREAM_REMEDY}"
+                f"warning: {difference}, though with the same labels; unless the cause is random augmentation, some "
+                f"samples are skipped; {_STREAM_REMEDY}"
             )
+            if size is not None:
+                problem = f"the data differ: {difference}, and has read {size}; {_STREAM_REMEDY}"
+    problem = collectives.first_problem(problem)
+    if problem is not None:
+        raise UserError(problem)
     if has_other_labels:
         warning = (
             f"warning: the training stream begins with different samples on rank {collectives.world.rank}, and only "

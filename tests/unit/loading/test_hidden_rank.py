@@ -242,21 +242,20 @@ def rank_after_collectives():
 
 
 @pytest.mark.parametrize("ask", [get_rank, guarded_rank, lambda: dist.group.WORLD.rank(), rank_after_collectives])
-def test_a_stream_that_has_stored_its_size_and_asks_the_group_gets_one_warning(ask, capsys):
+def test_a_stream_that_has_stored_its_size_and_asks_the_group_is_refused(ask):
     reader = StreamReader(StoresItsSize(ask), seed=0)
-    assert [reader.read(0, index) for index in range(4)] == [0, 4, 8, 0]
-    printed = capsys.readouterr()
-    assert printed.err.count("the other shards are never trained on") == 1
-    assert "and got 1" not in printed.out
+    for _ in range(2):  # a check at start-up may ignore the first error
+        with pytest.raises(UserError, match=r"stored the world size \(self.options.gpus is 4\)"):
+            reader.read(0, 0)
+    assert validation_samples(iter(ALL), seed=0) == ALL
 
 
-def test_it_gets_that_warning_before_the_group_exists(capsys):
-    with without_group():
+def test_it_is_refused_before_the_group_exists():
+    with without_group(), pytest.raises(UserError, match=r"queries torch\.distributed for its rank"):
         StreamReader(StoresItsSize(guarded_rank), seed=0).read(0, 0)
-    assert "a stream queried torch.distributed for its rank" in capsys.readouterr().err
 
 
-def test_it_gets_no_warning_in_a_job_of_one_process(capsys, monkeypatch):
+def test_it_is_read_in_a_job_of_one_process(capsys, monkeypatch):
     for name in rank_reads.SIZE_VARIABLES:
         monkeypatch.delenv(name, raising=False)
     StreamReader(StoresItsSize(guarded_rank), seed=0).read(0, 0)
@@ -264,14 +263,43 @@ def test_it_gets_no_warning_in_a_job_of_one_process(capsys, monkeypatch):
 
 
 @pytest.mark.integration
+@pytest.mark.parametrize("workers", [0, 1])
 @pytest.mark.parametrize("ask", [guarded_rank, lambda: int(os.environ["RANK"])])
-def test_it_gets_that_warning_in_a_trainers_loader_process_too(ask, capfd, monkeypatch):
-    monkeypatch.setenv("RANK", "0")  # only that prints
-    loader = DataLoader(StoresItsSize(ask), num_workers=1, multiprocessing_context="fork")
+def test_it_is_refused_at_the_first_batch_of_a_trainers_loader(ask, workers):
+    assert os.environ["WORLD_SIZE"] == "4"
+    loader = DataLoader(StoresItsSize(ask), num_workers=workers, multiprocessing_context="fork" if workers else None)
     hide_rank_from(loader)
-    with group_hidden():
-        list(loader)
-    assert capfd.readouterr().err.count("the other shards are never trained on") == 1
+    with pytest.raises(UserError, match="stored the world size"), group_hidden():
+        pytest.fail(f"the loader has yielded {next(iter(loader))}")
+
+
+def test_a_stream_whose_constructor_has_read_the_size_is_refused():
+    class InBlocks(IterableDataset):
+        def __init__(self):
+            self.block = SIZE // int(os.environ["WORLD_SIZE"])
+
+        def __iter__(self):
+            return iter(ALL[int(os.environ["RANK"]) * self.block :][: self.block])
+
+    with pytest.raises(UserError, match=r"stored the world size \(WORLD_SIZE\) and queries RANK"):
+        validation_samples(InBlocks(), seed=0)
+
+
+def test_a_stream_that_asks_for_its_rank_only_for_a_seed_is_read_whole():
+    class Seeded(IterableDataset):
+        workers = 4
+
+        def __iter__(self):
+            self.seed = 7 + int(os.environ["RANK"])
+            return iter(ALL)
+
+    assert os.environ["WORLD_SIZE"] == "4"  # as in a script that scales its learning rate
+    assert validation_samples(Seeded(), seed=0) == ALL
+
+
+def test_a_loader_of_batches_is_no_stream_of_samples():
+    with pytest.raises(UserError, match="the stream yields batches"):
+        StreamReader(DataLoader(Sharded(of_group), batch_size=4), seed=0)
 
 
 @every_way
