@@ -35,7 +35,7 @@ from pipeline.loading.sampler import ENDLESS
 from pipeline.replicas.collectives import Collectives
 from pipeline.stage.json_state import decode, encode
 from pipeline.stage.optim.bound import BoundOptimizer, set_rate
-from pipeline.train.lr.collapse import CollapseWatch
+from pipeline.train.lr.counted_epochs import check_counts_updates
 from pipeline.train.plan import RunPlan, Task
 from pipeline.train.saving.stateful import Stateful, ValuesOnly
 
@@ -80,7 +80,7 @@ class UserLRScheduler(ValuesOnly):
         guard: held while the state changes, which another thread may copy for a joining replica.
 
     Raises:
-        UserError: the scheduler needs a validation loss that the run does not have.
+        UserError: the scheduler counts epochs, or needs a validation loss that the run does not have.
     """
 
     name = "scheduler"
@@ -112,8 +112,6 @@ class UserLRScheduler(ValuesOnly):
         self._stored_length = [stored.get("epochs"), stored.get("max_steps")]  # fallback for older checkpoints
         self._is_endless = task.training_data.size == ENDLESS
         self._has_reported = False
-        has_cosine = any(isinstance(part, CosineAnnealingLR) for part in _nested(self._scheduler))
-        self._collapse = CollapseWatch(schedule.total_updates, may_rise=has_cosine)
         self._is_new = all(getattr(part, "last_epoch", 0) <= 0 for part in _nested(self._scheduler))
 
         # Loading a checkpoint overwrites the script's schedule, which a resume with a new length may need again.
@@ -129,6 +127,10 @@ class UserLRScheduler(ValuesOnly):
         self.stateful: list[Stateful] = [] if self._scheduler is None else [self]
         if isinstance(self._scheduler, ReduceLROnPlateau) and not plan.steps.validate_every:
             raise UserError("ReduceLROnPlateau needs a validation loss, but this run has no validation; pass val=")
+        begins_training = self._is_new and plan.resume is None and not plan.settings.evaluate
+        is_stepped = self._scheduler is not None and not isinstance(self._scheduler, ReduceLROnPlateau)
+        if begins_training and is_stepped and not self._is_endless:
+            check_counts_updates(_nested(self._scheduler), schedule)
 
     def __call__(self, update: int) -> float:
         """Set the groups' options for this update, and return the highest rate, which some synchronisers need."""
@@ -164,19 +166,6 @@ class UserLRScheduler(ValuesOnly):
                     self._steps += 1
                 self._update = update
                 self._remember(update)
-                self._warn_if_collapsed(update)
-
-    def _warn_if_collapsed(self, update: int) -> None:
-        collapse = self._collapse.observe(update, max(self._group_rates()))
-        if not collapse:
-            return
-        remedy = "specify its schedule in updates"
-        if not self._is_endless:
-            remedy += f" ({self._step_schedule.updates_per_epoch} per epoch)"
-        logger.warning(
-            f"warning: {collapse}; fit steps {type(self._scheduler).__name__} after every update, so if it was meant "
-            f"to step once per epoch, {remedy}"
-        )
 
     def after_validation(self, batches: int, sums: dict[str, float]) -> str:
         """Pass in this rank's validation sums; a collective. Return a message if the learning rate falls, else ""."""
