@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import tempfile
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
@@ -167,7 +168,21 @@ def _join_and_fit(
         export_for_hosts(wanted_directory(), result.export, is_main=True)
     if settings.export is not None:
         result.export(settings.export)
+    elif result.is_main and world.rank != 0 and settings.is_elastic_on(world.num_pipelines):
+        _keep_weights(result)
     return result
+
+
+def _keep_weights(result: Result) -> None:
+    """Export the weights unless a checkpoint has them, since the script may save them only on rank 0, which is lost."""
+    settings = result.settings
+    if settings.checkpoint is not None or settings.evaluate:
+        return
+    try:
+        os.makedirs(settings.out, exist_ok=True)
+        result.export(tempfile.mkdtemp(prefix="model-", dir=settings.out))
+    except (OSError, UserError) as error:  # the script may yet save them itself
+        get_logger(__name__).warning(f"warning: rank 0 has no trained weights, and they cannot be exported: {error}")
 
 
 def _fit(

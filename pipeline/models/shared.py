@@ -10,7 +10,6 @@ from torch import nn
 
 from pipeline.errors import UserError
 from pipeline.models.layered import LayeredModel, owner_of
-from pipeline.torch_internals import NormBase
 
 
 class Use(NamedTuple):
@@ -98,22 +97,3 @@ def with_all_ties(model: LayeredModel, shared: Sequence[SharedParameter] | None 
         if use.name != parameter.owner.name
     }
     return model if ties == model.ties else replace(model, ties=ties)
-
-
-def check_shared_norms(model: LayeredModel, workers: Sequence[int]) -> None:
-    """Reject a partition that puts two uses of one norm layer on different workers, whose statistics would diverge.
-
-    Args:
-        workers: the worker of each block.
-    """
-    first: dict[int, int] = {}
-    for index, module in enumerate(model.skeletons):
-        for part in module.modules():
-            if isinstance(part, NormBase) and part.running_mean is not None:
-                other = first.setdefault(id(part.running_mean), index)
-                if workers[other] != workers[index]:
-                    raise UserError(
-                        f"blocks {model.blocks[other].name} and {model.blocks[index].name} share a "
-                        f"{type(part).__name__}, whose running statistics cannot be on two stages; use a --partition "
-                        "that keeps both blocks on one stage, or give each its own normalisation layer"
-                    )

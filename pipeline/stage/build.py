@@ -16,7 +16,8 @@ from pipeline.models.module_copies import private_copy
 from pipeline.models.quantised import move_attached
 from pipeline.models.replay.blocks import instance_of
 from pipeline.models.replay.cut import CutModel
-from pipeline.models.shared import SharedParameter, check_shared_norms, shared_parameters, with_all_ties
+from pipeline.models.shared import SharedParameter, shared_parameters, with_all_ties
+from pipeline.models.shared_buffers import check_shared_buffers
 from pipeline.models.tensor_access import keeping_views
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.stage.optim.bound import OptimizerBinder
@@ -39,7 +40,7 @@ def ties_of(
     """Return one `Tie` per shared parameter and worker that holds a copy of it under this partition.
 
     Raises:
-        UserError: the partition separates two uses of one norm layer.
+        UserError: the partition separates two uses of a buffer that training changes.
     """
     spec = PipelineSpec(stages=len(counts), stages_per_worker=stages_per_worker, v_shaped=v_shaped)
     return _ties(model, shared_parameters(model), counts, spec)
@@ -49,7 +50,7 @@ def _ties(
     model: LayeredModel, parameters: Sequence[SharedParameter], counts: Sequence[int], spec: PipelineSpec
 ) -> tuple[Tie, ...]:
     workers = [spec.worker_of(stage) for stage, count in enumerate(counts) for _ in range(count)]
-    check_shared_norms(model, workers)
+    check_shared_buffers(model, workers)
     ties = []
     for shared in parameters:
         owner = workers[shared.uses[0].block]

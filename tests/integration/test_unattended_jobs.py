@@ -45,6 +45,8 @@ def test_job_in_which_all_hang_ends_and_shows_where(tmp_path: Path) -> None:
 def test_fit_does_not_return_on_a_pipeline_that_restarts_after_the_end(tmp_path: Path) -> None:
     output = run(tmp_path, "late", "--local-sgd", restarts=1)
     assert "the job finished without rank 0" in output and trained(output) == [1]
+    (kept,) = tmp_path.glob("**/model-*/model.safetensors")  # the script might have saved only on rank 0
+    assert f"exported {kept.relative_to(tmp_path)}" in output or f"exported {kept}" in output
 
 
 @thorough

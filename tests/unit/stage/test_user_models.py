@@ -216,6 +216,19 @@ def shared_norm():
     norm = nn.BatchNorm1d(8)
     return between(norm, norm)
 
+def with_shared_scale(how):
+    scale = torch.ones(())
+    blocks = [Apply(how), Apply(how)]
+    for block in blocks:
+        block.register_buffer("scale", scale)
+    return between(*blocks)
+
+def shared_counter():
+    return with_shared_scale(lambda self, h: self.linear(h) * self.scale.add_(1))
+
+def shared_constant():
+    return with_shared_scale(lambda self, h: self.linear(h) * self.scale)
+
 def an_object():
     return between(Apply(lambda self, h: collections.deque([h])), Apply(lambda self, hs: hs.pop()))
 
@@ -426,11 +439,16 @@ def test_replicas_that_are_threads_get_modules_of_their_own(tmp_path):
         ("hooked", "returns a Sequential with forward hooks"),
         ("same_memory", "1.weight and 2.weight are two Parameters that share memory"),
         ("shared_norm", "blocks 1 and 2 share a BatchNorm1d"),
+        ("shared_counter", "blocks 1 and 2 share the buffer 2.scale, which the forward pass changes"),
     ],
 )
 def test_models_that_cannot_be_partitioned_are_rejected(name, expected):
     with pytest.raises(UserError, match=expected):
         ties_of(model := model_of(name), one_block_each(model))
+
+
+def test_stages_may_share_a_constant_buffer():
+    assert not ties_of(model := model_of("shared_constant"), one_block_each(model))
 
 
 @pytest.mark.parametrize(
