@@ -3,7 +3,7 @@
     python bench/queued_devices.py
     python bench/queued_devices.py slow-preduce uneven-passes --devices cuda --runs 1
 
-The devices are slow by themselves, without --hetero. Each figure is the median of the runs, with their range:
+The devices are slow by themselves; --hetero only emulates a link. Each figure is the runs' median, with their range:
 
     limit     the throughput, as a share of that of devices that never wait, from the first pass to the last
     age       the mean number of updates between reading weights and adding their average
@@ -28,6 +28,8 @@ from tests.cuda_stand_in.timed_jobs import TimedJob, run_job
 
 SLOW = TimedJob(flags="--preduce", replicas=4, pass_s=0.15, slowdown=3)
 EQUAL = TimedJob(flags="--preduce", pass_s=0.1, batches=50)
+SLOW_LINK = "--hetero link:between=replicas,bandwidth=16Mbit"  # a round of 0.2 MB takes 100 ms
+READING = replace(EQUAL, flags=f"--preduce {SLOW_LINK}", pass_s=0.3, megabytes=0.2, reads=True)
 PRESETS = "--preduce --accumulate 8 --extra-in-flight 2 --predict-weights"
 JOBS = {
     "slow-preduce": SLOW,
@@ -37,6 +39,8 @@ JOBS = {
     "loading": replace(EQUAL, load_s=0.08),
     "uneven-passes": replace(EQUAL, spread=0.5),
     "uneven-loading": replace(EQUAL, load_s=0.06, spread=0.5),
+    "reading": READING,
+    "reading-adpsgd": replace(READING, flags=f"--adpsgd {SLOW_LINK}"),
     "presets": replace(EQUAL, flags=PRESETS, stages=4, pass_s=0.06, batches=96),
 }
 

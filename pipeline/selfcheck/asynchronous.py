@@ -233,7 +233,7 @@ class OverlappedPartialReduce(Averaging):
 
 
 class BusyPartialReduce(Averaging):
-    """Rounds have several parts, and a GPU lags behind its host, as in a real job. No pause empties its queue."""
+    """Rounds have several parts, and a GPU lags behind its host, as in a real job. Every forward reads from it."""
 
     flags = f"{PARTIAL_REDUCE} --overlap-sync"
 
@@ -249,7 +249,12 @@ class BusyPartialReduce(Averaging):
     def _model_to_train(self) -> ResidualNetwork:
         model = super()._model_to_train()
         work = _busy_work(self.device)
-        model.layers[0].register_forward_pre_hook(lambda *_: work())
+
+        def read_and_work(layer: nn.Module, inputs: tuple[Tensor]) -> None:
+            inputs[0].isfinite().all().item()  # waits for the GPU, as transformers' check of an attention mask does
+            work()
+
+        model.layers[0].register_forward_pre_hook(read_and_work)
         return model
 
     @override

@@ -10,13 +10,19 @@ and when a batch counts as done. A host that is three passes ahead would average
 An event, the mark, is recorded before each update. The host predicts when the GPU will reach it from the intervals
 between earlier marks, and resumes one lead before that. The lead covers the launch of the update and of the next pass,
 so the GPU does not idle. If passes are shorter than the lead, several stay queued. The host never waits for a round.
+
+A model, an optimiser or a callback that reads a value from the GPU blocks until the mark, however early it begins.
+If that time counted as launching, every lead would lengthen the next. So the host asks after each action whether the
+GPU has reached the mark meanwhile.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass
 from math import inf
+from statistics import median
 from time import monotonic
 from typing import Any
 
@@ -27,6 +33,7 @@ from pipeline.transport.device_wait import DeviceWaiter
 
 SPARE_S = 0.01  # work that the GPU should have left once the host has launched the pass after an update
 OBSERVE_EVERY_S = 2.0  # the clocks of a host and its GPU drift apart by far less than `SPARE_S` in this time
+MAX_UNOBSERVED_S = 10.0  # if the GPU reaches all marks during launches for this long, one update waits for its mark
 REMEMBERED_INTERVALS = 3
 REMEMBERED_LAUNCHES = 8
 
@@ -52,6 +59,20 @@ class _Mark:
         self.event.synchronize()
 
 
+@dataclass
+class _Launch:
+    """The host's time from the start of an update until the next pass is queued.
+
+    Attributes:
+        actions_s: the part that it spent in actions, such as loading.
+        gaps_s: the part between them, in callbacks and waits; None if that may include a wait for the GPU.
+    """
+
+    timed_until: float
+    actions_s: float = 0.0
+    gaps_s: float | None = 0.0
+
+
 class UpdatePace:
     """Makes an update wait until the GPU has just enough work left to hide the launches that follow.
 
@@ -70,20 +91,18 @@ class UpdatePace:
         self._reached_at = 0.0  # when it did, on the host's clock
         self._observed_at = now()
         self._intervals_s: deque[float] = deque(maxlen=REMEMBERED_INTERVALS)
-        # A launch lasts from the end of a wait until the next pass is queued.
-        self._launch_began: float | None = None
-        self._in_actions_s = 0.0  # the part of the present launch that was spent in actions, such as loading
-        self._launches_s: deque[float] = deque(maxlen=REMEMBERED_LAUNCHES)  # that part of recent launches
-        self._gaps_s: deque[float] = deque(maxlen=REMEMBERED_LAUNCHES)  # their other part: callbacks and waits
+        self._launch: _Launch | None = None
+        self._launches: deque[_Launch] = deque(maxlen=REMEMBERED_LAUNCHES)
 
     def begin(self) -> None:
         """Start a program while the GPU is idle, so that no measured time includes a validation or a checkpoint."""
         self._queued.clear()
         self._reached = self._record_event()
-        self._reached_at = self._now()
-        if self._launch_began is not None:  # in a caller's loop, each program ends with its update
-            self._launches_s.append(self._in_actions_s)
-        self._launch_began = None
+        self._reached_at = self._observed_at = self._now()
+        if self._launch is not None:  # in a caller's loop, each program ends with its update
+            self._launch.gaps_s = None
+            self._launches.append(self._launch)
+        self._launch = None
 
     def wrap(self, handlers: Handlers) -> Handlers:
         """Return `handlers` with an update that waits until it is due."""
@@ -91,28 +110,44 @@ class UpdatePace:
 
         def update(action: Action) -> None:
             self._wait_until_due()
-            self._launch_began = self._now()
-            self._in_actions_s = 0.0
+            self._launch = _Launch(timed_until=self._now())
             timed[Op.UPDATE](action)
 
         return {**handlers, **timed, Op.UPDATE: update}
 
     def _timed(self, handler: Callable[[Action], object]) -> Callable[[Action], object]:
         def act(action: Action) -> None:
-            if self._launch_began is None:
+            launch = self._launch
+            if launch is None:
                 handler(action)
                 return
             start = self._now()
+            if self._has_just_reached_mark():
+                launch.gaps_s = None
+            elif launch.gaps_s is not None:
+                launch.gaps_s += start - launch.timed_until
             handler(action)
-            end = self._now()
-            self._in_actions_s += end - start
-            if action.op.traits.slowed:  # a forward or a backward
-                self._launches_s.append(self._in_actions_s)
-                self._gaps_s.append(end - self._launch_began - self._in_actions_s)
-                self._launch_began = None
+            end = launch.timed_until = self._now()
+            if self._has_just_reached_mark():
+                # Only the time after the mark is certainly no wait. Every lead has `SPARE_S`, so that cannot add up.
+                start = max(start, self._reached_at - SPARE_S)
+            is_pass = action.op.traits.slowed
+            if self._queued or not is_pass:  # once the mark is reached, a pass may also wait for its own kernels
+                launch.actions_s += end - start
+            if is_pass:
+                self._launches.append(launch)
+                self._launch = None
                 self._observe_mark(end)
 
         return act
+
+    def _has_just_reached_mark(self) -> bool:
+        """Return whether the GPU has reached the newest mark since the last call."""
+        if not self._queued or not self._queued[-1].query():
+            return False
+        while self._queued:
+            self._note_reached(self._queued.popleft())
+        return True
 
     def _observe_mark(self, now: float) -> None:
         """Occasionally watch the GPU reach the newest mark, which it might otherwise always do during a launch."""
@@ -121,13 +156,19 @@ class UpdatePace:
             self._waiter.wait_event(self._queued[-1], "an earlier backward pass")
 
     def _lead_s(self) -> float:
-        # Only the shortest gap counts. A progress line waits for the GPU, so its gap is longer than any lead.
-        return SPARE_S + max(self._launches_s, default=0.0) + min(self._gaps_s, default=0.0)
+        actions_s = max((launch.actions_s for launch in self._launches), default=0.0)
+        # Only the shortest gap counts, since a gap may be a wait for another worker.
+        gaps_s = min((launch.gaps_s for launch in self._launches if launch.gaps_s is not None), default=0.0)
+        # No lead hides launches that take longer than the updates.
+        return SPARE_S + min(actions_s + gaps_s, median(self._intervals_s or [0.0]))
 
     def _wait_until_due(self) -> None:
         queued = self._queued
         queued.append(_Mark(self._record_event(), self._now))
         lead_s = self._lead_s()
+        if self._now() - self._observed_at > MAX_UNOBSERVED_S:
+            self._observed_at = self._now()
+            lead_s = -inf  # this corrects the clocks' drift, and times a launch that cannot wait for earlier work
         while queued:
             interval_s = min(self._intervals_s, default=inf)  # an early launch is better than an idle GPU
             later_marks = len(queued) - 1

@@ -40,6 +40,7 @@ class TimedJob:
         megabytes: of weights per stage.
         activations: the memory that a forward keeps for its backward, in copies of the stage's weights.
         is_tied: the first and the last stage share their matrix.
+        reads: each forward first reads a value from its device, as transformers' models do for their attention mask.
     """
 
     flags: str
@@ -54,6 +55,7 @@ class TimedJob:
     megabytes: float = 0.0
     activations: int = 0
     is_tied: bool = False
+    reads: bool = False
 
 
 class Span(NamedTuple):
@@ -162,6 +164,8 @@ class _Block(nn.Linear):
         self.job = job
 
     def forward(self, x: Tensor) -> Tensor:
+        if self.job.reads:
+            x.isfinite().all().item()
         return _Timed.apply(super().forward(x).tanh(), self.job)
 
 

@@ -12,6 +12,7 @@ import torch
 from torch import nn
 
 import heturun
+from heturun.doctor.training.report import MAX_AGE
 from pipeline.checkpointing import dcp
 from pipeline.checkpointing.emergency import SAVED_BY
 from pipeline.cluster import signals
@@ -38,7 +39,7 @@ def run_the_doctors_scenario(folder):
 def test_the_doctors_busy_scenario_has_fresh_averages_in_several_parts(tmp_path):
     hardware = cuda_stand_in.Hardware(matmul_flops=1e13)
     records = cuda_stand_in.run_ranks(2, run_the_doctors_scenario, tmp_path, hardware=hardware)
-    assert BusyPartialReduce(torch.device("cpu"), 1, 2, tmp_path).median_age(records) <= 2
+    assert BusyPartialReduce(torch.device("cpu"), 1, 2, tmp_path).median_age(records) <= MAX_AGE
     rounds = History.parse(records[0]).rounds
     assert len(rounds) >= 5 * len({each.number for each in rounds})
 

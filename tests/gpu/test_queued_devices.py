@@ -26,6 +26,16 @@ def test_a_slow_gpu_gets_its_share_of_the_batches_and_averages_are_fresh(tmp_pat
     assert outcome.rounds_per_update > (0.25 if flags == "--preduce" else 0.6)
 
 
+@thorough
+@pytest.mark.parametrize("flags", ["--preduce", "--adpsgd"])
+def test_averages_are_fresh_although_every_forward_reads_from_the_gpu(tmp_path, flags):
+    link = "--hetero link:between=replicas,bandwidth=16Mbit"  # a round takes a quarter of an update
+    job = TimedJob(flags=f"{flags} {link}", pass_s=0.4, batches=40, megabytes=0.2, reads=True)
+    outcome = run_job(job, tmp_path)
+    assert median(outcome.ages) == 1
+    assert outcome.rounds_per_update > 0.75
+
+
 @thorough(except_cases=["*clip*real"])
 @pytest.mark.parametrize("hardware", [Hardware(link_bytes_per_s=1e6), Hardware(ideal_host=True)], ids=["real", "ideal"])
 @pytest.mark.parametrize("flags", ["--preduce", "--preduce --clip-grad-norm 1", "--adpsgd --pipeline 1f1b"])

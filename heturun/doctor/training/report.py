@@ -17,7 +17,7 @@ PASSED = "passed"
 FAILED = "FAILED"
 NOT_TRIED = "not tried"
 EXCERPT_LINES = 80
-MAX_AGE = 2  # in updates; the benchmarks measure the sample efficiency up to this age
+MAX_AGE = 1.5  # in updates; at 2, the host is a whole update ahead of its GPU
 _TITLE_WIDTH = max(len(scenario.help) for scenario in SCENARIOS.values())
 
 

@@ -111,8 +111,8 @@ def test_the_scenarios_after_a_crash_get_another_launch(check):
 @pytest.mark.parametrize(
     ("devices", "age", "warns"),
     [
-        ([gpu(0), gpu(1)], 2.5, True),
-        ([gpu(0), gpu(1)], 2, False),
+        ([gpu(0), gpu(1)], 2, True),
+        ([gpu(0), gpu(1)], 1, False),
         ([gpu(0)], 4, False),
         ([rgpu("a", 0), rgpu("b", 0)], 4, False),
         ([rcpu("a", 0)], 4, False),

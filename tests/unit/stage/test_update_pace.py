@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from itertools import cycle, islice
+from statistics import median
 
 import pytest
 
@@ -49,29 +50,51 @@ class Machine:
     def wait_for_gpu(self):
         self.time_s = max(self.time_s, self.busy_until)
 
-    def train(self, passes_s, *, loads_s=(0.0,), backward_s=0.0, update_s=LAUNCH_S, after_update=lambda number: None):
+    def train(
+        self,
+        passes_s,
+        *,
+        loads_s=(0.0,),
+        backward_s=0.0,
+        update_s=LAUNCH_S,
+        after_update=lambda number: None,
+        reads=(),
+    ):
+        """`reads` names the places where the host reads a value from the GPU."""
+
+        def read(place):
+            if place in reads:
+                self.wait_for_gpu()
+
+        def load(action):
+            self.sleep(next(loads))
+            read("load")
+
         def forward(action):
+            read("mask")
             self.sleep(LAUNCH_S)
             self.idle_s.append(max(0.0, self.time_s - self.busy_until))
-            self.busy_until = max(self.time_s, self.busy_until) + passes_s[action.microbatch]
+            self.busy_until = max(self.time_s, self.busy_until) + passes_s[action.microbatch] / 3
+            read("loss")
+
+        def backward(action):
+            self.busy_until = max(self.time_s, self.busy_until) + 2 * passes_s[action.microbatch] / 3
+            self.sleep(backward_s)
 
         def update(action):
             self.leads_s.append(self.busy_until - self.time_s)
+            read("step")
             self.sleep(update_s)
 
         loads = cycle(loads_s)
-        handlers = {
-            Op.LOAD: lambda action: self.sleep(next(loads)),
-            Op.FORWARD: forward,  # it queues the device's work for the whole batch
-            Op.BACKWARD: lambda action: self.sleep(backward_s),
-            Op.UPDATE: update,
-        }
+        handlers = {Op.LOAD: load, Op.FORWARD: forward, Op.BACKWARD: backward, Op.UPDATE: update}
         paced = self.pace.wrap(handlers)
         self.wait_for_gpu()
         self.pace.begin()
         for number in range(len(passes_s)):
             for op in handlers:
                 paced[op](Action(op, number))
+            read("callback")
             after_update(number)
 
 
@@ -149,6 +172,36 @@ def test_progress_lines_that_wait_for_the_gpu_do_not_lengthen_the_lead(machine):
 def test_a_callback_that_is_slow_at_every_update_is_hidden(machine):
     machine.train([0.1] * 20, after_update=lambda number: machine.sleep(0.04))
     assert max(machine.idle_s[5:]) == 0
+
+
+@pytest.mark.parametrize("drift", [0.0, 0.0005, -0.0005])
+@pytest.mark.parametrize("place", ["load", "mask", "loss", "step", "callback"])
+def test_a_read_from_the_gpu_in_every_update_does_not_lengthen_the_lead(machine, place, drift):
+    machine.drift = drift  # it adds up to half a pass
+    machine.train([0.3] * 1000, reads=[place])
+    assert max(machine.leads_s) < 0.035
+    assert max(machine.idle_s[3:]) < 0.003
+
+
+def test_loading_stays_hidden_if_the_forward_reads_from_the_gpu(machine):
+    machine.train([0.1] * 500, loads_s=(0.06,), reads=["mask"])
+    assert median(machine.leads_s) < 0.075
+    assert sum(machine.idle_s) < 0.02 * machine.time_s
+
+
+@pytest.mark.parametrize("place", ["load", "callback"])
+def test_host_work_that_turns_slower_is_hidden_again(machine, place):
+    work_s = [0.03] * 20 + [0.08] * 200
+    if place == "load":
+        machine.train([0.1] * len(work_s), loads_s=work_s)
+    else:
+        machine.train([0.1] * len(work_s), after_update=lambda number: machine.sleep(work_s[number]))
+    assert max(machine.idle_s[130:]) == 0
+
+
+def test_after_one_very_long_load_fewer_than_two_passes_are_queued(machine):
+    machine.train([0.1] * 30, loads_s=[0.0] * 5 + [1.0] + [0.0] * 24)
+    assert max(machine.leads_s) < 2 * 0.1
 
 
 def test_a_gpu_that_hangs_ends_the_wait_with_an_error(machine):
