@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from itertools import pairwise
+from statistics import median_low
 from typing import TYPE_CHECKING
-
-from pipeline.core.io.formatting import plural
 
 if TYPE_CHECKING:
     from pipeline.settings import Settings
 
-MIN_UPDATES = 100  # fewer updates say too little about the rounds
 MAX_UPDATES_PER_ROUND = 10
+RECENT_ROUNDS = 5  # rounds are too long if most of these are; a replica's pause lengthens at most two
 
 
 @dataclass
@@ -20,21 +20,32 @@ class RoundCount:
 
     Attributes:
         alone: the updates for which no partner was ready or live; these wait for no round.
+        ends: the updates that had had a partner when each of the last rounds ended.
     """
 
     updates: int = 0
     rounds: int = 0
     alone: int = 0
+    ends: tuple[int, ...] = (0,)
+
+    def add_round(self) -> None:
+        self.rounds += 1
+        self.ends = (*self.ends, self.updates - self.alone)[-RECENT_ROUNDS:]
 
     @property
     def updates_per_round(self) -> float:
         return max(0, self.updates - self.alone) / max(1, self.rounds)
 
     @property
+    def recent_span(self) -> int:
+        """The number of updates that most of the recent rounds have reached, including the round that is running."""
+        spans = [end - start for start, end in pairwise((*self.ends, self.updates - self.alone))]
+        missing = [0] * (RECENT_ROUNDS - len(spans))
+        return median_low(spans + missing)
+
+    @property
     def is_too_long(self) -> bool:
-        """Whether enough updates have been made, most of them during long rounds."""
-        has_partners = 2 * self.alone < self.updates
-        return self.updates >= MIN_UPDATES and has_partners and self.updates_per_round > MAX_UPDATES_PER_ROUND
+        return self.recent_span > MAX_UPDATES_PER_ROUND
 
 
 def long_rounds_warning(
@@ -55,7 +66,7 @@ def long_rounds_warning(
     blocking = "--adpsgd-matching sync" if settings.synchroniser == "adpsgd" else "--no-overlap-sync"
     remedies.append(f"pass {blocking}, which waits for every round")
     return (
-        f"warning: averaging is slow: {who} has completed only {plural(count.rounds, 'round')} of averaging in "
-        f"{count.updates} updates, so the replicas drift apart and a short run may lose accuracy; "
+        f"warning: averaging is slow: most of the recent rounds of {who} have spanned {count.recent_span} updates or "
+        "more, so the replicas drift apart and a short run may lose accuracy; "
         f"{', or '.join(remedies)}"
     )

@@ -13,20 +13,38 @@ from tests.conftest import thorough
 from tests.helpers.threaded_jobs import train_here
 
 
+def warns(spans, *, alone=0):
+    """Return whether the warning is due at any update. The last round is still running; `alone` follow each round."""
+    count = RoundCount()
+    for span in spans:
+        for _ in range(span):
+            count.updates += 1
+            if count.is_too_long:
+                return True
+        count.add_round()
+        count.updates += alone
+        count.alone += alone
+    return False
+
+
 @pytest.mark.parametrize(
-    ("updates", "rounds", "alone", "is_too_long"),
+    ("spans", "is_due"),
     [
-        (99, 0, 0, False),
-        (100, 0, 0, True),
-        (100, 9, 0, True),
-        (100, 10, 0, False),
-        (140, 2, 20, True),
-        (1000, 3, 960, False),
+        ([10] * 20, False),
+        ([11] * 3, True),
+        ([400] + [1] * 50, False),
+        (([400, 30] + [1] * 50) * 3, False),
+        ([1] * 10_000 + [30] * 3, True),
+        ([30, 5] * 3, True),
     ],
-    ids=["too_early", "no_round", "nine", "ten", "some_without_a_partner", "the_partner_is_lost"],
+    ids=["ten", "eleven", "an_early_pause", "rare_pauses", "after_hours", "cut_by_epochs"],
 )
-def test_the_warning_is_due_below_one_round_in_ten_updates(updates, rounds, alone, is_too_long):
-    assert RoundCount(updates, rounds, alone).is_too_long == is_too_long
+def test_the_warning_is_due_if_most_recent_rounds_span_over_ten_updates(spans, is_due):
+    assert warns(spans) == is_due
+
+
+def test_updates_without_a_partner_belong_to_no_round():
+    assert not warns([2] * 10, alone=100)
 
 
 @pytest.mark.parametrize(
@@ -50,7 +68,7 @@ def test_the_warning_names_the_remedies_that_apply(flags, spans_hosts, is_own_lo
 def test_a_job_on_a_slow_link_warns_once_and_its_summary_counts_whole_rounds(tmp_path, capsys, sync):
     job = {"sync": sync, "overlap_sync": sync == "preduce", "batch_size": 1, "epochs": 1, "no_plots": True}
     link = {"hetero": "link:between=replicas,bandwidth=100kbit", "heartbeat_timeout": 60}
-    train_here(tmp_path, pipelines=2, task={"train_size": 240, "val_size": 2}, out=str(tmp_path), **job, **link)
+    train_here(tmp_path, pipelines=2, task={"train_size": 1200, "val_size": 2}, out=str(tmp_path), **job, **link)
     output = capsys.readouterr().out
     (warning,) = re.findall("warning: averaging is slow.*", output)
     assert "--compressor int8" in warning
