@@ -114,7 +114,12 @@ class LiveParts(SlicedVector):
 
 
 class BackgroundMixer(NullMixer):
-    """Averages the weights of one section while it trains; the arguments are those of `Mixer` and `LiveWeights`."""
+    """Averages the weights of one section while it trains; most arguments are those of `Mixer` and `LiveWeights`.
+
+    Args:
+        is_hooked: whether a hook follows the optimiser's step at present. It may clamp the weights, so corrections are
+            then added before the step, and not after it.
+    """
 
     def __init__(
         self,
@@ -127,9 +132,11 @@ class BackgroundMixer(NullMixer):
         health: ReplicaHealth = NO_CHECKS,
         event_log: EventLog | None = None,
         sections: int = 1,
+        is_hooked: Callable[[], bool] = lambda: False,
     ) -> None:
         super().__init__()
         self._vector = weights
+        self._is_hooked = is_hooked
         self._weights = LiveWeights(weights, comm_context.communicator.copier, guard, sections=sections)
         self._comm_context = comm_context
         self._guard = guard
@@ -144,6 +151,11 @@ class BackgroundMixer(NullMixer):
         self._round_s: float | None = None  # duration of the last complete round
 
     # --- on the training thread
+
+    @override
+    def before_update(self) -> None:
+        if self._is_hooked():
+            self._add_corrections(self.step + 1)
 
     @override
     def updated(self) -> None:
@@ -161,7 +173,8 @@ class BackgroundMixer(NullMixer):
         self._mixed_at = started
         if self._rounds is not None and self._rounds.done():
             self._finish_rounds()
-        self._add_corrections()
+        if not self._is_hooked():
+            self._add_corrections(self.step)
         if self._rounds is None:
             self._is_draining = False
             self._rounds = self._background.start(self._run_rounds)
@@ -174,7 +187,7 @@ class BackgroundMixer(NullMixer):
         self._is_draining = True
         self._mixed_at = None
         self._finish_rounds()
-        self._add_corrections()
+        self._add_corrections(self.step)
         self._weights.release_buffers()
         self._comm_context.stats.add_time(waiting_s=self._now() - started)
 
@@ -190,10 +203,11 @@ class BackgroundMixer(NullMixer):
         if rounds is not None:
             rounds.result()
 
-    def _add_corrections(self) -> None:
+    def _add_corrections(self, applied: int) -> None:
+        """Add the corrections that have arrived; the first passes to use them follow update number `applied`."""
         averages = self._weights.add_corrections(self.step)
         for average in averages:
-            self._comm_context.stats.record_staleness(self.step - average.step)
+            self._comm_context.stats.record_staleness(applied - average.step)
         if not self._event_log.open:
             return
         for group, span, step in sorted(averages, key=lambda average: (average.group.round, average.span.start)):
@@ -203,8 +217,8 @@ class BackgroundMixer(NullMixer):
                 members=group.members,
                 part=(span.start, span.stop),
                 step=step,
-                applied=self.step,
-                age=self.step - step,
+                applied=applied,
+                age=applied - step,
                 weights=self._vector.elements_in(span),
             )
 
@@ -245,7 +259,7 @@ class BackgroundMixer(NullMixer):
         except DEFERRED_ERRORS:
             return False
         self._round_s = self._now() - parts.began
-        self.round_count.rounds += 1
+        self.round_count.add_round()
         if parts.sent_samples:
             samples = torch.cat(parts.sent_samples), torch.cat(parts.mean_samples)
             self._health.after_parts(*samples, self.step, context.communicator.copier)

@@ -102,6 +102,7 @@ class StageParts:
         has_momentum: whether the optimiser, clipping or loss scaling has state, which replicas that mix do not share.
         scaler: as in `SynchroniserReducer`.
         wrap_reducer: adds what must happen to the gradients before they are combined.
+        is_hooked: as in `BackgroundMixer`.
     """
 
     guard: AbstractContextManager[Any]
@@ -111,6 +112,7 @@ class StageParts:
     has_momentum: bool = False
     scaler: LossScaler | None = None
     wrap_reducer: Callable[[SynchroniserReducer], Reducer] = lambda reducer: reducer
+    is_hooked: Callable[[], bool] = lambda: False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -325,6 +327,7 @@ class ReplicaBuilder:
                 health=health,
                 event_log=self.group.event_log,
                 sections=len(self.sections),
+                is_hooked=stage.is_hooked,
             )
         if isinstance(sync, AdPsgd) and section.rounding is not None:
             sync = RoundedAdPsgd(seed=sync.seed, rounding=section.rounding, is_remote=section.endpoint.p2p.is_remote)

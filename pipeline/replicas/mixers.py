@@ -177,6 +177,9 @@ class Mixer:
             self._sync.send_early(gradient, start, self._requested, learning_rate=self._rate), self._comm_context
         )
 
+    def before_update(self) -> None:
+        return None
+
     def updated(self) -> None:
         self.step += 1
         self.round_count.updates += 1
@@ -353,7 +356,7 @@ class Mixer:
         for step, members in self._unlogged:
             if members:  # a round with servers has no members
                 self._event_log.note("round", step=step, members=sorted(members), applied=self.step)
-        self.round_count.rounds += len(self._unlogged)
+            self.round_count.add_round()
         self._unlogged.clear()
 
     def _raise_error(self) -> None:

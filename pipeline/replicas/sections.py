@@ -150,7 +150,7 @@ class SectionMixer:
     def round_count(self) -> RoundCount:
         """The count of the section with the longest rounds."""
         counts = [mixer.round_count for mixer in self._mixers]
-        return max(counts, key=lambda count: count.updates_per_round)
+        return max(counts, key=lambda count: (count.is_too_long, count.updates_per_round))
 
     def wait_for_staleness(self, microbatch: int) -> None:
         self._wait_for(lambda mixer: mixer.wait_for_staleness(microbatch))
@@ -162,6 +162,10 @@ class SectionMixer:
     def request(self, rate: float) -> None:
         for mixer in self._last_first:
             mixer.request(rate)
+
+    def before_update(self) -> None:
+        for mixer in self._mixers:
+            mixer.before_update()
 
     def updated(self) -> None:
         for mixer in self._mixers:

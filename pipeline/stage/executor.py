@@ -397,6 +397,7 @@ class Executor:
     def _update(self, action: Action) -> None:
         with self._guard:  # a background round must read the weights and their step together
             if self._apply_update:
+                self.mixer.before_update()
                 self.stage.update(self._learning_rate(action.microbatch))
             self.mixer.updated()
         self._apply_update = True

@@ -107,6 +107,9 @@ class WeightMixer(Protocol):
     def request(self, rate: float) -> None:
         """Before an update at this learning rate: request a group, without blocking."""
 
+    def before_update(self) -> None:
+        """Right before the optimiser's step: make the changes that its hooks must see."""
+
     def updated(self) -> None:
         """Count an update."""
 
@@ -132,6 +135,9 @@ class NoMixer:
         return None
 
     def request(self, rate: float) -> None:
+        return None
+
+    def before_update(self) -> None:
         return None
 
     def updated(self) -> None:

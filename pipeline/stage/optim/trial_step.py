@@ -66,6 +66,12 @@ def has_post_hook(optimizer: Optimizer) -> bool:
     return _has_users_hook(optimizer._optimizer_step_post_hooks)
 
 
+def has_global_post_hook() -> bool:
+    """Return whether the program has called `register_optimizer_step_post_hook`."""
+    _, post_hooks = global_hook_tables()
+    return _has_users_hook(post_hooks)
+
+
 def _has_users_hook(table: dict[int, Any]) -> bool:
     hooks = list(table.values())  # another thread may register one
     return any(not f"{getattr(hook, '__module__', None)}.".startswith(OBSERVERS) for hook in hooks)

@@ -14,6 +14,9 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
+import torch
+from torch.optim import Optimizer
+
 from pipeline.checkpointing.resume import ResumeState, checkpoint_partition
 from pipeline.core.log import get_logger
 from pipeline.core.plugins import is_plugin
@@ -22,6 +25,7 @@ from pipeline.planning.balance import MAX_LOAD
 from pipeline.replicas.collectives import Collectives
 from pipeline.schedules.config import STALE_SCHEDULES
 from pipeline.settings import Settings
+from pipeline.stage.optim.trial_step import ELEMENTWISE
 from pipeline.sync.registry import chosen
 from pipeline.train.choices.flushes import highest_load
 from pipeline.train.decisions import Decided
@@ -57,6 +61,7 @@ def decide_extrapolation(
     *,
     is_own_loop: bool = False,
     has_post_hook: bool = False,
+    optimizer: Optimizer | None = None,
 ) -> Extrapolation:
     """Decide whether a run overlaps its rounds and predicts its weights.
 
@@ -65,11 +70,16 @@ def decide_extrapolation(
         load: None if memory is ample, or is not known yet.
         is_own_loop: the run is a `heturun.Pipeline`.
         has_post_hook: the optimiser has a `register_step_post_hook` of its own.
+        optimizer: the user's own object, if there is one.
     """
     predict_weights, prediction_line = _prediction(settings, stored, has_post_hook=has_post_hook)
+    why_block = _why_rounds_block(settings, stored, load, is_own_loop=is_own_loop, has_post_hook=has_post_hook)
+    risks_state = settings.sync_momentum == "average" and not _floor_keeps_state_valid(settings, optimizer)
+    if risks_state and not why_block and not _is_overlap_typed(settings):
+        why_block = "since under --sync-momentum average, a late correction could make this optimiser's state invalid"
     return Extrapolation(
-        why_block=_why_rounds_block(settings, stored, load, is_own_loop=is_own_loop, has_post_hook=has_post_hook),
-        may_advise_overlap=settings.sync_momentum not in NEED_BLOCKING and not has_post_hook,
+        why_block=why_block,
+        may_advise_overlap=settings.sync_momentum not in NEED_BLOCKING and not has_post_hook and not risks_state,
         predict_weights=predict_weights,
         prediction_line=prediction_line,
     )
@@ -91,11 +101,26 @@ def _prediction(settings: Settings, stored: Mapping[str, Any], *, has_post_hook:
     )
 
 
+def _floor_keeps_state_valid(settings: Settings, optimizer: Optimizer | None) -> bool:
+    """Return whether the optimiser's state is known to be valid as long as no tensor of it loses its sign.
+
+    That is all that `replicas/flat_params.py` ensures. Centred RMSprop takes the root of a difference of two tensors.
+    """
+    if optimizer is None:
+        return not is_plugin(settings.optimizer)
+    is_known = isinstance(optimizer, tuple(getattr(torch.optim, name) for name in ELEMENTWISE))
+    return is_known and not any(group.get("centered") for group in optimizer.param_groups)
+
+
+def _is_overlap_typed(settings: Settings) -> bool:
+    is_parsed = bool(settings.typed)  # `Settings` that a program builds itself are taken literally
+    return "overlap_sync" in settings.typed or not is_parsed
+
+
 def _why_rounds_block(
     settings: Settings, stored: Mapping[str, Any], load: Load | None, *, is_own_loop: bool, has_post_hook: bool
 ) -> str:
-    is_parsed = bool(settings.typed)  # `Settings` that a program builds itself are taken literally
-    if "overlap_sync" in settings.typed or not is_parsed:
+    if _is_overlap_typed(settings):
         return "" if settings.overlap_sync else AS_GIVEN
     if chosen(stored.get) == "preduce" and not stored["overlap_sync"]:
         return "as in the resumed run; --overlap-sync overlaps rounds with training"
@@ -175,6 +200,7 @@ def choose_overlap(
         stored,
         is_own_loop=memory.task.train is None,
         has_post_hook=_any_rank_has_post_hook(settings, memory, collectives),
+        optimizer=None if memory.task.optimizer is None else memory.task.optimizer.optimizer,
     )
     if memory.world.num_pipelines == 1:  # one pipeline has no rounds, but a resumed run with replicas keeps this choice
         return Decided(overlap_sync=not decide().why_block)

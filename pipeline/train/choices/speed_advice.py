@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 import torch
+from torch.optim import Optimizer
 
 from pipeline.cluster.world import World
 from pipeline.core.log import get_logger
@@ -97,6 +98,7 @@ def _gains_of_run(plan: RunPlan, memory: MemoryModel, profile: ProfileCache) -> 
         mixed=_mixed_precision(settings, memory) if _repays_measuring(plan, world) else None,
         fits=fits,
         has_post_hook=memory.optimizer_has_post_hook(settings),
+        optimizer=None if memory.task.optimizer is None else memory.task.optimizer.optimizer,
     )
 
 
@@ -164,6 +166,7 @@ def predicted_gains(
     mixed: tuple[str, float] | None = None,
     fits: Callable[[Settings], bool] = lambda candidate: True,
     has_post_hook: bool = False,
+    optimizer: Optimizer | None = None,
 ) -> Gains:
     """Return the speed-up of each option that the run could add, taken alone.
 
@@ -171,14 +174,16 @@ def predicted_gains(
         counts, best_counts: the run's partition, and the balanced partition.
         mixed: the option for mixed precision, and how many times as fast it multiplies matrices.
         fits: whether the run's memory suffices under other settings.
-        has_post_hook: as for `decide_extrapolation`.
+        has_post_hook, optimizer: as for `decide_extrapolation`.
     """
 
     def batch_s(candidate: Settings, partition: Sequence[int], devices: Sequence[DeviceCosts] = by_rank) -> float:
         return layout_costs(candidate, placement, profile, tied, devices).batch_s(partition)
 
     seconds = {}
-    may_overlap = decide_extrapolation(settings, {}, has_post_hook=has_post_hook).may_advise_overlap
+    may_overlap = decide_extrapolation(
+        settings, {}, has_post_hook=has_post_hook, optimizer=optimizer
+    ).may_advise_overlap
     if settings.synchroniser == "preduce" and not settings.overlap_sync and may_overlap:
         overlapped = with_overlap(settings, overlaps=True)
         if fits(overlapped):

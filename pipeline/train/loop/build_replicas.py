@@ -44,6 +44,7 @@ from pipeline.replicas.protocol import Replicas
 from pipeline.replicas.static import StaticReplicas
 from pipeline.replicas.synchroniser_reducer import SynchroniserReducer, averages_gradients
 from pipeline.stage.optim.loss_scaler import LossScaler
+from pipeline.stage.optim.trial_step import has_global_post_hook, has_post_hook
 from pipeline.stage.protocols import Reducer
 from pipeline.stage.sections import StageSection, split_stage
 from pipeline.stage.stage import Stage
@@ -355,6 +356,7 @@ def _stage_parts(plan: RunPlan, stage: Stage, vector: StageVector, guard: Abstra
         has_momentum=stage.optimizer_keys != frozenset() or clips_by_lagged_norm or has_own_scale,
         scaler=stage.scaler if has_own_scale else None,
         wrap_reducer=wrap_reducer,
+        is_hooked=lambda: has_post_hook(stage.optimizer) or has_global_post_hook(),
     )
 
 

@@ -3,9 +3,15 @@
 from __future__ import annotations
 
 import json
+import threading
+import time
+from functools import partial
 from pathlib import Path
 
 import pytest
+import torch
+from torch.nn.modules.module import register_module_forward_pre_hook
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from pipeline.analysis.plan import build_problem
 from pipeline.analysis.simulate import predict, settings_of
@@ -104,6 +110,30 @@ def test_a_resumed_run_that_blocked_blocks_unless_the_flag_is_typed(flags, store
 def test_a_hook_after_the_step_blocks_unless_overlap_is_requested(flags, stored, blocks):
     decided = decide_extrapolation(parse_resnet(["--preduce", *flags.split()]), stored, has_post_hook=True)
     assert ("hook" in decided.why_block, decided.may_advise_overlap) == (blocks, False)
+
+
+class OwnOptimizer(torch.optim.Optimizer):
+    def __init__(self, parameters):
+        super().__init__(parameters, {})
+
+
+@pytest.mark.parametrize(
+    ("build", "flags", "blocks"),
+    [
+        (partial(torch.optim.RMSprop, centered=True), "--sync-momentum average", True),
+        (partial(torch.optim.RMSprop, centered=True), "--sync-momentum average --preset on.yml", True),
+        (partial(torch.optim.RMSprop, centered=True), "--sync-momentum average --overlap-sync", False),
+        (partial(torch.optim.RMSprop, centered=True), "", False),
+        (OwnOptimizer, "--sync-momentum average", True),
+        (torch.optim.RMSprop, "--sync-momentum average", False),
+        (torch.optim.AdamW, "--sync-momentum average", False),
+    ],
+)
+def test_averaged_state_that_a_late_correction_could_spoil_blocks_unless_overlap_is_typed(build, flags, blocks):
+    settings = parse_resnet(["--preduce", *flags.split()])
+    decided = decide_extrapolation(settings, {}, optimizer=build([torch.zeros(2, requires_grad=True)]))
+    assert bool(decided.why_block) == blocks
+    assert not (blocks and decided.may_advise_overlap)
 
 
 @pytest.mark.parametrize(("flags", "predicted"), [("--predict-weights", False), ("", True)])
@@ -207,3 +237,27 @@ def test_plan_counts_on_overlapped_rounds_and_takes_the_layouts_in_which_blockin
     typed = strategy("--overlap-sync")
     assert default.in_background and typed.in_background and not blocking.in_background
     assert default.footprint == blocking.footprint != typed.footprint
+
+
+def test_no_late_correction_undoes_the_clamp_of_a_global_hook(tmp_path):
+    limit = 1e-3
+    worker = threading.local()
+    largest = []
+
+    def clamp(optimizer, *_):
+        worker.has_stepped = True
+        for group in optimizer.param_groups:
+            for parameter in group["params"]:
+                parameter.data.clamp_(-limit, limit)
+        time.sleep(0.005)  # lets a round finish
+
+    def watch(module, inputs):
+        if hasattr(worker, "has_stepped"):
+            largest.extend(float(parameter.detach().abs().max()) for parameter in module.parameters(recurse=False))
+
+    job = {"sync": "preduce", "overlap_sync": True, "batch_size": 1, "epochs": 1, "heartbeat_timeout": 60}
+    with register_optimizer_step_post_hook(clamp), register_module_forward_pre_hook(watch):
+        train_here(tmp_path, pipelines=2, task={"train_size": 60, "val_size": 2}, out=str(tmp_path), **job)
+    assert max(largest) == pytest.approx(limit, rel=1e-3)
+    ranks = json.loads((tmp_path / "summary.json").read_text())["ranks"]
+    assert all(rank["mixing"]["updates_per_round"] < 10 for rank in ranks)
