@@ -42,10 +42,6 @@ NOT_SETTINGS = (
     *("event", "batches", "typed", "from_preset", "preset_unsuited", "preset_notes", "resume", *TOTALS, *SYNC_FIELDS),
     *("out", "runs", "name", "metrics", "checkpoint", "export", "trace", "no_plots", "log_level", "log_style"),
 )
-# The figures that results.json has had since its format 3.
-SINCE_FORMAT_3 = ("trained_s", "trained_samples", "replica_bytes", "traffic_curve", "settings", "warnings")
-SINCE_FORMAT_4 = ("is_unfinished",)
-SINCE_FORMAT_5 = ("gaps",)
 WRITER_ENDED = "JsonLines of this run ends here"  # the only sign of a gap in the results of release 0.7.0
 
 
@@ -136,19 +132,9 @@ class RunMetrics:
             return "no gradient or weight was compressed"
         return "nothing was compressed"
 
-    def to_values(self) -> dict[str, Any]:
-        """Return the metrics as results.json stores them."""
-        values = dict(vars(self))
-        unknown = vars(RunMetrics())
-        for name in (*OF_UPDATES, *SINCE_FORMAT_3, *SINCE_FORMAT_4, *SINCE_FORMAT_5):
-            if values[name] == unknown[name]:
-                del values[name]
-        values["validations"] = [each[:4] if each.step is None else each for each in self.validations]
-        return values
-
     @classmethod
     def from_values(cls, values: Mapping[str, Any]) -> RunMetrics:
-        """Rebuild from `to_values` after a JSON round trip."""
+        """Rebuild the fields that results.json stores."""
         curves = {}
         for name in ("curve", "traffic_curve"):
             curves[name] = tuple((at, _number(loss)) for at, loss in values.get(name, ()))

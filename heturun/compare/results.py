@@ -26,7 +26,7 @@ from heturun.compare.launcher_options import (
     with_env_digests,
     without_env_values,
 )
-from heturun.compare.metrics import SINCE_FORMAT_3, RunMetrics
+from heturun.compare.metrics import RunMetrics
 from heturun.compare.scenarios import hetero_label
 from heturun.compare.variants import NO_STRAGGLERS, Variant, hetero_options
 from heturun.launch.script_options import flag_values, uses_api, with_added_flags
@@ -50,7 +50,7 @@ COMMAND_FOR_TRIAL = RegistryEntry(
     entry_point="pipeline.analysis.trial_flags:command_for_trial", help="loaded lazily: imports all configs"
 )
 # Format 2 adds the target and validations, 3 the totals, settings and warnings, 4 the trials that are unfinished,
-# and 5 the gaps in their metrics. A file is written in the lowest format that can hold its content.
+# and 5 the gaps in their metrics.
 RESULTS_FORMAT = 5
 DIVERGED = "the training has diverged"  # part of the message of every `TrainingDiverged`
 WINDOWS = 25  # throughput lines that a run logs; sets the resolution of the warm-up's end and of the loss curve
@@ -274,31 +274,11 @@ class Comparison:
         """Return the content of results.json."""
         results = []
         for result in self.results:
-            entry = {**_trial_values(result.trial), "why": result.why, "folder": result.folder, "idle": result.idle}
-            for name in ("program", "set_aside", "version"):
-                if getattr(result, name):
-                    entry[name] = getattr(result, name)
-            results.append({**entry, "figures": result.figures.to_values()})
+            entry = {name: value for name, value in vars(result).items() if name not in ("trial", "usage_error")}
+            results.append({**_trial_values(result.trial), **entry, "figures": vars(result.figures)})
         waiting = list(map(_trial_values, self.waiting))
         values = {"format": RESULTS_FORMAT, **vars(self), "results": results, "waiting": waiting}
         values["launcher"] = with_env_digests(self.launcher)
-        for name in ("preset", "stops_at_target", "waiting", "typed"):
-            if not values[name]:
-                del values[name]
-        if any(result.figures.gaps for result in self.results):
-            return values
-        values["format"] = 4
-        if any(result.figures.is_unfinished for result in self.all_results):
-            return values
-        values["format"] = 3
-        if self.stops_at_target or any(result["figures"].keys() & SINCE_FORMAT_3 for result in results):
-            return values
-        values["format"] = 2
-        if self.target is None:
-            values["format"] = 1
-            del values["target"]
-            for entry in results:
-                del entry["figures"]["validations"]
         return values
 
     @classmethod

@@ -61,10 +61,7 @@ class Origin:
         return (self.checksum, self.dtype, self.quantisation) == (other.checksum, other.dtype, other.quantisation)
 
     def to_json(self) -> str:
-        values = asdict(self)
-        if not self.converted_for:  # so that 0.2.0 still reads the record
-            del values["converted_for"]
-        return json.dumps(values)
+        return json.dumps(asdict(self))
 
     def to_tensor(self) -> Tensor:
         """Return this origin as JSON in a tensor, which is stored and sent like any other tensor."""

@@ -79,11 +79,6 @@ class Decided(TypedDict, total=False):
     weight_decay: float
     warmup_steps: int | None
 
-    # Options that are accepted without having an effect.
-    local_steps: None
-    overlap_steps: None
-    sync_momentum: str
-
     # Options that a preset sets, but that the data or the resumed job do not allow.
     fast_decode: bool
     eval_steps: None

@@ -221,7 +221,7 @@ def test_the_same_command_continues_a_replanned_job_of_0_10_0_from_its_newest_st
 def test_the_same_command_continues_a_replanned_job_of_0_11_0_from_its_newest_snapshot(kind, tmp_path):
     job = RELEASE_0_11 / f"tally_{kind}"
     step = max(snapshot_step(part) for part in job.glob("state/snapshots/*/part-0.json"))
-    assert step > 12  # the checkpoint's
+    assert step > max(int(saved.name.removeprefix("step-")) for saved in job.glob("mid_epoch/**/step-*"))
     with killed_tally(job, tmp_path), local_hosts(tmp_path, [], **tally_variables(kind)) as hosts:
         launcher = hosts.start("home", *tally_command(kind, sys.executable, hosts.port))
         launcher.ends_with(0)
