@@ -45,7 +45,7 @@ EVEN = [BlockCost(f"b{number}", 1.0, 2.0, 0, 0) for number in range(6)]
 
 
 def costs_of(blocks, layout, words="", *, tied=(), conditions=CPU, **profile):
-    options = settings_of("train_resnet.py", words.split())
+    options = settings_of("train_resnet.py", f"--pipeline pipedream --no-predict-weights {words}".split())
     return layout_costs(options, layout, Profile(conditions, tuple(blocks), **profile), tied)
 
 

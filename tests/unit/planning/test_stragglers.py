@@ -30,7 +30,7 @@ from pipeline.train.profiling.profile_cache import ProfileCache
 
 
 def outline(flags, counts, pipelines):
-    settings = settings_of("train_resnet.py", f"--batch-size 64 --momentum 0 {flags}".split())
+    settings = settings_of("train_resnet.py", f"--pipeline pipedream --batch-size 64 --momentum 0 {flags}".split())
     task = make_emulated(settings, stages=len(counts), pipelines=pipelines)
     plan = plan_run(settings, task, counts, pipelines=pipelines, elastic=settings.is_elastic_on(pipelines))
     text = outline_of(plan, profile=ProfileCache(settings, task, torch.device("cpu"))).to_json()

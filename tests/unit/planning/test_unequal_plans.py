@@ -173,7 +173,7 @@ def test_shares_keep_unequal_pipelines_busy(sync):
     assert predicted(f"{words} 7", of_depths([1, 3])).samples_per_s == pytest.approx(28 / 0.126, rel=0.03)
 
 
-@pytest.mark.parametrize("sync", ["--preduce --overlap-sync", "--pipeline hetpipe --staleness inf"])
+@pytest.mark.parametrize("sync", ["--pipeline pipedream --preduce", "--pipeline hetpipe --staleness inf"])
 def test_the_speeds_of_asynchronous_unequal_pipelines_add_up(sync):
     found = predicted(f"{BLOCKS} --max-steps 60 {sync} --partition 1,5/2,2,2", of_depths([2, 3]))
     assert found.samples_per_s == pytest.approx(16 / 0.015 + 16 / 0.006, rel=0.1)
@@ -189,7 +189,7 @@ def test_sections_cross_the_links_between_their_own_hosts():
 
 def test_emulated_blocks_are_partitioned_as_in_training():
     assert predicted(f"{BLOCKS} --pipeline 1f1b", grid(2, 1)).samples_per_s == pytest.approx(16 / 0.045, rel=0.02)
-    uneven = predicted(f"{BLOCKS} --max-steps 100 --partition 1,5", grid(2, 1))
+    uneven = predicted(f"{BLOCKS} --pipeline pipedream --max-steps 100 --partition 1,5", grid(2, 1))
     assert uneven.samples_per_s == pytest.approx(16 / 0.015, rel=0.02)
 
 

@@ -77,7 +77,7 @@ def test_extra_batches_in_flight_add_weight_versions_from_the_first_stage_on_and
 )
 def test_in_flight_sets_the_first_stages_batches_and_spreads_them_over_the_boundaries(in_flight, windows):
     schedule = SCHEDULES["pipedream"]
-    spec = Settings(in_flight=in_flight, extra_in_flight=1).stage_placement(len(windows))
+    spec = Settings(pipeline="pipedream", in_flight=in_flight, extra_in_flight=1).stage_placement(len(windows))
     assert [max_in_flight(schedule, spec, worker)[worker] for worker in range(spec.workers)] == windows
     for more in ({"replicas": 2}, {"mixing": 1, "first_come": True}, {"accumulate": 3}):
         ordered = replace(spec, tie=(0, spec.workers - 1), ordered=True, norm=True, lagged_norm=True, **more)

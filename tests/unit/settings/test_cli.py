@@ -46,7 +46,7 @@ def test_resnet_defaults_match_sdpipe() -> None:
         "name": "",
         "momentum": 0.9,
     }
-    reference |= {"dataset": "cifar100", "model": "resnet18", "pipeline": "pipedream", "optimizer": "sgd"}
+    reference |= {"dataset": "cifar100", "model": "resnet18", "optimizer": "sgd"}
     assert {name: getattr(settings, name) for name in reference} == reference
     assert settings.warmup_updates(390) == 390
 
@@ -57,6 +57,25 @@ def test_chocosgd_option_names_are_accepted_as_aliases() -> None:
     )
 
 
+@pytest.mark.parametrize(
+    ("line", "schedule"),
+    [
+        ("", "1f1b"),
+        ("--preduce --accumulate 4", "1f1b"),
+        ("--norm-rule exact --no-predict-weights", "1f1b"),
+        ("--extra-in-flight 1", "pipedream"),
+        ("--in-flight 8", "pipedream"),
+        ("--predict-weights", "pipedream"),
+        ("--norm-rule lagged", "pipedream"),
+        ("--sync hetpipe", "pipedream"),
+        ("--preset resnet50-imagenet", "pipedream"),
+        ("--preset resnet50-imagenet --microbatches 6,2", "1f1b"),
+    ],
+)
+def test_a_script_runs_1f1b_unless_an_option_needs_pipedream(line: str, schedule: str) -> None:
+    assert parse_resnet(line.split()).pipeline == schedule
+
+
 def test_bert_defaults_match_sdpipe() -> None:
     settings = parse_bert([])
     assert settings == default_settings("bert")
@@ -64,7 +83,6 @@ def test_bert_defaults_match_sdpipe() -> None:
         "epochs": 100,
         "batch_size": 64,
         "learning_rate": 1e-4,
-        "pipeline": "pipedream",
         "weight_decay": 0.01,
     }
     reference |= {
@@ -187,11 +205,11 @@ def test_task_specific_options_are_unknown_to_the_other_task(capsys: pytest.Capt
         ("--learning-rate inf", "--learning-rate inf: expected 0 or more"),
         ("--momentum 1", "--momentum 1: expected a number that is at least 0 and less than 1"),
         ("--test-io 2", "--test-io 2: expected 0"),
-        ("--microbatches 4", "choose gpipe or 1f1b"),
+        ("--pipeline pipedream --microbatches 4", "choose gpipe or 1f1b"),
         ("--stages-per-worker 2 --pipeline 1f1b", "a worker holds one stage; choose interleaved"),
         ("--stages-per-worker 0 --pipeline interleaved", "--stages-per-worker 0: expected 1 or more"),
         ("--pipeline gpipe --batch-size 2 --microbatches 3", "use fewer micro-batches"),
-        ("--batchnorm deferred", "choose gpipe or 1f1b"),
+        ("--pipeline pipedream --batchnorm deferred", "choose gpipe or 1f1b"),
         ("--optimizer adamw --nesterov", "--nesterov needs --optimizer sgd"),
         ("--optimizer adamw --adam-betas 0.9", "argument --adam-betas: expected two numbers separated by a comma"),
         (

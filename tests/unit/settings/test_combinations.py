@@ -89,13 +89,13 @@ def test_every_synchroniser_that_refuses_an_option_names_at_most_three_that_take
     value = True if flag.default is False else 2
     for name in SYNCHRONISERS.keys() - set(flag.requires_sync):
         with pytest.raises(UserError) as refusal:
-            Settings(sync=name, **{field: value})
+            Settings(sync=name, pipeline="pipedream", **{field: value})
         named = REMEDY.findall(str(refusal.value))
         named.remove(f"--sync {name}")
         assert 1 <= len(named) + ("remove it" in str(refusal.value)) <= 3
         for remedy in named:
             chosen = remedy.split()[-1].removeprefix("--").replace("-", "_")
-            assert getattr(Settings(sync=chosen, **{field: value}), field) == value
+            assert getattr(Settings(sync=chosen, pipeline="pipedream", **{field: value}), field) == value
 
 
 @pytest.mark.parametrize(

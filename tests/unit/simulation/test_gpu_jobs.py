@@ -37,7 +37,7 @@ def settings_on(tmp_path):
     def parse(profile, flags):
         save_profile(tmp_path / "gpu.json", profile)
         words = f"--emulate {tmp_path / 'gpu.json'} --batch-size {BATCH} --momentum 0 {flags}"
-        return settings_of("train_resnet.py", words.split())
+        return settings_of("train_resnet.py", f"--pipeline pipedream --no-predict-weights {words}".split())
 
     return parse
 

@@ -45,6 +45,8 @@ EMULATED = "--emulate 10,20 --batch-size 8 --momentum 0 --max-steps"
 
 
 def predicted(words: str, placement: Placement, **more: Any) -> Prediction:
+    if "--pipeline" not in words and "--microbatches" not in words:
+        words = f"--pipeline pipedream --no-predict-weights {words}"
     return predict(settings_of("train_resnet.py", words.split()), placement, **{"profile": None, **more})
 
 

@@ -13,7 +13,7 @@ BATCH_S = 0.096
 
 
 def ten_updates(flags, stages=2):
-    words = f"--emulate 32,64 --batch-size 16 --max-steps 10 {flags}".split()
+    words = f"--pipeline pipedream --no-predict-weights --emulate 32,64 --batch-size 16 --max-steps 10 {flags}".split()
     return predict(settings_of("train_resnet.py", words), grid(stages, 3), profile=None)
 
 

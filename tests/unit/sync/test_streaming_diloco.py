@@ -213,4 +213,3 @@ def test_the_overlap_that_releases_stored_by_default_leaves_diloco_blocking() ->
     assert restore_settings(stored).streams
     del stored["fragments"]
     assert not restore_settings(stored).streams
-    assert "overlap_steps" in Settings(local_sgd=True, overlap_steps=1).ignored_options()

@@ -275,7 +275,7 @@ def test_resume_keeps_momentum_lr_and_momentum_order(tmp_path: Path, begun: str,
 )
 def test_deep_pipedream_warns_unless_a_remedy_was_taken(options: str, stages: int, warns: bool) -> None:
     with logged_lines() as lines:
-        settings = parse_resnet(["--batch-size", "8", *options.split()])
+        settings = parse_resnet(f"--batch-size 8 --pipeline pipedream --no-predict-weights {options}".split())
         plan = plan_run(settings, tiny_task(), (8 // stages,) * stages, pipelines=1)
         warnings = [line for line in lines if line.startswith("warning: ")]
         assert len(warnings) == warns and all(f"use --accumulate {stages - 1} or more" in line for line in warnings)

@@ -28,7 +28,7 @@ def task():
 
 @pytest.mark.parametrize("sync", SYNCHRONISERS)
 def test_every_sample_is_trained_once_an_epoch(task, sync):
-    settings = parse_resnet(["--sync", sync, "--batch-size", "7", "--epochs", "2", "--seed", "3"])
+    settings = parse_resnet(f"--sync {sync} --batch-size 7 --microbatches 1 --epochs 2 --seed 3".split())
     is_elastic = settings.is_elastic_on(PIPELINES)
     plan = plan_run(settings, task, (BLOCKS,), pipelines=PIPELINES, elastic=is_elastic)
     kind = ElasticCollectives if is_elastic else StaticCollectives

@@ -31,7 +31,8 @@ README = "--preduce --overlap-sync --extra-in-flight 2"
 
 
 def settings_with(flags):
-    return settings_of(ROOT / "train_resnet.py", f"--model resnet50 --dataset imagenet --batch-size 64 {flags}".split())
+    command = f"--model resnet50 --dataset imagenet --batch-size 64 --pipeline pipedream --no-predict-weights {flags}"
+    return settings_of(ROOT / "train_resnet.py", command.split())
 
 
 @pytest.fixture(scope="module")

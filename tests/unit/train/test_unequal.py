@@ -142,8 +142,7 @@ def test_the_validator_finds_a_pipeline_that_reduces_less_often():
         ("--placement 1+3 --microbatches 4", "1f1b"),
         ("--placement 2x2 --partition 3,5/4,4", "1f1b"),
         ("--placement 1+3 --pipeline gpipe", "gpipe"),
-        ("--placement 1+3 --preduce", "pipedream"),
-        ("--placement 2+2 --partition 4,4/4,4", "pipedream"),
+        ("--placement 1+3 --preduce --extra-in-flight 1", "pipedream"),
     ],
 )
 def test_all_reduce_over_unequal_pipelines_flushes_by_default(flags, schedule):
