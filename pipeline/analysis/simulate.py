@@ -25,6 +25,7 @@ from pipeline.analysis.stage_costs import (
     Seconds,
     StageCosts,
     at_microbatch,
+    check_model,
     emulated_costs,
     profiled_costs,
     stage_seconds,
@@ -44,6 +45,7 @@ from pipeline.core.training_script import TrainingScript, as_training_script, sc
 from pipeline.errors import UserError
 from pipeline.hetero.load import read_profile
 from pipeline.hetero.slowdowns import Slowdowns, check_places
+from pipeline.models.min_batch_size import has_batch_norm
 from pipeline.models.partition import stage_ranges
 from pipeline.models.profile_file import DeviceCosts, Profile, read_profile_file
 from pipeline.path_options import with_expanded_paths
@@ -73,7 +75,7 @@ from pipeline.train.checks.output_paths import Output, check_outputs_writable
 from pipeline.train.choices.flushes import FLUSHES_EACH_BATCH, must_flush_each_batch
 from pipeline.train.choices.global_batch import with_global_batch
 from pipeline.train.choices.layout_costs import allows_nccl, shares_counts, strategy_of
-from pipeline.train.choices.microbatches import preset_counts
+from pipeline.train.choices.microbatches import script_counts
 from pipeline.train.choices.overlap import AS_GIVEN, decide_extrapolation, describe_rounds, predicted_rounds
 from pipeline.train.decisions import Decisions
 from pipeline.train.emulated import emulated_profile
@@ -81,6 +83,7 @@ from pipeline.train.lr.large_batch import macrobatch_accumulation
 from pipeline.train.plan import NO_SLOWDOWNS, microbatch_size
 from pipeline.train.profiling.memory_model import named_optimizer_state, num_moments
 from pipeline.train.profiling.sync_memory import sync_footprint
+from pipeline.zoo.registry import find_model
 
 STEPS = 100  # simulated updates, unless --max-steps is given
 BATCHES = 640  # batches per pipeline; a large --global-batch is simulated for fewer updates
@@ -365,8 +368,11 @@ def _start(
     speed_between = partial(link_speed, settings, profile)
 
     candidates = [settings]
-    if settings.has_preset_batch_to_cut:
-        candidates = list(map(settings.trying_microbatches, preset_counts(settings, workers=max(placement.depths))))
+    if settings.has_script_batch_to_cut:
+        is_built_in = find_model(settings.model) is not None
+        normalises = measured is not None and is_built_in and has_batch_norm(check_model(settings, measured))
+        counts = script_counts(settings, workers=max(placement.depths), has_batch_norm=normalises)
+        candidates = list(map(settings.trying_microbatches, counts))
     for settings in candidates:
         balanced_for, _ = predicted_rounds(settings)
         if measured is None:

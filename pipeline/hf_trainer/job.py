@@ -37,6 +37,7 @@ from pipeline.hf_trainer.whole.saving import Saving
 from pipeline.hf_trainer.whole.state import ModelState
 from pipeline.loading.counting import Count
 from pipeline.loading.user_batches import UserData, prepare_own_batches
+from pipeline.models.min_batch_size import BATCH_NORM, INDEPENDENT
 from pipeline.models.offloading import stop_offloading
 from pipeline.models.replay.plan import Plan
 from pipeline.models.replay.released import Released
@@ -229,7 +230,7 @@ class TrainerJob:
                 )
             may_keep_records = self._may_keep_records(test, batch)
             data = self._data_of(batch, test.labels, count_items)
-            data = replace(data, keeps_batches_whole=test.couples_samples)
+            data = replace(data, coupling=BATCH_NORM if test.couples_samples else INDEPENDENT)
             if for_training:
                 data = replace(data, own_accumulate=self._accumulate)
             self._loop.start(data, loss=self.loss, evaluation=Evaluation(), plan_file=PLAN_FILE)

@@ -33,6 +33,7 @@ from pipeline.loading.pairs import same_values
 from pipeline.loading.read_once import read_once
 from pipeline.loading.seeding import seeded_for_loading
 from pipeline.loading.split import Split, epoch_and_index
+from pipeline.models.min_batch_size import Coupling
 from pipeline.models.replay.batch import BatchFormat, Loss, NoLoss, check_loss, default_loss
 from pipeline.models.replay.outputs import Labels
 from pipeline.models.replay.run import run_trial
@@ -54,7 +55,7 @@ class UserData:
         count: batch -> the number of items that its loss is a mean over; None if these are its samples.
         countable: a flat batch whose count is not 0, once one has been seen; () if no batch may be replaced.
         draws: the training data's `digest_of_draws`, if `fit` has taken it.
-        own_batch_size, own_accumulate, needs_single_samples, keeps_batches_whole: as in a `Task`.
+        own_batch_size, own_accumulate, needs_single_samples, coupling: as in a `Task`.
     """
 
     train: BatchSource
@@ -66,7 +67,7 @@ class UserData:
     own_batch_size: int | None = None
     own_accumulate: int | None = None
     needs_single_samples: bool = False
-    keeps_batches_whole: bool | None = None
+    coupling: Coupling | None = None
 
     @property
     def example(self) -> Any:

@@ -1,9 +1,13 @@
-"""Find the smallest batch that a model can train on: 1, or 2 if a BatchNorm would see one value per channel.
+"""What limits the splitting of a batch: coupled samples, and the smallest batch that a model can train on.
+
+That batch has 1 sample, or 2 if a BatchNorm would see one value per channel:
 
 (1, 64, 7, 7)   49 values per channel: one image suffices       (1, 512, 1, 1)   1 value: no variance
 """
 
 from __future__ import annotations
+
+from typing import NamedTuple
 
 import torch
 
@@ -12,6 +16,28 @@ from pipeline.models.layered import LayeredModel
 from pipeline.models.module_copies import private_copy
 from pipeline.models.replay.cut import CutModel
 from pipeline.torch_internals import BatchNormBase
+
+
+class Coupling(NamedTuple):
+    """Why micro-batches would give another result than their whole batch.
+
+    Attributes:
+        reason: completes "since"; empty if they give the same result.
+        is_strict: whether a new run is refused where memory or the schedule needs micro-batches.
+    """
+
+    reason: str
+    is_strict: bool = True
+
+
+INDEPENDENT = Coupling("")
+BATCH_NORM = Coupling("BatchNorm normalises over the batch")
+
+
+def normalises_batches(model: LayeredModel) -> bool:
+    """Whether a BatchNorm uses the statistics of its batch in training, unlike a frozen one."""
+    parts = (part for module in model.skeletons for part in module.modules())
+    return any(isinstance(part, BatchNormBase) and (part.training or not part.track_running_stats) for part in parts)
 
 
 def has_batch_norm(model: LayeredModel, *, without_statistics: bool = False) -> bool:

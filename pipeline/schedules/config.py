@@ -107,9 +107,8 @@ class ScheduleConfig(TrainingConfig):
     )
     microbatches: int | None = flag(
         None,
-        "micro-batches per batch, for schedules that split batches (default: 4; automatic in heturun.fit and "
-        "heturun.Pipeline); under all-reduce and local SGD, you can also list one count per pipeline, such as 24,8, "
-        "to split the global batch in that ratio",
+        "micro-batches per batch, for schedules that split batches (default: automatic); under all-reduce and local "
+        "SGD, you can also list one count per pipeline, such as 24,8, to split the global batch in that ratio",
         convert=parse_microbatches,
         metavar="M",
         ge=1,
@@ -278,10 +277,11 @@ class ScheduleConfig(TrainingConfig):
         return self.task == FIT and self.microbatches is None and self.pipeline in SPLITTING
 
     @property
-    def has_preset_batch_to_cut(self) -> bool:
-        """Whether start-up has yet to split a preset's batch; with accumulation, fewer micro-batches may suffice."""
-        is_open = self.microbatches is None and "batch_size" in self.from_preset
-        return is_open and self.pipeline in SCHEDULES and SCHEDULES[self.pipeline].spans_updates
+    def has_script_batch_to_cut(self) -> bool:
+        """Whether a script's start-up has yet to choose the number of micro-batches, which is at most the default."""
+        return self.task != FIT and self.microbatches is None and self.pipeline in SPLITTING
+
+    has_preset_batch_to_cut = has_script_batch_to_cut
 
     @property
     def num_microbatches(self) -> int:

@@ -104,7 +104,7 @@ class SteppedRank:
         task = Task(model=self.cut, criterion=criterion, train=None, val=None, optimizer=optimizer)
         task = replace(task, evaluation=evaluation, model_files=files.as_tensors, own_batch_size=data.own_batch_size)
         task = replace(task, has_count=data.count is not None, plan_file=plan_file, own_accumulate=data.own_accumulate)
-        task = replace(task, keeps_batches_whole=data.keeps_batches_whole)
+        task = replace(task, coupling=data.coupling)
         if settings.dry_run or settings.measure:
             train(decisions, task, world)
             raise SystemExit(0)

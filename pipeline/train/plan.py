@@ -35,7 +35,7 @@ from pipeline.loading.shard_shuffle import ShardShuffle
 from pipeline.loading.user_sampler import SamplerOrder
 from pipeline.models.criterion import Criterion
 from pipeline.models.layered import LayeredModel, Tensors
-from pipeline.models.min_batch_size import least_samples
+from pipeline.models.min_batch_size import Coupling, least_samples
 from pipeline.replicas.carrier import mixes_on_device
 from pipeline.report.writers import ScalarWriter
 from pipeline.schedules.config import ScheduleConfig, stored_microbatches
@@ -149,8 +149,7 @@ class Task:
         own_batch_size: the samples in the first of a loop's own batches, which --batch-size does not describe.
         own_accumulate: the batches in a step of such a loop, as under Trainer's gradient accumulation.
         needs_single_samples: whether the samples differ in shape, so that a micro-batch can hold only one.
-        keeps_batches_whole: whether only a lack of memory may divide a batch, since the result must equal that of
-            whole batches, and training couples their samples. None unless a Trainer has tested that.
+        coupling: what the test of the loss has found; None without a test, where only BatchNorm is looked for.
         has_count: whether the loss is known to be a mean over counted items, such as tokens.
         plan_file: where a user's own program writes the tables of its blocks and stages.
     """
@@ -172,7 +171,7 @@ class Task:
     own_batch_size: int | None = None
     own_accumulate: int | None = None
     needs_single_samples: bool = False
-    keeps_batches_whole: bool | None = None
+    coupling: Coupling | None = None
     has_count: bool = False
     plan_file: Path | None = None
 

@@ -107,7 +107,7 @@ def _batches(settings: Settings, attempt: Attempt, first: tuple[int, ...], *, pi
     counts = tuple(map(min, shares, sizes))
     splits = (attempt.schedule or settings.pipeline) in SPLITTING or settings.num_microbatches > 1
     microbatches: int | tuple[int, ...] | None
-    is_left_to_startup = settings.chooses_microbatches or settings.has_preset_batch_to_cut
+    is_left_to_startup = settings.chooses_microbatches or settings.has_script_batch_to_cut
     if not splits or (is_left_to_startup and not attempt.microbatches):
         microbatches = None
     elif len(set(counts)) > 1:

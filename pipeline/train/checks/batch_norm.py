@@ -1,4 +1,4 @@
-"""Warnings about BatchNorm: few samples in a share or micro-batch, and cuDNN's kernel under --nccl-duplex."""
+"""Warnings about BatchNorm: few samples in a share, and cuDNN's kernel under --nccl-duplex."""
 
 from __future__ import annotations
 
@@ -22,16 +22,10 @@ FEW_SAMPLES = 8  # below this, BatchNorm's statistics are too noisy to train wel
 
 
 def small_batch_norm_warning(plan: RunPlan, task: Task) -> str:
-    """Return a warning if typed shares, or micro-batches that heturun has chosen, leave BatchNorm few samples."""
-    if task.emulated_timing:
-        return ""
-    return _small_share_warning(plan, task) or _small_microbatch_warning(plan, task)
-
-
-def _small_share_warning(plan: RunPlan, task: Task) -> str:
+    """Return a warning if typed shares leave BatchNorm few samples."""
     asked = plan.decisions.asked
     sizes = tuple(plan.batch.sizes)
-    if sizes != asked.batch_sizes or len(set(sizes)) == 1:  # a relaunch has shares of its own
+    if task.emulated_timing or sizes != asked.batch_sizes or len(set(sizes)) == 1:  # a relaunch has shares of its own
         return ""
     pass_sizes = [max(1, size // count) for size, count in zip(sizes, plan.batch.microbatches, strict=True)]
     fewest = min(pass_sizes)
@@ -47,26 +41,6 @@ def _small_share_warning(plan: RunPlan, task: Task) -> str:
         f"only {plural(fewest, 'sample')}, which can cost accuracy; assign that pipeline {FEW_SAMPLES} or more samples "
         "per micro-batch, or exclude it"
     )
-
-
-def _small_microbatch_warning(plan: RunPlan, task: Task) -> str:
-    is_trainer = task.keeps_batches_whole is not None  # Trainer has its own warning
-    if is_trainer or plan.decisions.asked.microbatches is not None:
-        return ""
-    batches = zip(plan.batch.sizes, plan.batch.microbatches, strict=True)
-    for planned_size, count in batches:
-        size = task.own_batch_size or planned_size
-        if count == 1 or size // count >= FEW_SAMPLES:
-            continue
-        with GENERATOR_LOCK:
-            if not has_batch_norm(task.model):
-                return ""
-        return (
-            f"warning: a batch of {size} runs as {count} micro-batches, so BatchNorm, unless it is frozen, normalises "
-            f"over only {plural(max(1, size // count), 'sample')}, which can cost accuracy; use --microbatches "
-            f"{max(1, size // FEW_SAMPLES)}, or a larger batch"
-        )
-    return ""
 
 
 def warn_of_cudnn_batch_norm(blocks: Iterable[nn.Module], who: str) -> None:

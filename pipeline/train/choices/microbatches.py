@@ -1,34 +1,42 @@
-"""The number of micro-batches of `fit` and `Pipeline` where none is given (`planning/microbatch_count.py`).
+"""The number of micro-batches where none is given (`planning/microbatch_count.py`).
 
-    one stage                           1
-    S stages                            from max(4, S) to 4 S, weighing the bubble against small matrix products
-    the same on GPUs, with flushes      from 1 to 4 S
-    BatchNorm, or loss= without count=  4 in place of either range
-    a Trainer with coupled samples      1
+                                        `fit` and `Pipeline`        the scripts
+    one stage                           1                           1
+    S stages                            from max(4, S) to 4 S       4
+    the same on GPUs, with flushes      from 1 to 4 S               4
+    a loss that could not be tested     4                           4
+    coupled samples                     1                           1
+    a built-in model with BatchNorm                                 up to 4, of 16 samples or more
 
 A small batch may lower the count, and scarce memory may raise it. A checkpoint or existing --profile keeps its count.
+A preset's batch is split only as far as needed to give each update enough micro-batches.
 
-The scripts use 4, but split a preset's batch only as far as needed to give each update enough micro-batches.
+Where memory or the schedule would split coupled samples, a new run is refused. A run that continues is never refused.
 """
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from math import ceil
 from pathlib import Path
 from typing import Any
 
+from pipeline.core.attempt import current_attempt
 from pipeline.core.host_data import is_host_data
 from pipeline.core.log import get_logger
+from pipeline.core.plugins import is_plugin
 from pipeline.errors import UserError, attempt
 from pipeline.models.layered import LayeredModel
-from pipeline.models.min_batch_size import has_batch_norm
+from pipeline.models.min_batch_size import BATCH_NORM, Coupling, normalises_batches
 from pipeline.models.profile_file import read_profile_file
 from pipeline.models.replay.batch import default_loss
 from pipeline.models.replay.cut import CutModel
 from pipeline.planning.balance import MAX_LOAD
 from pipeline.planning.microbatch_count import fastest_count, fitting_count
+from pipeline.planning.shares import BATCH_NORM_SAMPLES
 from pipeline.replicas.collectives import Collectives
 from pipeline.schedules.config import stored_microbatches
 from pipeline.schedules.orders import schedule_of
@@ -39,6 +47,7 @@ from pipeline.train.choices.layout_costs import strategy_of
 from pipeline.train.choices.partitioning import static_partition
 from pipeline.train.decisions import Decisions
 from pipeline.train.plan import Task, microbatch_size
+from pipeline.train.profiling.memory_check import SHAPE_ESTIMATE_ERROR
 from pipeline.train.profiling.memory_model import MemoryModel, separate_pipelines
 
 logger = get_logger(__name__, rank_zero_only=True)
@@ -48,6 +57,8 @@ OVERHEAD_ROWS = {"cpu": 64, "cuda": 512}
 PIXELS_PER_ROW = 3 * 16 * 16  # a vision transformer's patch
 MAX_PER_STAGE = 4  # most micro-batches per stage that still pay off through a smaller bubble (Huang et al., 2019)
 ENOUGH_PER_STAGE = 2  # micro-batches per stage and update; splitting a preset's batch further does not pay
+
+_ONE_STAGE = "since one stage has no pipeline to fill"
 
 Choice = tuple[int, str]  # a count, and the reason for it
 
@@ -61,61 +72,91 @@ def choose_microbatches(
         stored: the settings of the checkpoint that the run resumes, or {}.
     """
     workers = max(memory.world.placement.depths)
-    of_checkpoint = _count_for_checkpoint_size(settings, stored, workers=workers)
-    count: int
-    if of_checkpoint is None:
-        count, reason = memory.ask_leader(collectives, lambda: _choose(settings, memory))
+    coupling = coupling_of(memory.task)
+    if coupling and stored and stored_microbatches(stored) == 1:  # batches stay whole, also at another size
+        of_checkpoint = _checkpoint_count(settings, stored, workers=workers)
     else:
-        count, reason = of_checkpoint
+        of_checkpoint = _count_for_checkpoint_size(settings, stored, workers=workers)
+    count: int
+    count, reason = of_checkpoint or memory.ask_leader(collectives, lambda: _choose(settings, memory, stored))
     schedule_of(settings.pipeline).check_microbatches(count, workers=workers)
-    _log_count(count, reason)
+    _log_count(count, reason, coupling)
     return count
 
 
-def preset_counts(settings: Settings, *, workers: int) -> list[int]:
-    """Return the numbers of micro-batches for a preset's batch; a new run takes the first that fits in memory."""
-    default = settings.num_microbatches
-    if not settings.has_preset_batch_to_cut or settings.accumulate == 1:
-        return [default]
-    enough = ENOUGH_PER_STAGE * workers / settings.accumulate
-    counts = [count for count in (1, 2) if enough <= count < default]
-    counts.append(default)
+def script_counts(settings: Settings, *, workers: int, has_batch_norm: bool = False) -> list[int]:
+    """Return the numbers of micro-batches for a script's batch; a new run takes the first that fits in memory."""
+    most = settings.num_microbatches
+    if not settings.has_script_batch_to_cut:
+        return [most]
+    enough: float = most
+    if workers == 1:
+        enough = 1
+    elif "batch_size" in settings.from_preset and schedule_of(settings.pipeline).spans_updates:
+        enough = ENOUGH_PER_STAGE * workers / settings.accumulate
+    if has_batch_norm:
+        most = min(most, _batch_norm_limit(settings, workers))
+    counts = [count for count in (1, 2) if max(enough, _min_count(settings, workers)) <= count < most]
+    counts.append(most)
     of_profile = _profiled_count(settings, counts)
-    return counts if of_profile is None else [of_profile]
+    if workers == 1 or of_profile is None or (has_batch_norm and of_profile > _batch_norm_limit(settings, workers)):
+        return counts
+    return [of_profile]
 
 
-def choose_preset_microbatches(
+preset_counts = script_counts
+
+
+def _batch_norm_limit(settings: Settings, workers: int) -> int:
+    """Return the most micro-batches for a built-in model with BatchNorm."""
+    return 1 if workers == 1 else max(1, settings.smallest_batch_size // BATCH_NORM_SAMPLES)
+
+
+def choose_script_microbatches(
     settings: Settings, memory: MemoryModel, collectives: Collectives | None, stored: Mapping[str, Any]
 ) -> int:
-    """As `choose_microbatches`, for a script's run with `has_preset_batch_to_cut`."""
-    default = settings.num_microbatches
+    """As `choose_microbatches`, for a run with `has_script_batch_to_cut`."""
+    workers = max(memory.world.placement.depths)
+    if settings.measure:  # a profile serves to plan pipelines
+        workers = max(2, workers)
+    coupling = coupling_of(memory.task)
+    is_built_in = memory.task.coupling is None and not is_plugin(settings.model)
 
-    def choose() -> int:
-        *fewer, most = preset_counts(settings, workers=max(memory.world.placement.depths))
-        if changing_tensor(settings, memory.task.model):  # see `choose_flushes`
-            return most
+    def choose() -> Choice:
+        if coupling and not is_built_in:
+            return _for_coupled(settings, memory, coupling, stored)
+        *fewer, most = script_counts(settings, workers=workers, has_batch_norm=coupling is not None)
+        if workers > 1 and changing_tensor(settings, memory.task.model):  # see `choose_flushes`
+            fewer = []
         for count in fewer:
             candidate = settings.trying_microbatches(count)
             if memory.is_ample(candidate) or highest_load(candidate, memory) <= MAX_LOAD:
-                return count
-        return most
+                if workers > 1:
+                    return count, f"since an update has {settings.accumulate} batches"
+                return count, "to fit in memory" if count > 1 else _ONE_STAGE
+        if coupling is None:
+            return most, "to fit in memory" if workers == 1 and most > 1 else ""
+        limit = _batch_norm_limit(settings, workers)
+        needed, reason = _for_coupled(settings, memory, coupling, stored, harmless=most, limit=limit)
+        if needed > most or workers == 1:
+            return needed, reason
+        return most, f"to leave BatchNorm {BATCH_NORM_SAMPLES} samples" if most < settings.num_microbatches else ""
 
-    count: int
-    if stored:
-        count = _stored_preset_count(stored) or default
-        reason = "as in the checkpoint"
+    count = _stored_script_count(stored) if stored else None
+    if count is None or count < _min_count(settings, workers):
+        count, reason = memory.ask_leader(collectives, choose)
+        assert count is not None
     else:
-        count = memory.ask_leader(collectives, choose)
-        reason = f"since an update has {settings.accumulate} batches"
-    if settings.nominal_batch_sizes:  # a relaunch has divided the global batch anew
-        count = ceil(count * settings.batch_size / settings.nominal_batch_size)
+        reason = "as in the checkpoint" if count != settings.num_microbatches else ""
+        if settings.nominal_batch_sizes:  # a relaunch has divided the global batch anew
+            count = ceil(count * settings.batch_size / settings.nominal_batch_size)
     count = min(count, settings.smallest_batch_size)
-    if count != default:
-        _log_count(count, reason)
+    if reason and reason != _ONE_STAGE:
+        _log_count(count, reason, None if is_built_in else coupling)
     return count
 
 
-def _stored_preset_count(stored: Mapping[str, Any]) -> int | None:
+def _stored_script_count(stored: Mapping[str, Any]) -> int | None:
     """Return the micro-batches per batch with which a checkpoint's job began, before any relaunch."""
     if stored["batch_sizes"] and stored["nominal_microbatches"] and stored_microbatches(stored):
         count: int = stored["nominal_microbatches"] // len(stored["nominal_batch_sizes"])
@@ -123,9 +164,15 @@ def _stored_preset_count(stored: Mapping[str, Any]) -> int | None:
     return stored_microbatches(stored)
 
 
-def _log_count(count: int, reason: str) -> None:
+def _log_count(count: int, reason: str, coupling: Coupling | None) -> None:
+    if coupling is None or reason == _ONE_STAGE:
+        remark = "--microbatches overrides this"
+    elif count == 1:
+        remark = "--microbatches would trade the result for speed"
+    else:
+        remark = f"the result differs from that of whole batches, since {coupling.reason}"
     plural = "es" if count > 1 else ""
-    logger.info(f"{count} micro-batch{plural} per batch, {reason}; --microbatches overrides this")
+    logger.info(f"{count} micro-batch{plural} per batch, {reason}; {remark}")
 
 
 def kept_microbatches(decisions: Decisions, stored: Mapping[str, Any], *, workers: int) -> int | None:
@@ -165,12 +212,14 @@ def _min_count(settings: Settings, workers: int) -> int:
     return workers if schedule_of(settings.pipeline).delayed else 1
 
 
-def _choose(settings: Settings, memory: MemoryModel) -> Choice:
+def _choose(settings: Settings, memory: MemoryModel, stored: Mapping[str, Any]) -> Choice:
     task = memory.task
     model = memory.task.model
     if task.needs_single_samples:
         return settings.smallest_batch_size, "since the samples differ in shape"
-    if isinstance(model, CutModel) and model.recipe.needs_full_microbatch and not task.keeps_batches_whole:
+    if coupling := coupling_of(task):
+        return _for_coupled(settings, memory, coupling, stored)
+    if isinstance(model, CutModel) and model.recipe.needs_full_microbatch:
         return settings.num_microbatches, "since the model runs at this micro-batch size but fails on two samples"
     count, reason = _for_speed(
         settings, task, workers=max(memory.world.placement.depths), device=memory.world.device.type
@@ -184,18 +233,77 @@ def _choose(settings: Settings, memory: MemoryModel) -> Choice:
     return _of_profile(settings, count) or (count, reason)
 
 
+def _for_coupled(
+    settings: Settings,
+    memory: MemoryModel,
+    coupling: Coupling,
+    stored: Mapping[str, Any],
+    *,
+    harmless: int = 1,
+    limit: int = 1,
+) -> Choice:
+    """Return `harmless`, or more if the schedule or the memory needs more.
+
+    Raises:
+        UserError: a new run needs more than `limit`.
+    """
+    workers = max(memory.world.placement.depths)
+    count = max(harmless, _min_count(settings, workers))
+    need = f"--pipeline {settings.pipeline} needs one micro-batch per stage"
+    remedy = "choose --pipeline 1f1b"
+    # An estimate may be too high, so only a clear excess ends a run.
+    max_load = 1 + SHAPE_ESTIMATE_ERROR if coupling.is_strict else MAX_LOAD
+    fitting = _first_fitting(settings.trying_flushes(each_batch=True), memory, count, max_load=max_load)
+    if fitting > count:
+        count = fitting
+        need = "larger micro-batches do not fit in memory"
+        remedy = "use --recompute, more stages or a smaller --batch-size"
+    if count == harmless:
+        return count, _ONE_STAGE if workers == 1 else f"since {coupling.reason}"
+    current = current_attempt(os.environ)
+    continues = bool(stored) or (current is not None and current.is_relaunch)
+    trains = not (settings.measure or settings.evaluate or (current is not None and current.only_measures))
+    if trains and not continues and coupling.is_strict and limit < count <= settings.smallest_batch_size:
+        raise UserError(
+            f"a batch would have to run as {count} micro-batches, since {need}, but that changes the result, since "
+            f"{coupling.reason}; {remedy}, or accept the change with --microbatches {count}"
+        )
+    return count, f"since {need}"
+
+
+def _first_fitting(settings: Settings, memory: MemoryModel, fewest: int, *, max_load: float) -> int:
+    """Return `fewest`, unless it needs more than `max_load` of the memory and a larger count fits."""
+    if settings.no_memory_check or memory.is_ample(settings) or _load(settings, memory, fewest) <= max_load:
+        return fewest
+    most = _max_count(settings, memory.task, settings.smallest_batch_size)
+    count = fewest
+    while count < most:
+        count = min(2 * count, most)
+        if _load(settings, memory, count) <= (MAX_LOAD if count < most else 1.0):
+            return count
+    return fewest
+
+
+def _load(settings: Settings, memory: MemoryModel, count: int) -> float:
+    """Return the share of its memory that the fullest device needs; 0 if the model cannot be measured."""
+    trial = settings.trying_microbatches(count)
+    loads = []
+    for pipeline in separate_pipelines(settings, memory.world):
+        partition = static_partition(settings, memory.task, memory.world, pipeline)
+        loads.append(memory.load(trial, partition, pipeline) or 0.0)
+    return max(loads)
+
+
 def _for_speed(settings: Settings, task: Task, *, workers: int, device: str) -> Choice:
     if workers == 1:
-        return 1, "since one stage has no pipeline to fill"
-    if task.keeps_batches_whole:
-        return _min_count(settings, workers), "since splitting a batch would change the result"
+        return 1, _ONE_STAGE
     batch = task.own_batch_size or settings.batch_size
     fewest = max(settings.num_microbatches, _min_count(settings, workers))
-    most = fewest if depends_on_batch(task) else MAX_PER_STAGE * workers
+    most = fewest if may_compare_samples(task) else MAX_PER_STAGE * workers
     most = min(most, _max_count(settings, task, most))
     first = min(most, max(fewest, workers))
     # On a GPU, short samples may take longer in several small matrix products than the bubble does.
-    if device == "cuda" and not schedule_of(settings.pipeline).delayed and not depends_on_batch(task):
+    if device == "cuda" and not schedule_of(settings.pipeline).delayed and not may_compare_samples(task):
         first = 1
     strategy = strategy_of(settings)
     count = fastest_count(
@@ -212,23 +320,13 @@ def _for_speed(settings: Settings, task: Task, *, workers: int, device: str) -> 
 def _for_memory(settings: Settings, memory: MemoryModel, fewest: int) -> int:
     """Return a count that fits in memory. If the model cannot be measured, return the scripts' default or `fewest`."""
     task = memory.task
-    world = memory.world
-    partitions = {
-        pipeline: static_partition(settings, task, world, pipeline) for pipeline in separate_pipelines(settings, world)
-    }
     most = max(fewest, _max_count(settings, task, settings.smallest_batch_size))
     usual = max(fewest, min(most, settings.num_microbatches))
-
-    def load(count: int) -> float:
-        trial = settings.trying_microbatches(count)
-        return max(memory.load(trial, counts, pipeline) or 0.0 for pipeline, counts in partitions.items())
-
+    load = partial(_load, settings, memory)
     if most == fewest or not load(most):
         return usual
-    if task.keeps_batches_whole:
-        return next((count for count in range(fewest, most) if load(count) <= MAX_LOAD), most)
     count = fitting_count(task.own_batch_size or settings.batch_size, range(fewest, most + 1), load=load)
-    if count > usual and depends_on_batch(task) and load(usual) <= MAX_LOAD:
+    if count > usual and may_compare_samples(task) and load(usual) <= MAX_LOAD:
         return usual  # the usual count fits too, and smaller micro-batches may train worse
     return count
 
@@ -241,17 +339,19 @@ def _max_count(settings: Settings, task: Task, wanted: int) -> int:
     return max(1, min(settings.smallest_batch_size, samples // least))
 
 
-def depends_on_batch(task: Task) -> bool:
-    """Whether smaller micro-batches may train worse, through BatchNorm or a user's loss that compares samples."""
+def coupling_of(task: Task) -> Coupling | None:
+    """Return why splitting a batch would change the result, if it would."""
+    if task.coupling is not None:
+        return task.coupling if task.coupling.reason else None
     with GENERATOR_LOCK:
-        return may_compare_samples(task) or has_batch_norm(task.model)
+        return BATCH_NORM if normalises_batches(task.model) else None
 
 
 def may_compare_samples(task: Task) -> bool:
-    """Whether the loss may depend on which samples share a micro-batch, for another reason than BatchNorm."""
+    """Whether the result may depend on which samples share a micro-batch, as far as the test of the loss shows."""
     model = task.model
     is_unknown = isinstance(model, CutModel) and model.recipe.loss is not default_loss and not task.has_count
-    return is_unknown or bool(task.keeps_batches_whole)
+    return is_unknown or bool(task.coupling and task.coupling.reason)
 
 
 def overhead_samples(model: LayeredModel, device: str) -> float:

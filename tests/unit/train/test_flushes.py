@@ -13,6 +13,7 @@ from torch import nn
 
 from pipeline.analysis.simulate import on_pipelines, predict, settings_of
 from pipeline.core.actions import render
+from pipeline.errors import UserError
 from pipeline.models.profile_file import BlockCost
 from pipeline.placement import cpu, grid
 from pipeline.planning.layout_time import LayoutTimes
@@ -22,7 +23,7 @@ from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import program, programs, updates_of
 from pipeline.schedules.validator import validate
-from pipeline.train.choices.microbatches import preset_counts
+from pipeline.train.choices.microbatches import script_counts
 from pipeline.train.profiling import memory_model
 from pipeline.transport.local import local_transports
 from tests.conftest import thorough
@@ -112,7 +113,7 @@ def test_the_planner_counts_one_bubble_per_update_unless_memory_is_short(accumul
 )
 def test_a_presets_batch_is_cut_only_until_an_update_fills_the_pipeline(flags, pipelines, count):
     settings = settings_of("train_resnet.py", f"--preset resnet50-imagenet {flags}".split())
-    assert preset_counts(on_pipelines(settings, pipelines), workers=4)[0] == count
+    assert script_counts(on_pipelines(settings, pipelines), workers=4)[0] == count
 
 
 def trained(folder, stages=2, **values):
@@ -163,6 +164,24 @@ def test_no_forward_overtakes_a_backward_whose_buffer_it_would_change(tmp_path):
     )
     train_in_threads(settings, task_for_threads(make_model(), (inputs, labels), settings), stages=2)
     torch.testing.assert_close(load_file(settings.export), dict(plain.state_dict()))
+
+
+@pytest.mark.parametrize(
+    ("stages", "batchnorm", "batch_size", "count"),
+    [(1, False, 64, 1), (1, True, 64, 1), (2, False, 8, 4), (2, True, 64, 4), (2, True, 48, 3), (2, True, 16, 1)],
+)
+def test_a_script_splits_no_batch_on_one_stage_and_leaves_batch_norm_16_samples(
+    tmp_path, stages, batchnorm, batch_size, count
+):
+    values = {"pipeline": "1f1b", "batch_size": batch_size, "epochs": 1, "no_plots": True}
+    train_here(tmp_path, pipelines=1, stages=stages, task={"batchnorm": batchnorm, "train_size": 64}, **values)
+    records = map(json.loads, (tmp_path / "metrics.jsonl").read_text().splitlines())
+    assert next(record for record in records if record["event"] == "settings")["microbatches"] == count
+
+
+def test_a_schedule_that_would_leave_batch_norm_fewer_samples_is_refused(tmp_path):
+    with pytest.raises(UserError, match="accept the change with --microbatches 2"):
+        train_here(tmp_path, pipelines=1, stages=2, task={"batchnorm": True}, pipeline="2bw", batch_size=16)
 
 
 def test_a_preset_keeps_its_four_microbatches_for_memory_and_when_it_resumes(tmp_path, monkeypatch):

@@ -14,6 +14,7 @@ from heturun.launch.cluster_config import Node
 from heturun.launch.events import Published
 from heturun.replan.replanner import Launch, Replanner
 from pipeline.core.shares import proportional_shares
+from pipeline.models.min_batch_size import BATCH_NORM
 from pipeline.placement import LOCAL, cpu, gpu, grid
 from pipeline.replan.planner import Offer, predict, replan
 from pipeline.replan.workload import DEVICE, DeviceReport, Layout, Workload
@@ -80,7 +81,7 @@ def test_batch_norm_gets_16_samples_a_pass_unless_the_job_began_with_fewer(tmp_p
 @pytest.mark.parametrize("schedule", ["dp", "1f1b", "gpipe", "zb-h1"])
 def test_one_stage_has_shares_in_samples_although_its_loss_may_compare_them(tmp_path, schedule):
     settings = tiny_settings(tmp_path, emulate="1,2,0.001", pipeline=schedule, microbatches=1, batch_size=32)
-    task = replace(make_emulated(settings, stages=1, pipelines=2), keeps_batches_whole=True)
+    task = replace(make_emulated(settings, stages=1, pipelines=2), coupling=BATCH_NORM)
     workload = reported(settings, task, (len(task.model.blocks),), 2)
     offers = [Offer(cpu(0), slowdown=1.0, rank=0), Offer(cpu(1), slowdown=3.0, rank=1)]
     layout = replan(workload, offers, workload.layout).layout
