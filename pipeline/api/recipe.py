@@ -13,6 +13,8 @@ from typing_extensions import override
 
 from pipeline import datasets
 from pipeline.api.recipe_loss import task_with_loss, task_with_module
+from pipeline.checkpointing.directory import find_latest
+from pipeline.cluster.snapshots.store import local_snapshot
 from pipeline.cluster.world import World, join_world, report_failures
 from pipeline.core.extra_arguments import TRIAL, is_switched_on
 from pipeline.core.log import get_logger, logging_rank
@@ -91,6 +93,7 @@ def run_recipe(
             seed=settings.seed,
             validation=settings.validate_every > 0 or settings.evaluate,
             training=not settings.evaluate,
+            needs_all_shards=settings.preset is not None and not resumes_checkpoint(settings),
             val_labels=settings.val_labels,
             warn=log_on_rank_zero(world),
             loaders=loaders,
@@ -107,7 +110,7 @@ def run_recipe(
                 settings = decisions.settings
             splits = with_image_options(splits, settings, dataset=settings.dataset)
         if not settings.test_io:
-            with reading_examples(example_loaders):
+            with logging_rank(world.rank), reading_examples(example_loaders):
                 task = make_task(settings, splits)
             if task.val is None or not settings.validate_every:
                 decisions = _without_presets_validation(decisions, log_on_rank_zero(world))
@@ -119,6 +122,12 @@ def run_recipe(
                 workers=settings.workers or 0,
                 disp_batches=settings.disp_batches,
             )
+
+
+def resumes_checkpoint(settings: Settings) -> bool:
+    """Whether the run continues a checkpoint or a snapshot, and so must not be refused for how it was started."""
+    directory = settings.resume_directory
+    return directory is not None and bool(local_snapshot(directory) or find_latest(directory))
 
 
 def _without_presets_validation(decisions: Decisions, log: Callable[[str], None]) -> Decisions:

@@ -50,6 +50,7 @@ class Options:
         vocab_size, sequence_length: the model's values, which the data are checked against.
         rotation_degrees: the largest random rotation of CIFAR images.
         training: whether the training samples are needed. If not, validation samples may stand in for them.
+        needs_all_shards: as in `Inventory`.
         val_labels: the label file of validation images that are in no class folders.
         batch_size, pipelines: language modelling divides its text into `batch_size` streams per pipeline.
     """
@@ -66,6 +67,7 @@ class Options:
     pipelines: int = 1
     validation: bool = True
     training: bool = True
+    needs_all_shards: bool = False
     val_labels: str | Path | None = None
     warn: Callable[[str], None] = to_stderr
     environment: Mapping[str, str] = field(default_factory=lambda: os.environ)
@@ -78,7 +80,7 @@ class Options:
 
     @property
     def inventory(self) -> Inventory:
-        return Inventory(info=rank_zero_logger.info, warn=self.warn)
+        return Inventory(info=rank_zero_logger.info, warn=self.warn, needs_all_shards=self.needs_all_shards)
 
 
 def generator_for(*numbers: int) -> torch.Generator:

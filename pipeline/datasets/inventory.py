@@ -53,10 +53,15 @@ def entries(directory: Path) -> Entries:
 
 @dataclass(frozen=True, kw_only=True)
 class Inventory:
-    """Chooses the files to read, and reports the others through `info` and `warn`."""
+    """Chooses the files to read, and reports the others through `info` and `warn`.
+
+    Attributes:
+        needs_all_shards: whether shards that are not one complete set are an error.
+    """
 
     info: Callable[[str], None]
     warn: Callable[[str], None]
+    needs_all_shards: bool = False
 
     def ignore(self, paths: Sequence[Path], why: str) -> None:
         if paths:
@@ -130,7 +135,7 @@ class Inventory:
         return [path for path in dict.fromkeys(files) if path not in original_of]
 
     def check_complete(self, shards: Sequence[Path]) -> None:
-        """Warn if the shards' numbers have gaps, or do not fit a count in their names."""
+        """Warn, or raise `UserError`, if the shards' numbers have gaps or do not fit a count in their names."""
         by_series: defaultdict[_Series, dict[int, Path]] = defaultdict(dict)
         for path in shards:
             match = _COUNTED_SHARD.fullmatch(path.name) or _NUMBERED_SHARD.fullmatch(path.name)
@@ -143,16 +148,21 @@ class Inventory:
             first = by_number[min(by_number)]
             count = series.stated_count or _spanned_count(sorted(by_number), first.name)
             if len(by_number) != count:
-                self.warn(
-                    f"warning: {series.folder} has {len(by_number)} files named like {first.name}, but should have "
-                    f"{count}; is the download complete?"
+                self._object(
+                    f"{series.folder} has {len(by_number)} files named like {first.name}, but should have {count}",
+                    remedy="complete the download, or renumber the files if you want only this part",
                 )
             other = first_of_name.setdefault(series._replace(stated_count=0), first)
             if other != first:
-                self.warn(
-                    f"warning: {other} and {first.name} belong to different sets of shards, and both are read; "
-                    "if they hold the same data, remove one set"
+                self._object(
+                    f"{other} and {first.name} belong to different sets of shards",
+                    remedy="remove one set, or rename it if it holds other data",
                 )
+
+    def _object(self, problem: str, *, remedy: str) -> None:
+        if self.needs_all_shards:
+            raise UserError(f"{problem}; {remedy}")
+        self.warn(f"warning: {problem}; {remedy}")
 
 
 class _Series(NamedTuple):

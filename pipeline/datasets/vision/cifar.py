@@ -18,7 +18,8 @@ from typing_extensions import override
 from pipeline.datasets.base import Labels, Options, Split, Splits, existing_directory, required_data_dir
 from pipeline.datasets.images import Images, TensorImages
 from pipeline.datasets.transforms import Chain, Normalise, Step, cifar_eval_transforms, cifar_train_transforms
-from pipeline.errors import UserError
+from pipeline.datasets.vision.layouts import TRAIN, VALIDATION, find_source
+from pipeline.errors import UserError, attempt
 
 
 @dataclass(frozen=True)
@@ -89,7 +90,16 @@ def _find_folder(variant: Variant, data_dir: Path | None) -> Path:
     root = required_data_dir(data_dir, what=variant.name, remedy=remedy)
     if root.name == variant.folder:
         return root
+    if not (root / variant.folder).is_dir() and _has_image_splits(root):
+        remedy = (
+            "for the images in this directory, pass --dataset imagenet, or --dataset imagefolder if they are your own"
+        )
     return existing_directory(root / variant.folder, what=variant.name, remedy=remedy)
+
+
+def _has_image_splits(directory: Path) -> bool:
+    """Whether a directory has a split of images in a form of `layouts.py`, even one that cannot be read."""
+    return attempt(lambda: find_source(directory, TRAIN) or find_source(directory, VALIDATION)) is not None
 
 
 def _split(variant: Variant, directory: Path, files: tuple[str, ...], steps: tuple[Step, ...], seed: int) -> Split:

@@ -67,6 +67,11 @@ def find_label_file(directories: Sequence[Path]) -> Path | None:
     return next((path for path in candidates if path.exists()), None)
 
 
+def is_official_image(name: str) -> bool:
+    """Whether a validation image still has the name under which ImageNet's label files know it."""
+    return _IMAGE_NUMBER.search(name) is not None
+
+
 def listed_classes(directories: Sequence[Path]) -> list[str]:
     """Return the sorted names of all classes, if Kaggle's list or a label file is in one of these directories."""
     for directory in directories:
@@ -85,6 +90,9 @@ def read_labels(path: Path, file_names: Sequence[str]) -> ClassLabels:
     """
     label_file = _read(path)
     stems = [PurePosixPath(name).stem for name in file_names]
+    for stem, count in Counter(stems).most_common(1):
+        if count > 1 and len({PurePosixPath(name).parent for name in file_names}) > 1:
+            raise UserError(f"{path} cannot tell apart {count} images named {quoted(stem)}; give each its own name")
     by_image = label_file.by_image or _match_lines(label_file.in_order, stems, path)
     missing = [name for name, stem in zip(file_names, stems, strict=True) if stem not in by_image]
     if missing:

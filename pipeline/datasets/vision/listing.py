@@ -23,6 +23,7 @@ from pipeline.loading.shard_shuffle import ShardShuffle
 
 WORDNET_ID = re.compile(r"(?<![A-Za-z0-9])n\d{8}(?!\d)")  # the name of an ImageNet class, such as n01440764
 MAX_CLASSES = 10**7
+LABEL_FILE = "pass --val-labels FILE, with each image's name and class"
 _NUMBER = re.compile(r"-?\d{1,18}", re.ASCII)
 
 
@@ -177,11 +178,16 @@ def in_training_numbers(val: Listing, train: Listing, count: int) -> NDArray[np.
         if len(labels.names) != count:
             raise UserError(
                 f"{val.path} has {len(labels.names)} named classes, but {train.path} has {count} numbered classes, so "
-                "they cannot be matched; label both splits in the same way"
+                f"they cannot be matched; label both splits in the same way, or {LABEL_FILE}"
             )
         stated = [int(name) for name in labels.names if _NUMBER.fullmatch(name)]
         if sorted(stated) == list(range(count)):  # folders named 0, 1, 2 ... 10, which are sorted as text
             return np.array(stated, dtype=np.int64)[labels.numbers]
+        if len(stated) == count:
+            raise UserError(
+                f"the directories in {val.path} are numbered {min(stated)} to {max(stated)}, but the classes of "
+                f"{train.path} 0 to {count - 1}; rename the directories to those numbers, or {LABEL_FILE}"
+            )
         return labels.numbers
     return _matched_by_name(val, labels, train.path, train_names)
 
@@ -216,5 +222,8 @@ def _matched_by_name(val: Listing, labels: ClassLabels, train_path: Path, train_
     if len(unknown):
         name = labels.names[labels.numbers[unknown[0]]]
         place = val.path / name if (val.path / name).is_dir() else val.images.place(int(unknown[0]))
-        raise UserError(f"{place}: no class {name!r} in {train_path}; remove the class, or add it to the training set")
+        remedy = "remove the class, or add it to the training set"
+        if len(unknown) == len(renumbered):  # the names are no classes at all
+            remedy = f"name the classes as in the training set, or {LABEL_FILE}"
+        raise UserError(f"{place}: no class {name!r} in {train_path}; {remedy}")
     return renumbered

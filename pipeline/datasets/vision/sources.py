@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -25,7 +26,7 @@ from pipeline.datasets.inventory import entries
 from pipeline.datasets.vision import label_files
 from pipeline.datasets.vision.image_files import ImageFiles, scan
 from pipeline.datasets.vision.layouts import VALIDATION, Source
-from pipeline.datasets.vision.listing import ClassLabels, Listing, class_in_name, joined
+from pipeline.datasets.vision.listing import WORDNET_ID, ClassLabels, Listing, class_in_name, joined
 from pipeline.datasets.vision.tar_shards import Index, open_tars
 from pipeline.errors import UserError
 
@@ -35,8 +36,13 @@ KAGGLE_IMAGES = ("ILSVRC", "Data", "CLS-LOC")
 _IMAGENET_NAME = re.compile(rb"n\d{8}_\d+|ILSVRC2012_val_\d{8}")
 
 
-def list_images(source: Source, options: Options, *, is_training: bool) -> Listing:
+def list_images(
+    source: Source, options: Options, *, is_training: bool, training_classes: Sequence[str] = ()
+) -> Listing:
     """Return the labelled images of a split.
+
+    Args:
+        training_classes: for a validation split, the names of the training split's classes, if they have names.
 
     Raises:
         UserError: the split has no images, or their classes are unknown.
@@ -49,9 +55,9 @@ def list_images(source: Source, options: Options, *, is_training: bool) -> Listi
         _refuse_label_file(source, options, is_training)
         listing = list_parquet(source.shards, shuffled=is_training, environment=options.environment, warn=options.warn)
     elif source.folders:
-        _refuse_label_file(source, options, is_training)
-        listing = _list_class_folders(source, options)
+        listing = _list_class_folders(source, options, is_training, training_classes)
         if source.shards:
+            _refuse_label_file(source, options, is_training)
             listing = joined(listing, _list_tars(source, options, is_training))
     elif source.shards:
         listing = _list_tars(source, options, is_training)
@@ -87,13 +93,40 @@ def _refuse_label_file(source: Source, options: Options, is_training: bool) -> N
         raise UserError(f"--val-labels: the images in {source.directory} already have labels; remove this option")
 
 
-def _list_class_folders(source: Source, options: Options) -> Listing:
+def _list_class_folders(
+    source: Source, options: Options, is_training: bool, training_classes: Sequence[str]
+) -> Listing:
+    """List the images in class folders. A label file for validation images takes precedence over their folders."""
     folder = source.directory
     names = [path.name for path in source.folders]
     others: list[Path] = []
     files = scan(folder, names, ignore=others.append)
     options.inventory.ignore(others, "no image file extension")
-    return Listing(folder, files, ClassLabels(files.labels.numpy(), names, len(names)))
+    by_folder = Listing(folder, files, ClassLabels(files.labels.numpy(), names, len(names)))
+    if is_training:
+        return by_folder
+    label_file = options.val_labels
+    if label_file is None and not _are_classes(names, training_classes) and has_official_images(by_folder):
+        label_file = label_files.find_label_file(_places_of_label_files(folder, options))
+    if label_file is None:
+        return by_folder
+    return _sorted_files(folder, files.paths, _read_label_file(label_file, files.paths))
+
+
+def _are_classes(folders: Sequence[str], training_classes: Sequence[str]) -> bool:
+    """Whether validation folders state classes, unlike one folder for all images, or numbers in an unknown order."""
+    if set(folders) <= set(training_classes) or all(map(WORDNET_ID.fullmatch, folders)):
+        return True
+    if len(folders) == 1:
+        return False
+    if not all(name.isdecimal() for name in folders):
+        return True
+    return not training_classes and [int(name) for name in folders] == list(range(len(folders)))
+
+
+def has_official_images(listing: Listing) -> bool:
+    """Whether these are ImageNet's validation images, under their original names."""
+    return label_files.is_official_image(os.path.basename(listing.images.place(0)))
 
 
 def _list_flat_folder(folder: Path, options: Options, is_training: bool) -> Listing:
@@ -102,7 +135,10 @@ def _list_flat_folder(folder: Path, options: Options, is_training: bool) -> List
         raise UserError(f"{folder}: contains no class directories, images or shards; expected {folder}/<class>/*.jpg")
     names = np.array([os.fsencode(name) for name in file_names])
     texts = np.array([class_in_name(name).encode() for name in file_names])
-    labels = _labels(names, texts, folder, options, is_training)
+    return _sorted_files(folder, names, _labels(names, texts, folder, options, is_training))
+
+
+def _sorted_files(folder: Path, names: NDArray[np.bytes_], labels: ClassLabels) -> Listing:
     order = np.lexsort((names, labels.numbers))
     labels = labels.reordered(order)
     return Listing(folder, ImageFiles(folder, names[order], torch.from_numpy(labels.numbers)), labels)
@@ -146,6 +182,10 @@ def _labels(
             f"{directory}: {len(unlabelled)} of {len(names)} images have no label, such as "
             f"{os.fsdecode(unlabelled[0])}; {remedy}"
         )
+    return _read_label_file(label_file, names)
+
+
+def _read_label_file(label_file: str | Path, names: NDArray[np.bytes_]) -> ClassLabels:
     logger.info(f"reading the validation labels from {label_file}")
     return label_files.read_labels(Path(label_file).expanduser(), [os.fsdecode(name) for name in names])
 

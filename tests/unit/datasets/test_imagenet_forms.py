@@ -181,7 +181,7 @@ def test_arrow_files_are_refused_with_the_way_to_parquet(tmp_path, name, trainin
     assert_refused(tmp_path, f"{name} is an Arrow file .*to_parquet", training=training)
 
 
-def test_numbered_folders_keep_their_order_with_warnings_whose_remedies_work(tmp_path):
+def test_numbered_folders_in_a_doubtful_order_are_reported_with_remedies_that_work(tmp_path):
     photos = [photo._replace(label=number) for number, photo in enumerate(VAL)]
     forms.write_files(tmp_path / "val", {f"{photo.label}/{photo.name}": photo.data for photo in photos})
 
@@ -189,18 +189,53 @@ def test_numbered_folders_keep_their_order_with_warnings_whose_remedies_work(tmp
         warnings = []
         return contents(load(tmp_path, "imagefolder", training=False, warn=warnings.append).val), "".join(warnings)
 
+    assert_refused(tmp_path, "directory 10 becomes class 2.* mv 9 09; .* as train/", training=False)
+    shutil.copytree(tmp_path / "val", tmp_path / "train")
     as_text = sorted(range(12), key=str)
-    images, warning = evaluate()
-    assert images == expected(photo._replace(label=as_text.index(photo.label)) for photo in photos)
-    assert "directory 10 becomes class 2" in warning and "mv 9 09" in warning
+    assert evaluate()[0] == expected(photo._replace(label=as_text.index(photo.label)) for photo in photos)
+    shutil.rmtree(tmp_path / "train")
     for number in range(10):
         (tmp_path / f"val/{number}").rename(tmp_path / f"val/0{number}")
     assert evaluate() == (expected(photos), "")
 
-    shutil.rmtree(tmp_path / "val/00")
-    assert "directory 01 becomes class 0" in evaluate()[1]
+    shutil.rmtree(tmp_path / "val/01")
+    assert "directory 02 becomes class 1" in evaluate()[1]
     (tmp_path / "LOC_synset_mapping.txt").write_text("\n".join(f"{number:02}" for number in range(12)))
-    assert evaluate() == (expected(photos[1:]), "")
+    assert evaluate() == (expected([photos[0], *photos[2:]]), "")
+
+
+FOLDER_NAMES = {"devkit": lambda photo: forms.DEVKIT_ORDER.index(photo.label) + 1, "one": lambda photo: "all"}
+
+
+@pytest.mark.parametrize("train", [TRAIN, []], ids=["with training", "alone"])
+@pytest.mark.parametrize("folders", FOLDER_NAMES)
+def test_validation_folders_that_are_no_classes_need_a_label_file(tmp_path, folders, train):
+    data = tmp_path / "data"
+    forms.write_files(data / "train", forms.in_class_folders(train))
+    forms.write_files(data / "val", {f"{FOLDER_NAMES[folders](photo)}/{photo.name}": photo.data for photo in VAL})
+    assert_refused(data, "pass --val-labels FILE", training=bool(train))
+
+    (tmp_path / "labels").write_text("".join(f"{photo.name} {CLASSES[photo.label]}\n" for photo in VAL))
+    assert contents(load(data, val_labels=tmp_path / "labels", training=bool(train)).val) == expected(VAL)
+    forms.write_files(data, forms.devkit_files(VAL))
+    assert contents(load(data, training=bool(train)).val) == expected(VAL)
+
+
+def test_folders_numbered_from_one_are_not_taken_for_stored_class_numbers(tmp_path):
+    forms.webdataset(tmp_path, TRAIN, [])
+    forms.write_files(tmp_path / "val", {f"{FOLDER_NAMES['devkit'](photo)}/{photo.name}": photo.data for photo in VAL})
+    assert_refused(tmp_path, "are numbered 1 to 4, but the classes of .* 0 to 3")
+
+
+def test_a_label_file_is_refused_for_images_of_one_name_in_several_folders(tmp_path):
+    forms.write_files(tmp_path, {"val/a/1.jpg": VAL[0].data, "val/b/1.jpg": VAL[1].data, "labels": b"1.jpg a"})
+    assert_refused(tmp_path, "cannot tell apart 2 images named '1'", val_labels=tmp_path / "labels", training=False)
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_the_default_data_set_names_the_option_for_imagenet(tmp_path, form):
+    form(tmp_path, TRAIN, VAL)
+    assert_refused(tmp_path, "pass --dataset imagenet", name="cifar100")
 
 
 @pytest.mark.parametrize("form", [forms.official_unpacked, forms.kaggle])
@@ -389,7 +424,8 @@ def test_missing_and_compressed_shards_are_reported(tmp_path):
     (tmp_path / "hub" / "data" / "train-00001-of-00002.parquet").unlink()
     warnings = []
     assert load(tmp_path / "hub", "imagefolder", warn=warnings.append).train.num_classes == 4
-    assert len(warnings) == 1 and "is the download complete?" in warnings[0]
+    assert len(warnings) == 1 and "complete the download" in warnings[0]
+    assert_refused(tmp_path / "hub", "but should have 2; complete the download", needs_all_shards=True)
     forms.webdataset(tmp_path / "tars", TRAIN, VAL)
     (tmp_path / "tars" / "imagenet1k-train-0002.tar").unlink()
     load(tmp_path / "tars", "imagefolder", warn=warnings.append)
