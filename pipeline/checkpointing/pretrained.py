@@ -14,6 +14,7 @@ taken with a warning. A run that resumes a checkpoint takes only the frozen weig
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -32,6 +33,7 @@ from pipeline.models.origins import Loaded, StoredTensor, finish_loading
 from pipeline.models.quantised import VALUE, quantised_layers
 from pipeline.models.replay.adapters import DerivedValues, adapters_of
 from pipeline.models.replay.blocks import instance_of
+from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.meta import Stored
 from pipeline.models.replay.units import named_state
 from pipeline.models.tensor_subclasses import is_wrapper
@@ -43,6 +45,8 @@ from pipeline.stage.weights import parameter_refs
 logger = get_logger(__name__)
 
 UNUSED_ALIAS = "cls.predictions.bias"  # takes no part in BERT's forward; in an untied BERT it differs from decoder.bias
+WORD_EMBEDDINGS = "word_embeddings.weight"
+BY_TOKEN = (WORD_EMBEDDINGS, "predictions.decoder.weight", "predictions.decoder.bias", "predictions.bias")  # in BERT
 UNLIKE_MXNET = ("mxnet-inception-v3", "mxnet-mobilenetv2")  # built from torchvision's layers, which are not MXNet's
 SHOWN = 4  # most names that a message lists per group
 SOME_CLASSES = (
@@ -81,6 +85,34 @@ def _first_block_of_head(matched: Match, model: LayeredModel, blocks: Mapping[st
     return max(earlier_fitting) + 1
 
 
+def _with_vocabulary_of(model: LayeredModel, source: Source, *, partial: bool) -> tuple[Source, str]:
+    """Return a BERT's weights with rows for the tokens that the built-in `model` adds, and a phrase for the log.
+
+    A new row is the mean of the stored rows, around which transformers' `resize_token_embeddings` draws it.
+    """
+    sizes = [shape[0] for name, shape in source.shapes.items() if name.endswith(WORD_EMBEDDINGS)]
+    if isinstance(model, CutModel) or model.config.get("model_type") != "bert" or not sizes:
+        return source, ""
+    tokens = model.config.get("vocab_size", sizes[0])
+    added = tokens - sizes[0]
+    if added == 0:
+        return source, ""
+    if added < 0 or not partial:
+        remedy = f'pass a --bert-config with "vocab_size": {sizes[0]}'
+        if added > 0:
+            remedy += ", or --init-partial to keep their embeddings and add new ones"
+        raise UserError(f"--init {source.where} has {sizes[0]} tokens, but {model.name} has {tokens}; {remedy}")
+    grown = {name: torch.Size([tokens, *shape[1:]]) for name, shape in source.shapes.items() if name.endswith(BY_TOKEN)}
+
+    def read(name: str) -> Tensor:
+        stored = source.read(name)
+        if name not in grown:
+            return stored
+        return torch.cat([stored, stored.mean(0).expand(tokens - len(stored), *stored.shape[1:])])
+
+    return replace(source, shapes={**source.shapes, **grown}, read=read), f"; new embeddings for {added} tokens"
+
+
 def check_initial_weights(
     model: LayeredModel, source: Source, *, partial: bool, evaluates: bool = False
 ) -> tuple[Stored, str]:
@@ -89,6 +121,7 @@ def check_initial_weights(
     Raises:
         UserError: a tensor does not fit; with `partial`, only if it is outside the head, or if no tensor fits.
     """
+    source, new_tokens = _with_vocabulary_of(model, source, partial=partial)
     state = ModelState.of(model)
     matched = match(state, source)
     if source.format == "mxnet" and model.name in UNLIKE_MXNET and not matched.found:
@@ -125,7 +158,8 @@ def check_initial_weights(
         difference = _tie_difference(copies, model.name)
         if difference:
             raise UserError(f"--init {source.where}: {difference}; pass --untied, or remove the tie in your own model")
-    return _without_wrappers(state, matched.found), _describe(matched, source, left_out="newly initialised head")
+    line = _describe(matched, source, left_out="newly initialised head")
+    return _without_wrappers(state, matched.found), line + new_tokens
 
 
 def find_initial_weights(model: nn.Module, source: Source, *, partial: bool) -> tuple[Stored, str]:

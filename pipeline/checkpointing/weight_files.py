@@ -169,7 +169,8 @@ def _checked_config(path: Path, config: Mapping[str, Any]) -> dict[str, Any] | N
         return None
     stored_config = _json(path / "config.json")
     for name, value in config.items():
-        if name in stored_config and stored_config[name] != value:
+        # The tensors' shapes show the size of the vocabulary, which may grow.
+        if name != "vocab_size" and name in stored_config and stored_config[name] != value:
             raise UserError(
                 f"--init {path}: its config.json has {name} {stored_config[name]}, but this model has {value}; "
                 "use the --model or --bert-config that it was created with"

@@ -12,6 +12,7 @@ from typing import Any
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.io.text_files import read_text
 from pipeline.core.limits import quoted, shorten
+from pipeline.core.registry import nearest
 from pipeline.errors import UserError, attempt
 
 MAX_LAYERS = 1000
@@ -72,7 +73,7 @@ NAMED = {
     "bert-base": BertShape(),
     "bert-large": BertShape(hidden_size=1024, num_hidden_layers=24, num_attention_heads=16, intermediate_size=4096),
 }
-# Keys of published config.json files that change nothing here.
+# Keys that change nothing here, and that Google's BERT or some version of transformers writes.
 IGNORED = {
     "_name_or_path",
     "architectures",
@@ -123,6 +124,29 @@ def read_shape(spec: str) -> BertShape:
     """
     if spec in NAMED:
         return NAMED[spec]
+    return _shape_of(*_parse(spec))
+
+
+def unknown_keys(spec: str) -> list[str]:
+    """Return the keys of a config that neither our model nor transformers knows, each with a similar known key.
+
+    >>> unknown_keys('{"hiden_size": 4, "fp16": true, "use_cache": true}')
+    ["'hiden_size' (did you mean hidden_size?)", "'fp16'"]
+    """
+    if spec in NAMED:
+        return []
+    config, _ = _parse(spec)
+    known = [field.name for field in fields(BertShape)]
+    unknown = []
+    for key in config:
+        if key not in {*known, *IGNORED, *FIXED}:
+            near = nearest(key, set(known) - set(config))
+            unknown.append(f"{quoted(key)} (did you mean {near}?)" if near else quoted(key))
+    return unknown
+
+
+def _parse(spec: str) -> tuple[Mapping[str, Any], str]:
+    """Return the keys and values of a JSON file or of JSON text, and its name in messages."""
     inline = spec.lstrip().startswith("{")
     where = "the inline BERT config" if inline else spec
     text = spec if inline else _read(spec)
@@ -132,7 +156,7 @@ def read_shape(spec: str) -> BertShape:
         raise UserError(f"{where} is {error}") from None
     if not isinstance(config, dict):
         raise UserError(f"{where} holds a {type(config).__name__}, not a JSON object of keys and values")
-    return _shape_of(config, where)
+    return config, where
 
 
 def _read(path: str) -> str:
@@ -174,11 +198,9 @@ _CHOICES = f"{', '.join(NAMED)}, the path of a JSON file, or JSON in braces"
 
 def _shape_of(config: Mapping[str, Any], where: str) -> BertShape:
     kinds = {field.name: str(field.type) for field in fields(BertShape)}
-    unknown = sorted(set(config) - set(kinds) - IGNORED - set(FIXED))
-    if unknown:
-        raise UserError(f"{where}: unknown key {quoted(unknown[0])}; the known keys are {', '.join(sorted(kinds))}")
     for key, value in FIXED.items():
-        if key in config and config[key] != value:
+        is_off_in_both = not value and not config.get(key)
+        if config.get(key, value) != value and not is_off_in_both:
             raise UserError(f"{where}: {key} is {quoted(config[key])}; only {value!r} is supported")
     return BertShape(**{key: _checked(key, config[key], kind, where) for key, kind in kinds.items() if key in config})
 

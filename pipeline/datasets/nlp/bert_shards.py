@@ -60,6 +60,11 @@ def load(options: Options) -> Splits:
     """Load the `*.hdf5` shards of a directory; those with `_test_` in their names are the validation set."""
     remedy = "pass --data DIR, a directory of *.hdf5 shards written by heturun prepare-wiki"
     directory = options.inventory.resolve(required_data_dir(options.data_dir, what="wiki", remedy=remedy))
+    if (directory / UNFINISHED).exists():
+        raise UserError(
+            f"wiki: heturun prepare-wiki has not finished writing {directory}; wait for it, or run the same command "
+            "again to resume"
+        )
     files = sorted(directory.glob("*.hdf5"), key=_natural)
     train = [file for file in files if "_test_" not in file.name]
     val = [file for file in files if "_test_" in file.name]
@@ -67,10 +72,7 @@ def load(options: Options) -> Splits:
         raise UserError(f"wiki: no *.hdf5 shards to train on in {directory}; {remedy}")
     if options.validation and not val:
         options.warn(f"wiki: no shard in {directory} has _test_ in its name; training continues without validation")
-    if (directory / UNFINISHED).exists():
-        options.warn(f"warning: heturun prepare-wiki has not finished writing {directory}; run it again to resume")
-    else:
-        options.inventory.check_complete(train)
+    options.inventory.check_complete(train)
     splits = Splits(
         _split(train, options, seed=options.seed), _split(val, options) if val and options.validation else None
     )

@@ -22,6 +22,7 @@ import signal
 import sys
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from concurrent.futures.process import BrokenProcessPool
@@ -46,13 +47,15 @@ from pipeline.errors import UserError
 
 COMMAND = "heturun prepare-wiki"
 WARN_ABOVE = 0.01  # warn if a larger fraction of all tokens is unknown or truncated
+MAX_STRIPPED = 0.01  # a trained vocabulary keeps accents and other marks if they are a larger fraction of the text
+FEW_CAPITALS = 0.002  # fraction of the characters; about one word in a hundred
 MAX_NOT_NEXT = 0.75  # half of the pairs are drawn as random, and a lone sentence always gives a random pair
 FEWEST_JUDGED_PAIRS = 30
 MAX_PADDING = 0.5
 JUDGED_POSITIONS = 256  # positions checked for padding; many Wikipedia articles cannot fill a longer sequence
 FEWEST_SHARDS = 16
 SHARD_BYTES = 8_000_000  # text per shard; a text above FEWEST_SHARDS times this size gets more shards
-VOCABULARY_BYTES = 64_000_000  # on a larger text, a vocabulary is trained on a sample
+VOCABULARY_BYTES = 64_000_000  # on a larger text, characters are counted and a vocabulary is trained on a sample
 PROGRESS_LINE_S = 30.0  # time between two progress lines where there is no terminal
 WORK_DIRECTORY = ".prepare-wiki"
 
@@ -146,10 +149,15 @@ def prepare(
         store = _read(files, work, report)
         job = job.for_text(articles=store.count, size=store.size)
         _check_no_other_shards(output, job)
+        characters = _count_characters(store)
         if vocabulary is None:
-            vocabulary = _train(store, job, train_vocab or 0, character_coverage, report)
+            vocabulary = _train(store, job, characters, train_vocab or 0, character_coverage, report)
+        elif job.lowercase is False:
+            _check_capitals(vocabulary, characters)
         report.say(f"the vocabulary has {vocabulary.describe()}")
-        return _write_shards(store, vocabulary, job, output, processes, report)
+        written = _write_shards(store, vocabulary, job, output, processes, report)
+    _report_deleted(vocabulary, characters, report, is_sample=store.size > VOCABULARY_BYTES)
+    return written
 
 
 class _Report:
@@ -243,13 +251,56 @@ def _read(files: Sequence[Path], work: Path, report: _Report) -> ArticleStore:
     return store
 
 
-def _train(store: ArticleStore, job: Job, size: int, coverage: float, report: _Report) -> Vocabulary:
+def _count_characters(store: ArticleStore) -> Counter[str]:
+    """Count the characters of the text, or of a sample of a large text, apart from white space."""
+    characters: Counter[str] = Counter()
+    step = max(1, math.ceil(store.size / VOCABULARY_BYTES))
+    for article in store.read(range(0, store.count, step)):
+        for paragraph in article:
+            characters.update("".join(paragraph.split()))
+    return characters
+
+
+def _check_capitals(vocabulary: Vocabulary, characters: Counter[str]) -> None:
+    """Refuse --cased if the text has capitals that the vocabulary cannot spell."""
+    capitals = sum(count for character, count in characters.items() if character.isupper())
+    if capitals > FEW_CAPITALS * characters.total() and not vocabulary.has_capitals:
+        raise UserError(
+            "--cased is set, but --vocab is in lower case, so the text's capitalised words would become [UNK]; "
+            "remove --cased, or pass a cased vocabulary"
+        )
+
+
+def _stripped_share(vocabulary: Vocabulary, characters: Counter[str]) -> float:
+    """Return the share of the characters that a vocabulary deletes only because it strips accents."""
+    with_marks = replace(vocabulary, strip_accents=False)
+    return (vocabulary.deleted(characters) - with_marks.deleted(characters)) / max(1, characters.total())
+
+
+def _report_deleted(vocabulary: Vocabulary, characters: Counter[str], report: _Report, *, is_sample: bool) -> None:
+    deleted = vocabulary.deleted(characters)
+    share = deleted / max(1, characters.total())
+    text = "a sample of the text" if is_sample else "the text"
+    report.say(f"normalisation deleted {deleted:,} of the {characters.total():,} characters of {text} ({share:.2%})")
+    if _stripped_share(vocabulary, characters) > MAX_STRIPPED:
+        report.say(
+            f"warning: the vocabulary strips accents, vowel signs and other marks, which deleted {share:.1%} of the "
+            "text; use a vocabulary that keeps them, or --train-vocab"
+        )
+
+
+def _train(
+    store: ArticleStore, job: Job, characters: Counter[str], size: int, coverage: float, report: _Report
+) -> Vocabulary:
     """Train a vocabulary on the articles of the training shards, or on a sample from all of those shards."""
     assert job.shards is not None
     shards = len(job.file_names())
     step = shards * math.ceil(store.size / VOCABULARY_BYTES)
     sampled = [range(shard + shard * shards % step, store.count, step) for shard in range(job.shards)]
     lowercase = job.lowercase is not False
+    strip_accents = None
+    if lowercase and _stripped_share(Vocabulary([]), characters) > MAX_STRIPPED:
+        strip_accents = False  # such marks are vowels, tones or parts of letters
     with report.progress("training a vocabulary", len(sampled) + 1) as advance:
 
         def lines() -> Iterator[str]:
@@ -259,9 +310,11 @@ def _train(store: ArticleStore, job: Job, size: int, coverage: float, report: _R
                         yield from sentences(paragraph)
                 advance(1)
 
-        tokens = train_vocabulary(lines(), size, lowercase=lowercase, character_coverage=coverage)
+        tokens = train_vocabulary(
+            lines(), size, lowercase=lowercase, strip_accents=strip_accents, character_coverage=coverage
+        )
         advance(1)
-    return Vocabulary({token: number for number, token in enumerate(tokens)}, lowercase=lowercase)
+    return Vocabulary(tokens, lowercase, strip_accents)
 
 
 def _write_shards(
@@ -279,12 +332,12 @@ def _write_shards(
         splits_sentences=job.long_sentences == "split",
         source=hashlib.sha256(repr((store.digest, job, vocabulary)).encode()).hexdigest(),
     )
-    (output / UNFINISHED).touch()
     done: dict[int, Written] = {}
     missing: dict[int, Path] = {}
     for number, path in enumerate(paths):
         written = writer.finished(path)
         if written is None:
+            (output / UNFINISHED).touch()
             path.unlink(missing_ok=True)  # the old shard may have token ids of another vocabulary
             missing[number] = path
         else:
@@ -297,7 +350,7 @@ def _write_shards(
         for number, written in _written(writer, missing, min(processes, len(missing))):
             done[number] = written
             advance(1)
-    (output / UNFINISHED).unlink()
+    (output / UNFINISHED).unlink(missing_ok=True)
     return [done[number] for number in range(len(paths))]
 
 
@@ -471,8 +524,7 @@ def _decoded_sample(shard: Path, vocabulary: Vocabulary) -> str:
     """Return a shard's first row as the model sees it."""
     with h5py.File(shard, "r", locking="best-effort") as file:
         ids = file["input_ids"][0][file["input_mask"][0] > 0]
-    tokens = list(vocabulary.ids)
-    return " ".join(tokens[number] for number in ids).replace(" ##", "")
+    return " ".join(vocabulary.tokens[number] for number in ids).replace(" ##", "")
 
 
 def _describe_os_error(error: OSError, output: Path) -> str:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import json
+import unicodedata
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -13,16 +14,13 @@ from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers,
 
 from pipeline.core.io.hf_hub import fetch, is_hub_model_id, missing_owner_hint
 from pipeline.core.io.text_files import open_text, read_text
-from pipeline.core.limits import quoted
-from pipeline.core.log import get_logger
 from pipeline.errors import UserError
-
-logger = get_logger(__name__)
 
 VOCABULARY = "vocab.txt"
 TOKENIZER = "tokenizer.json"
 TOKENIZER_CONFIG = "tokenizer_config.json"
 SPECIAL = ("[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]")
+_APPENDED = ("[SEP]", "[PAD]", "[CLS]", "[MASK]")  # the order in which transformers appends those that a file lacks
 ALPHABET = 1000  # this many of the most frequent characters are always kept, as in BERT's own vocabulary
 COVERAGE = 0.9995  # share of the text that the kept characters cover, with more than ALPHABET of them if needed
 UNREACHABLE = 0.005  # a normalisation that changes at most this share of the tokens matches the vocabulary
@@ -32,29 +30,53 @@ _MAX_JSON_BYTES = 100_000_000
 
 @dataclass(frozen=True)
 class Vocabulary:
-    """The ids of the tokens, in ascending order, and how text is normalised for them.
+    """The tokens of a vocabulary, and how text is normalised for them. Shards record a hash of its `repr`.
 
     Attributes:
+        tokens: the token of each id.
+        ids: the id of each token, in ascending order. A repeated token has its last id, as in transformers.
         strip_accents: whether to strip accents; None follows `lowercase`, as BERT does.
         splits_chinese: whether each Chinese character is a word.
     """
 
-    ids: dict[str, int]
+    tokens: Sequence[str] = field(repr=False, compare=False)
+    ids: dict[str, int] = field(init=False)
     lowercase: bool = True
     strip_accents: bool | None = None
     splits_chinese: bool = True
 
+    def __post_init__(self) -> None:
+        ids = {token: number for number, token in enumerate(self.tokens)}
+        object.__setattr__(self, "ids", dict(sorted(ids.items(), key=lambda item: item[1])))
+
+    @property
+    def has_capitals(self) -> bool:
+        return _changes_tokens(str.lower, self.tokens)
+
+    def deleted(self, characters: Mapping[str, int]) -> int:
+        """Return how many of these counted characters the normalisation deletes; an accent counts as a character."""
+        normalise = self._normaliser().normalize_str
+        deleted = 0
+        for character, count in characters.items():
+            before = unicodedata.normalize("NFD", character)
+            after = unicodedata.normalize("NFD", normalise(character))
+            deleted += count * max(0, len(before) - len(after))
+        return deleted
+
+    def _normaliser(self) -> normalizers.BertNormalizer:
+        return normalizers.BertNormalizer(
+            lowercase=self.lowercase, strip_accents=self.strip_accents, handle_chinese_chars=self.splits_chinese
+        )
+
     def describe(self) -> str:
         case = "lower case" if self.lowercase else "capitals"
         strips_accents = self.lowercase if self.strip_accents is None else self.strip_accents
-        return f"{len(self.ids):,} tokens, for text with {case} and {'no ' * strips_accents}accents"
+        return f"{len(self.tokens):,} tokens, for text with {case} and {'no ' * strips_accents}accents"
 
     def tokenizer(self) -> Tokenizer:
         """Return BERT's tokenizer: normalise, cut at white space and punctuation, longest pieces first."""
         tokenizer = Tokenizer(models.WordPiece(self.ids, unk_token="[UNK]", max_input_chars_per_word=100))
-        tokenizer.normalizer = normalizers.BertNormalizer(
-            lowercase=self.lowercase, strip_accents=self.strip_accents, handle_chinese_chars=self.splits_chinese
-        )
+        tokenizer.normalizer = self._normaliser()
         tokenizer.pre_tokenizer = pre_tokenizers.BertPreTokenizer()
         return tokenizer
 
@@ -76,7 +98,7 @@ class Vocabulary:
             "model_max_length": max_length,
         }
         return {
-            VOCABULARY: "".join(f"{token}\n" for token in self.ids).encode(),
+            VOCABULARY: "".join(f"{token}\n" for token in self.tokens).encode(),
             TOKENIZER: tokenizer.to_str().encode(),
             TOKENIZER_CONFIG: (json.dumps(config, indent=2) + "\n").encode(),
         }
@@ -85,27 +107,29 @@ class Vocabulary:
 def load_vocabulary(path: Path, *, lowercase: bool | None = None) -> Vocabulary:
     """Read a vocabulary as `read_tokens` does, with the normalisation that its tokenizer states or its tokens show.
 
+    Special tokens that the file lacks are appended, as transformers appends them.
+
     Args:
         lowercase: whether the user asks for lower case; None if unspecified.
 
     Raises:
-        UserError: `read_vocabulary` fails, or the tokenizer contradicts `lowercase`.
+        UserError: `read_tokens` fails, there is no [UNK], or the tokenizer contradicts `lowercase`.
     """
     file = vocabulary_file(path)
-    ids = read_vocabulary(file)
+    tokens = read_tokens(file)
+    if "[UNK]" not in tokens:
+        raise UserError(f"{file}: [UNK] is missing; a BERT vocabulary has {', '.join(SPECIAL)}")
+    tokens += [token for token in _APPENDED if token not in tokens]
     stated = _stated_normalisation(file)
-    is_uncased = stated.get("do_lower_case", not _changes_tokens(str.lower, ids))
     if lowercase is False and stated.get("do_lower_case"):
         raise UserError(f"--cased is set, but the tokenizer of {path} lowercases the text; remove --cased")
-    if lowercase is False and is_uncased and _changes_tokens(str.upper, ids):
-        logger.warning(f"warning: --cased is set, but {path} is mostly lower case, so capitalised words become [UNK]")
     if lowercase is None:
-        lowercase = bool(is_uncased)
+        lowercase = stated.get("do_lower_case", not _changes_tokens(str.lower, tokens))
     strip_accents = stated.get("strip_accents")
     if lowercase and "do_lower_case" not in stated and strip_accents is None:
         stripper = normalizers.BertNormalizer(False, False, strip_accents=True, lowercase=False)
-        strip_accents = False if _changes_tokens(stripper.normalize_str, ids) else None
-    return Vocabulary(ids, lowercase, strip_accents, stated.get("tokenize_chinese_chars", True))
+        strip_accents = False if _changes_tokens(stripper.normalize_str, tokens) else None
+    return Vocabulary(tokens, lowercase, strip_accents, stated.get("tokenize_chinese_chars", True))
 
 
 def _changes_tokens(normalise: Callable[[str], str], tokens: Iterable[str]) -> bool:
@@ -152,15 +176,18 @@ def vocabulary_file(path: Path) -> Path:
 def _json_tokens(path: Path) -> list[str]:
     model = _read_json(path).get("model")
     ids = model.get("vocab") if isinstance(model, dict) and "max_input_chars_per_word" in model else None
-    if not isinstance(ids, dict) or set(ids.values()) != set(range(len(ids))):
+    if not (isinstance(ids, dict) and ids and all(number in range(2 * len(ids)) for number in ids.values())):
         raise UserError(f"{path}: not a WordPiece tokenizer; pass a BERT tokenizer or a vocab.txt")
-    return sorted(ids, key=ids.__getitem__)
+    by_id = {number: token for token, number in ids.items()}
+    last = int(max(by_id))
+    # A vocab.txt with a repeated token leaves gaps in the ids. Repeating the last token leaves the same gaps.
+    return [by_id.get(number, by_id[last]) for number in range(last + 1)]
 
 
 def read_tokens(path: Path) -> list[str]:
     """The tokens of a vocab.txt or tokenizer.json, of a directory with one, or of a model on the Hub.
 
-    A token's id is its line number. Spaces and tabs after a token, and blank lines at the end, are dropped. Only LF,
+    A token's id is its line number. White space after a token, and blank lines at the end, are dropped. Only LF,
     CRLF and CR end a line: U+2028, U+0085 and their like can be tokens.
 
     Raises:
@@ -173,7 +200,7 @@ def read_tokens(path: Path) -> list[str]:
     remedy = "pass a vocab.txt with one token per line"
     try:
         with open_text(path, remedy=remedy) as lines:
-            tokens = [line.rstrip(" \t\n") or line.rstrip("\n") for line in lines]
+            tokens = [_token_in(line) for line in lines]
     except UserError as error:
         raise UserError(f"{unreadable}: {str(error).removeprefix(f'{path}: ')}{missing_owner_hint(path)}") from error
     while tokens and not tokens[-1].strip(" \t"):
@@ -183,32 +210,20 @@ def read_tokens(path: Path) -> list[str]:
     return tokens
 
 
-def read_vocabulary(path: Path) -> dict[str, int]:
-    """Return the token IDs of a vocab.txt.
-
-    Raises:
-        UserError: the file is missing or not text, lacks a special token, or repeats a token.
-    """
-    tokens = read_tokens(path)
-    vocabulary = {token: number for number, token in enumerate(tokens)}
-    missing = [token for token in SPECIAL if token not in vocabulary]
-    if missing:
-        raise UserError(f"{path}: {missing[0]} is missing; a BERT vocabulary has {', '.join(SPECIAL)}")
-    if len(vocabulary) != len(tokens):
-        twice = next(token for token, count in Counter(tokens).items() if count > 1)
-        first, second, *_ = (number for number, token in enumerate(tokens, 1) if token == twice)
-        what = quoted(twice) if twice else "an empty line"
-        raise UserError(f"{path}: {what} occurs twice (lines {first} and {second}); list each token only once")
-    return vocabulary
-
-
-def tokenizer_for(vocabulary: dict[str, int], *, lowercase: bool) -> Tokenizer:
-    """Return BERT's tokenizer for these token ids."""
-    return Vocabulary(vocabulary, lowercase).tokenizer()
+def _token_in(line: str) -> str:
+    token = line.rstrip()
+    if token in ("", "##"):  # the token is white space, as two of Google's Chinese tokens are
+        return line.rstrip(" \t\n") or line.rstrip("\n")
+    return token
 
 
 def train_vocabulary(
-    lines: Iterable[str], size: int, *, lowercase: bool, character_coverage: float = COVERAGE
+    lines: Iterable[str],
+    size: int,
+    *,
+    lowercase: bool,
+    strip_accents: bool | None = None,
+    character_coverage: float = COVERAGE,
 ) -> list[str]:
     """Train a vocabulary of at most `size` tokens, deterministically; return them in the order of their IDs.
 
@@ -218,7 +233,8 @@ def train_vocabulary(
     Raises:
         UserError: `size` is too small for the special tokens and the alphabet.
     """
-    words = _count_words(lines, lowercase=lowercase)
+    normaliser = normalizers.BertNormalizer(lowercase=lowercase, strip_accents=strip_accents)
+    words = _count_words(lines, normaliser.normalize_str)
     alphabet = _frequent_characters(words, coverage=character_coverage, room=size // 2)
     spellable = {word: count for word, count in words.items() if alphabet.issuperset(word)}
     continuations = sorted({f"##{character}" for word in spellable for character in word[1:]})
@@ -237,8 +253,7 @@ def train_vocabulary(
     return sorted(ids, key=ids.__getitem__)
 
 
-def _count_words(lines: Iterable[str], *, lowercase: bool) -> Counter[str]:
-    normalise = normalizers.BertNormalizer(lowercase=lowercase).normalize_str
+def _count_words(lines: Iterable[str], normalise: Callable[[str], str]) -> Counter[str]:
     cut = pre_tokenizers.BertPreTokenizer().pre_tokenize_str
     spellings: Counter[str] = Counter()  # normalising each distinct spelling once is much faster
     for line in lines:

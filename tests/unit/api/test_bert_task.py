@@ -16,7 +16,7 @@ from pipeline.datasets.nlp.bert_masks import with_dynamic_masks, with_marked_pos
 from pipeline.datasets.nlp.bert_samples import SampleConfig, special_tokens
 from pipeline.datasets.nlp.bert_shards import IGNORE
 from pipeline.datasets.nlp.prepare_wiki import Job, prepare
-from pipeline.datasets.nlp.wordpiece import read_vocabulary
+from pipeline.datasets.nlp.wordpiece import load_vocabulary
 from pipeline.export.from_checkpoint import export_checkpoint
 from pipeline.loading.loader import read_batch
 from pipeline.models.criterion import INPUT_TOKENS, BertPretraining
@@ -110,7 +110,7 @@ def test_the_script_trains_alike_with_that_head_and_gives_a_loss_plugin_all_scor
 
 
 def test_dynamic_masks_hide_as_many_other_words_of_the_same_text(shards, split):
-    special = special_tokens(read_vocabulary(shards))
+    special = special_tokens(load_vocabulary(shards).ids)
     dynamic = with_dynamic_masks(split, special, seed=1)
     (stored_ids, _, attended), (stored_labels, _) = read(split)
     words = torch.where(stored_labels == IGNORE, stored_ids, stored_labels)
@@ -194,10 +194,54 @@ def test_an_export_does_not_advise_the_vocab_that_a_script_was_given_and_ignored
 )
 def test_a_wrong_vocabulary_or_missing_input_is_refused(run, capsys, flags, message):
     Path("bare/wikicorpus_en_test_0.hdf5").unlink()
-    Path("other.txt").write_text("word\n" + "\n".join(list(read_vocabulary(Path("shards")))[:50]))
+    Path("other.txt").write_text("word\n" + "\n".join(list(load_vocabulary(Path("shards")).ids)[:50]))
     with pytest.raises(SystemExit, match="2"):
         run(flags)
     assert message in capsys.readouterr().err
+
+
+def config_with(**changes):
+    Path("config.json").write_text(json.dumps(json.loads(TINY) | changes))
+    return "--bert-config config.json"
+
+
+def test_unknown_keys_of_a_config_get_one_warning_and_change_no_weight(run):
+    assert "unknown keys" not in run(f"--data shards {config_with(use_cache=True, pruned_heads=None)}")
+    printed = run(f"--data shards {config_with(mlm_probability=0.15, hiden_act='relu')}")
+    assert printed.count("unknown keys") == 1
+    assert "'mlm_probability', 'hiden_act' (did you mean hidden_act?)" in printed
+    assert Path("out/model/model.safetensors").read_bytes() == Path("out/model-2/model.safetensors").read_bytes()
+
+
+def test_one_segment_type_is_refused_for_pairs_of_segments(run, capsys):
+    with pytest.raises(SystemExit, match="2"):
+        run(f"--data shards {config_with(type_vocab_size=1)}")
+    assert 'set "type_vocab_size" to 2' in capsys.readouterr().err
+
+
+def test_weights_of_another_vocabulary_are_refused_unless_it_is_only_shorter_or_the_run_resumes(run, capsys):
+    run("--data shards --export first/model.safetensors")
+    tokens = Path("shards/vocab.txt").read_text().splitlines()
+    Path("shards/vocab.txt").write_text("\n".join([*tokens, "zebra"]))
+    flags = f"--data shards --init first --init-partial {config_with(vocab_size=121)} --resume"
+    assert "new embeddings for 1 tokens" in run(f"{flags} --checkpoint saved")
+
+    Path("first/vocab.txt").write_text("\n".join([*tokens[:50], *tokens[51:]]))
+    assert "resumed from" in run(f"{flags} --checkpoint saved --max-steps 3")
+    with pytest.raises(SystemExit, match="2"):
+        run(f"{flags} --checkpoint new")
+    assert f"its token 50 is {tokens[51]!r}, not {tokens[50]!r}" in capsys.readouterr().err
+
+
+def test_a_preset_refuses_to_start_on_an_incomplete_set_of_shards(run, capsys):
+    Path("mine.yml").write_text("learning-rate: 0.01")
+    Path("shards/wikicorpus_en_training_1.hdf5").unlink()
+    gap = "has 2 files named like wikicorpus_en_training_0.hdf5, but should have 3"
+    with pytest.raises(SystemExit, match="2"):
+        run("--data shards --preset mine.yml --checkpoint saved --resume")
+    assert gap in capsys.readouterr().err
+    assert gap in run("--data shards --learning-rate 0.01 --checkpoint saved")
+    assert "resumed from" in run("--data shards --preset mine.yml --checkpoint saved --resume --max-steps 3")
 
 
 @pytest.mark.parametrize("flags", ["--data bare --validate-every 1", "--data shards --validate-every 0"])

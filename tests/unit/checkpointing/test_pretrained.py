@@ -191,6 +191,22 @@ def test_different_config_is_rejected_even_if_names_and_shapes_match(tmp_path: P
         start(bert(), (4,), tmp_path)
 
 
+@pytest.mark.parametrize("tied", [True, False])
+def test_init_partial_extends_the_vocabulary_as_transformers_does(tmp_path: Path, tied: bool) -> None:
+    source = transformers_model(vocab_size=43, tie_word_embeddings=tied)
+    source.cls.predictions.decoder.bias.data = torch.linspace(-1, 1, 43)  # transformers may pad it with 0, its mean
+    source.save_pretrained(tmp_path)
+    with pytest.raises(UserError, match=r'has 43 tokens, but .* has 50; .*"vocab_size": 43, or --init-partial'):
+        start(bert(tied=tied), (1, 3), tmp_path)
+    stages, line = start(bert(tied=tied), (1, 3), tmp_path, partial=True)
+    assert line.endswith("new embeddings for 7 tokens")
+    source.resize_token_embeddings(50)
+    ids, segments, mask = tokens()
+    with torch.no_grad():
+        theirs = source(input_ids=ids, token_type_ids=segments, attention_mask=mask).prediction_logits
+    torch.testing.assert_close(logits(stages, ids, segments, mask)[0], theirs, rtol=0, atol=1e-3)
+
+
 def test_tied_model_rejects_untied_weights(tmp_path: Path) -> None:
     source = transformers_model(tie_word_embeddings=False)
     torch.save(source.state_dict(), tmp_path / "m.bin")

@@ -15,7 +15,7 @@ from pipeline.checkpointing.pretrained import open_source
 from pipeline.core.io.hf_hub import fetch, is_hub_model_id
 from pipeline.datasets.nlp.bert_samples import SampleConfig
 from pipeline.datasets.nlp.prepare_wiki import Job, prepare
-from pipeline.datasets.nlp.wordpiece import read_vocabulary
+from pipeline.datasets.nlp.wordpiece import load_vocabulary
 from pipeline.errors import UserError
 from pipeline.models.criterion import BertPretraining
 from pipeline.zoo import make_model
@@ -53,7 +53,7 @@ def test_unreachable_hub_gives_an_error_with_a_remedy(monkeypatch: pytest.Monkey
     with pytest.raises(UserError, match=r"^--init some/model: no such local path, .* pass its directory$"):
         open_source("some/model")
     with pytest.raises(UserError, match=r"^--vocab some/model: .* pass its directory$"):
-        read_vocabulary(Path("some/model"))
+        load_vocabulary(Path("some/model"))
 
 
 def test_model_without_safetensors_falls_back_to_pytorch_model_bin(
@@ -90,7 +90,7 @@ def test_pretrained_timm_resnet_in_two_stages_matches_torchvision_logits() -> No
 
 def test_bert_vocabulary_from_the_hub_has_the_standard_token_ids() -> None:
     fetch_or_skip(BERT, ["vocab.txt"])
-    vocabulary = read_vocabulary(Path(BERT))
+    vocabulary = load_vocabulary(Path(BERT)).ids
     assert len(vocabulary) == 30522
     assert [vocabulary[token] for token in ("[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "the")] == [
         0, 100, 101, 102, 103, 1996,

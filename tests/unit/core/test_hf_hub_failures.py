@@ -17,7 +17,7 @@ import torch
 from safetensors.torch import save
 
 from pipeline.checkpointing.pretrained import open_source
-from pipeline.datasets.nlp.wordpiece import read_vocabulary
+from pipeline.datasets.nlp.wordpiece import load_vocabulary
 from pipeline.errors import UserError
 
 
@@ -132,6 +132,6 @@ def test_cached_model_loads_behind_a_refusing_proxy(hub: Hub, monkeypatch: pytes
 
 
 def test_model_id_without_an_owner_is_rejected_with_an_example() -> None:
-    for read in (open_source, read_vocabulary):
+    for read in (open_source, load_vocabulary):
         with pytest.raises(UserError, match=r"needs its owner, as in google-bert/bert-base-uncased$"):
             read(Path("bert-base-uncased"))

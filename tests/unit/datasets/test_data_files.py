@@ -13,7 +13,7 @@ from transformers import BertConfig
 from pipeline import datasets
 from pipeline.datasets.nlp.language_modeling import words
 from pipeline.datasets.nlp.text_sources import ArticleReader
-from pipeline.datasets.nlp.wordpiece import SPECIAL, read_vocabulary
+from pipeline.datasets.nlp.wordpiece import SPECIAL, load_vocabulary
 from pipeline.datasets.recordio.files import RecordWriter, open_records
 from pipeline.datasets.recordio.record import ImageRecord, pack
 from pipeline.errors import UserError
@@ -43,7 +43,7 @@ def save(request, tmp_path):
 @pytest.mark.parametrize("end", ["\n", "\n\n\n"])
 def test_a_vocabulary_has_the_same_ids_however_it_was_saved(save, end):
     tokens = [*SPECIAL, "the", "é"]
-    assert read_vocabulary(save("vocab.txt", "\n".join(tokens) + end)) == dict(zip(tokens, range(7), strict=True))
+    assert load_vocabulary(save("vocab.txt", "\n".join(tokens) + end)).ids == dict(zip(tokens, range(7), strict=True))
 
 
 def test_raw_text_has_the_same_articles_and_words_however_it_was_saved(save):

@@ -9,6 +9,7 @@ import os
 import re
 import subprocess
 import sys
+import unicodedata
 from dataclasses import replace
 from pathlib import Path
 from random import Random
@@ -20,6 +21,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 from rich.console import Console
+from transformers import AutoTokenizer
 
 from pipeline import datasets
 from pipeline.datasets.nlp.bert_samples import (
@@ -35,7 +37,7 @@ from pipeline.datasets.nlp.bert_shards import IGNORE
 from pipeline.datasets.nlp.prepare_wiki import Job, losses, main, parser, prepare
 from pipeline.datasets.nlp.sentence_splitter import articles, sentences
 from pipeline.datasets.nlp.shard_writer import ShardWriter
-from pipeline.datasets.nlp.wordpiece import SPECIAL, read_vocabulary, tokenizer_for, train_vocabulary
+from pipeline.datasets.nlp.wordpiece import SPECIAL, Vocabulary, load_vocabulary, train_vocabulary
 from pipeline.errors import UserError
 from tests.conftest import ROOT, shared_data, thorough
 
@@ -68,6 +70,7 @@ def vocab(tmp_path: Path) -> Path:
 
 
 JOB = Job(recipe=SampleConfig(sequence_length=48, max_predictions=7), shards=3, dup_factor=2, seed=9)
+JOB_128 = replace(JOB, recipe=SampleConfig(short_seq_prob=0))
 TOKENIZER_FILES = ["tokenizer.json", "tokenizer_config.json", "vocab.txt"]
 QUIET = Console(file=io.StringIO())
 
@@ -177,7 +180,7 @@ def test_a_trained_vocabulary_has_the_special_tokens_first_the_size_asked_for_an
     lines = random_text(30).splitlines()
     tokens = train_vocabulary(lines, 80, lowercase=True)
     assert tuple(tokens[:5]) == SPECIAL and len(tokens) == len(set(tokens)) == 80
-    tokenizer = tokenizer_for({token: number for number, token in enumerate(tokens)}, lowercase=True)
+    tokenizer = Vocabulary(tokens).tokenizer()
     for line in lines:
         encoded = tokenizer.encode(line, add_special_tokens=False)
         assert 1 not in encoded.ids
@@ -228,14 +231,13 @@ def test_large_alphabet_is_limited_by_character_coverage_and_vocabulary_size() -
 def test_a_line_of_a_vocabulary_does_not_end_at_unicode_separators(ending: str, tmp_path: Path) -> None:
     tokens = [*SPECIAL, "\u2028", "\u0085", "\x0b", "\x1c", "a"]
     (tmp_path / "v.txt").write_bytes("".join(token + ending for token in tokens).encode())
-    assert read_vocabulary(tmp_path / "v.txt") == {token: number for number, token in enumerate(tokens)}
+    assert load_vocabulary(tmp_path / "v.txt").ids == {token: number for number, token in enumerate(tokens)}
 
 
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        ("[PAD]\n[UNK]\n[CLS]\n[SEP]\na\n", r"\[MASK\] is missing"),
-        ("\n".join([*SPECIAL, "a", "b", "a"]), "'a' occurs twice"),
+        ("[PAD]\n[CLS]\n[SEP]\na\n", r"\[UNK\] is missing"),
         (b"\xff\xfe", "not a readable vocabulary"),
         (None, "not a readable vocabulary"),
     ],
@@ -247,7 +249,7 @@ def test_invalid_vocabulary_is_reported_with_its_path(
     if content is not None:
         path.write_bytes(content if isinstance(content, bytes) else content.encode())
     with pytest.raises(UserError, match=f"{path}: {message}"):
-        read_vocabulary(path)
+        load_vocabulary(path)
 
 
 # ---- pairs and masks ---------------------------------------------------------------------------------------------
@@ -346,7 +348,7 @@ def test_fifteen_percent_are_chosen_of_which_80_are_masked_10_replaced_10_kept()
 
 
 def test_random_words_are_never_special_tokens(vocab: Path) -> None:
-    special = special_tokens(read_vocabulary(vocab) | {"[unused3]": 900})
+    special = special_tokens(load_vocabulary(vocab).ids | {"[unused3]": 900})
     assert sorted(special.words) == list(range(5, 6 + len(WORDS)))
 
 
@@ -490,6 +492,56 @@ def test_unknown_and_truncated_tokens_are_counted_and_reported(vocab: Path, tmp_
         assert "a vocabulary made for this text" in lines[1]
 
 
+MARKED = {
+    "Hindi": "नदी के पास एक पुराना पुल है",
+    "Thai": "ฉันกินข้าวที่บ้าน",
+    "Japanese": "でんしゃでパンをたべる",
+    "Vietnamese": "Bạn bán cái bàn",
+}
+
+
+def prepare_sentence(sentence, directory, job=JOB, **vocabulary):
+    """Prepare articles that are this one sentence; return the log, and the unmasked ids of a first segment."""
+    (directory / "text.txt").write_text("\n\n".join([sentence] * 6), encoding="utf-8")
+    log = io.StringIO()
+    prepare([directory / "text.txt"], directory / "out", job, **vocabulary, console=Console(file=log))
+    train = datasets.load("wiki", kind="tokens", data_dir=directory / "out", validation=False).train
+    (ids, segments, used), (labels, _) = train.inputs[0], train.targets[0]
+    return log.getvalue(), torch.where(labels == IGNORE, ids, labels)[(segments == 0) & (used == 1)].tolist()
+
+
+@pytest.mark.parametrize("language", MARKED)
+def test_a_trained_vocabulary_keeps_the_marks_that_spell_a_language(language, tmp_path):
+    sentence = MARKED[language]
+    log, ids = prepare_sentence(sentence, tmp_path, train_vocab=200)
+    tokenizer = AutoTokenizer.from_pretrained(tmp_path / "out")
+    assert tokenizer(sentence)["input_ids"] == ids
+    assert tokenizer.decode(ids, skip_special_tokens=True).split() == sentence.lower().split()
+    assert "normalisation deleted 0 of" in log and "warning" not in log
+
+
+def test_a_trained_vocabulary_strips_rare_accents(tmp_path):
+    _, ids = prepare_sentence(
+        f"{TEXT} never ending streams of ordinary letters near the café", tmp_path, JOB_128, train_vocab=300
+    )
+    assert AutoTokenizer.from_pretrained(tmp_path / "out").decode(ids).endswith("the cafe [SEP]")
+
+
+def test_a_given_vocabulary_strips_marks_and_the_report_counts_them(vocab, tmp_path):
+    sentence = MARKED["Hindi"] + MARKED["Vietnamese"]
+    marks = sum(unicodedata.category(character) == "Mn" for character in unicodedata.normalize("NFD", sentence))
+    log, _ = prepare_sentence(sentence, tmp_path, vocab=vocab)
+    assert f"deleted {6 * marks} of the {6 * len(sentence.replace(' ', ''))} characters of the text" in log
+    assert "warning: the vocabulary strips accents" in log
+
+
+def test_cased_is_refused_if_only_the_text_has_capitals(vocab, tmp_path):
+    job = replace(JOB, lowercase=False)
+    assert prepare_sentence("the cat", tmp_path, job, vocab=vocab)[1] == [2, 6, 7, 3]
+    with pytest.raises(UserError, match=r"would become \[UNK\]; remove --cased"):
+        prepare_sentence("The cat", tmp_path, job, vocab=vocab)
+
+
 def test_full_disk_gives_a_one_line_error_with_the_free_space(
     text: Path, vocab: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -520,9 +572,8 @@ def test_an_interrupted_run_is_resumed_to_the_same_shards(text, tmp_path, monkey
     monkeypatch.setattr(ShardWriter, "write", interrupted_once)
     with pytest.raises(KeyboardInterrupt):
         prepare([text], tmp_path / "out", JOB, train_vocab=80, console=QUIET)
-    warnings = []
-    datasets.load("wiki", kind="tokens", data_dir=tmp_path / "out", validation=False, warn=warnings.append)
-    assert "has not finished" in warnings[0]
+    with pytest.raises(UserError, match=r"has not finished writing .*run the same command again"):
+        datasets.load("wiki", kind="tokens", data_dir=tmp_path / "out", validation=False)
     statistics = prepare([text], tmp_path / "out", JOB, train_vocab=80, console=QUIET)
     assert written == [0, 1, 1, 2] and digests(tmp_path / "out") == digests(tmp_path / "whole")
     assert prepare([text], tmp_path / "out", JOB, train_vocab=80, console=QUIET) == statistics and len(written) == 4

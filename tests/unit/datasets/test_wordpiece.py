@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 from tokenizers import Tokenizer
-from transformers import AutoTokenizer
+from transformers import AutoTokenizer, BertTokenizer
 
 from pipeline.datasets.nlp.wordpiece import SPECIAL, Vocabulary, load_vocabulary
 from pipeline.errors import UserError
@@ -40,9 +40,8 @@ def test_normalisation_follows_the_config_else_the_tokens(tmp_path, words, confi
         assert load_vocabulary(path).tokenizer().encode("The Café").tokens == tokens
 
 
-def test_cased_contradicts_an_uncased_tokenizer(tmp_path, capsys):
+def test_cased_contradicts_an_uncased_tokenizer(tmp_path):
     assert not load_vocabulary(write(tmp_path, UNCASED), lowercase=False).lowercase
-    assert "is mostly lower case" in capsys.readouterr().err
     with pytest.raises(UserError, match=r"lowercases the text; remove --cased"):
         load_vocabulary(write(tmp_path, UNCASED, {"do_lower_case": True}), lowercase=False)
 
@@ -50,7 +49,7 @@ def test_cased_contradicts_an_uncased_tokenizer(tmp_path, capsys):
 @pytest.mark.parametrize("options", [{}, {"lowercase": False}, {"strip_accents": False, "splits_chinese": False}])
 def test_the_saved_tokenizer_gives_the_ids_of_the_shards_and_can_be_read_back(tmp_path, options):
     words = [*UNCASED, "The", "Café", "café", "北", "北京", ","]
-    vocabulary = Vocabulary({token: number for number, token in enumerate([*words, *SPECIAL])}, **options)
+    vocabulary = Vocabulary([*words, *SPECIAL], **options)
     for name, data in vocabulary.files(max_length=64).items():
         (tmp_path / name).write_bytes(data)
     ids = vocabulary.tokenizer().encode(TEXT).ids
@@ -62,6 +61,38 @@ def test_the_saved_tokenizer_gives_the_ids_of_the_shards_and_can_be_read_back(tm
     assert Tokenizer.from_file(str(tmp_path / "tokenizer.json")).encode(TEXT).ids == expected
     tokenizer.save_pretrained(tmp_path / "saved")
     assert load_vocabulary(tmp_path) == load_vocabulary(tmp_path / "saved") == vocabulary
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        [*SPECIAL, "the", "cafe", "the", "in", "it"],
+        [*SPECIAL, "", "the", "", "cafe", "in"],
+        ["[MASK]", *SPECIAL, "the", "cafe"],
+        ["[PAD", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "the"],
+        ["the", "[UNK]", "cafe"],
+    ],
+    ids=["repeated", "empty lines", "repeated special", "no PAD", "only UNK"],
+)
+def test_an_irregular_vocabulary_has_the_ids_of_transformers_also_once_it_is_saved(tmp_path, lines):
+    (tmp_path / "vocab.txt").write_text("".join(f"{line}\n" for line in lines))
+    (tmp_path / "tokenizer_config.json").write_text('{"do_lower_case": true}')
+    theirs = BertTokenizer.from_pretrained(tmp_path)
+    vocabulary = load_vocabulary(tmp_path)
+    assert vocabulary.ids == theirs.get_vocab()
+
+    (tmp_path / "saved").mkdir()
+    for name, data in vocabulary.files().items():
+        (tmp_path / "saved" / name).write_bytes(data)
+    saved = AutoTokenizer.from_pretrained(tmp_path / "saved")
+    assert saved(f"{TEXT} [MASK]")["input_ids"] == theirs(f"{TEXT} [MASK]")["input_ids"]
+    assert (tmp_path / "saved/vocab.txt").read_text().splitlines()[: len(lines)] == lines
+    assert load_vocabulary(tmp_path / "saved/tokenizer.json") == vocabulary
+
+
+def test_the_text_that_shards_hash_for_a_vocabulary_never_changes():
+    expected = "Vocabulary(ids={'b': 0, 'a': 1}, lowercase=True, strip_accents=None, splits_chinese=True)"
+    assert repr(Vocabulary(["b", "a"])) == expected
 
 
 @pytest.mark.parametrize("name", ["uncased", "cased", "multilingual-cased"])

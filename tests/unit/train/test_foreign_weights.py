@@ -121,11 +121,9 @@ def test_nvidia_bert_checkpoint_reproduces_its_logits(tmp_path):
     torch.testing.assert_close(sentences, theirs.seq_relationship_logits, rtol=1e-5, atol=1e-5)
 
 
-def test_a_padded_vocabulary_is_refused_with_both_shapes(tmp_path):
+def test_a_padded_vocabulary_is_refused_with_both_sizes(tmp_path):
     torch.save(to_nvidia_checkpoint(transformers_model(vocab_size=56).state_dict()), tmp_path / "ckpt_1.pt")
-    with pytest.raises(
-        UserError, match=r"word_embeddings.weight has shape \(56, 16\) in the file, but \(50, 16\) in the model$"
-    ):
+    with pytest.raises(UserError, match=r'has 56 tokens, but .* has 50; pass a --bert-config with "vocab_size": 56$'):
         start(bert(), (4,), tmp_path / "ckpt_1.pt")
 
 

@@ -178,7 +178,6 @@ def test_config_file_with_the_extra_keys_of_published_models_is_read(tmp_path):
 @pytest.mark.parametrize(
     ("spec", "message"),
     [
-        ('{"hiden_size": 3}', "unknown key 'hiden_size'; the known keys are attention_probs"),
         ('{"hidden_size": "3"}', 'hidden_size is "3"; it must be of type int'),
         ('{"hidden_size": true}', "hidden_size is true; it must be of type int"),
         ('{"num_hidden_layers": 0}', "num_hidden_layers is 0; it must be above 0"),
