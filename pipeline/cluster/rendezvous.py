@@ -110,8 +110,7 @@ def _open_store(
     here = networks()
     key = job_key(os.environ)
     if me.store_address is not None:
-        towards = me.store_address[0] if me.rank else None
-        address = choose_address(os.environ, here, one_host=me.one_host, towards=towards)
+        address = choose_address(os.environ, here, one_host=me.one_host, towards=me.store_address[0])
         set_interface(os.environ, address, here)
         store = _static_store(me, me.store_address, address, here, timeout_s=timeout_s, rank_zero=rank_zero)
     elif control is not None:
@@ -210,7 +209,7 @@ def _static_store(
         store.set_timeout(timedelta(seconds=timeout_s))
         return store
     host = listening_address(place[0], address, here, one_host=me.one_host)
-    return _serve(host, timeout_s, port=place[1])[0]
+    return serve_store(host, timeout_s, port=place[1])[0]
 
 
 def listening_address(agreed: str, address: str, here: Networks, *, one_host: bool) -> str:
@@ -241,7 +240,7 @@ def _published_store(
     """
     try:
         if serves:
-            store, place = _serve(address, timeout_s)
+            store, place = serve_store(address, timeout_s)
             lease = relay.expose(join_address(*place))
             control.publish(name, lease.address)
         else:
@@ -300,7 +299,7 @@ def _mpi_store(
     store = None
     offer = None
     if me.rank == 0:
-        store, place = _serve(address, timeout_s)
+        store, place = serve_store(address, timeout_s)
         offer = [*place, None if key else secrets.token_hex(32)]
     host, port, generated = exchange(offer, timeout_s=timeout_s)[0]
     if store is None:
@@ -314,7 +313,7 @@ def _same_key(key: bytes | None) -> bytes:
     return key
 
 
-def _serve(address: str, timeout_s: float, *, port: int = 0) -> tuple[Store, tuple[str, int]]:
+def serve_store(address: str, timeout_s: float, *, port: int = 0) -> tuple[Store, tuple[str, int]]:
     """Start a TCPStore that listens only on `address`, on `port` or a free one."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     listener = socket.socket(family, socket.SOCK_STREAM)

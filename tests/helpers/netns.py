@@ -5,6 +5,7 @@
         net.processes_in("w1")                       # {pid: command line}, sshd itself left out
         net.carried("w1")                            # bytes sent and received
     with two_hosts("s0") as net:                     # a third one, s0
+    with two_hosts(outer_card=True) as net:          # each host's first network card is behind a firewall
     with two_hosts(ssh=False, private=True) as net:  # no sshd, and no shared disk:
         net.local                                    # one path, with other contents on each host; also its TMPDIR
         net.private("w1")                            # where the test finds those of w1; no host can
@@ -34,6 +35,7 @@ from typing import Any
 RANDOM = SystemRandom()  # the global generator is reseeded for every test
 PREFIX = "hrt"
 NAMES = ("w0", "w1")
+OUTER_CARD = "outer"
 OLD_S = 3600.0
 SO_RCVBUFFORCE = 33
 SSHD_CONFIG = """Port 22
@@ -236,10 +238,11 @@ class PacketCapture:
 
 
 @contextlib.contextmanager
-def two_hosts(*more: str, ssh: bool = True, private: bool = False) -> Iterator[TwoHosts]:
+def two_hosts(*more: str, ssh: bool = True, private: bool = False, outer_card: bool = False) -> Iterator[TwoHosts]:
     """Create w0, w1 and `more` hosts, or skip the test if that is not possible.
 
-    `ssh`: each has an ssh server. `private`: each has a directory that no other host sees.
+    `ssh`: each has an ssh server. `private`: each has a directory that no other host sees. `outer_card`: each has
+    the card `OUTER_CARD` before e0, which silently drops all packets; the hosts' names lead to e0.
     """
     reason = why_not()
     if reason is not None:
@@ -260,7 +263,7 @@ def two_hosts(*more: str, ssh: bool = True, private: bool = False) -> Iterator[T
     os.set_inheritable(watcher.stdin.fileno(), False)
     net = TwoHosts(tag, folder, *random_addresses((*NAMES, *more)), has_private_disks=private)
     try:
-        build(net)
+        build(net, outer_card=outer_card)
         for host in net.addresses if ssh else ():
             start_sshd(net, host)
         yield net
@@ -287,7 +290,7 @@ def random_addresses(names: Sequence[str]) -> tuple[dict[str, str], dict[str, st
     )
 
 
-def build(net: TwoHosts) -> None:
+def build(net: TwoHosts, *, outer_card: bool) -> None:
     """Create the bridge, namespaces, links, /etc/hosts and keys, and the private directories."""
     bridge = f"{PREFIX}{net.tag}b"
     Path("/run/sshd").mkdir(mode=0o755, exist_ok=True)
@@ -299,6 +302,11 @@ def build(net: TwoHosts) -> None:
         space = net.namespace(host)
         veth = f"{PREFIX}{net.tag}{i}"
         shell("ip", "netns", "add", space)
+        if outer_card:  # without ARP, its frames are addressed to nobody, and its other end discards them
+            shell("ip", "-n", space, "link", "add", OUTER_CARD, "type", "veth", "peer", "name", "veth-firewall")
+            shell("ip", "-n", space, "addr", "add", f"203.0.113.{10 + i}/24", "dev", OUTER_CARD)
+            shell("ip", "-n", space, "link", "set", "veth-firewall", "up")
+            shell("ip", "-n", space, "link", "set", OUTER_CARD, "arp", "off", "up")
         shell("ip", "link", "add", veth, "type", "veth", "peer", "name", "e0", "netns", space)
         shell("ip", "link", "set", veth, "master", bridge, "up")
         shell("ip", "-n", space, "addr", "add", f"{net.addresses[host]}/24", "dev", "e0")

@@ -38,7 +38,7 @@ SlurmdSpoolDir={folder}/spool-%n
 SlurmctldPidFile={folder}/slurmctld.pid
 SlurmdPidFile={folder}/slurmd-%n.pid
 ProctrackType=proctrack/linuxproc
-TaskPlugin=task/none
+{tasks}
 JobAcctGatherType=jobacct_gather/none
 MpiDefault=none
 MailProg=/bin/true
@@ -114,16 +114,20 @@ class Slurm:
 
 
 @contextlib.contextmanager
-def private_slurm() -> Iterator[Slurm]:
-    """Start the cluster, or skip the test if that is not possible. Its processes end with the hosts."""
+def private_slurm(*, binds_tasks: bool = False) -> Iterator[Slurm]:
+    """Start the cluster, or skip the test if that is not possible. Its processes end with the hosts.
+
+    Args:
+        binds_tasks: each task is bound to its own CPUs by default. The nodes then claim only this machine's CPUs.
+    """
     missing = [program for program in PROGRAMS if find(program) is None]
     if missing:
         pytest.skip(f"no `{missing[0]}` on this machine (apt-get install slurmctld slurmd slurm-client munge)")
     daemons: list[subprocess.Popen[bytes]] = []
     try:
-        with two_hosts() as net:
+        with two_hosts(outer_card=True) as net:
             slurm = Slurm(net, net.folder)
-            _configure(slurm)
+            _configure(slurm, binds_tasks=binds_tasks)
             _start(slurm, daemons)
             yield slurm
     finally:
@@ -131,14 +135,17 @@ def private_slurm() -> Iterator[Slurm]:
             daemon.wait(30)
 
 
-def _configure(slurm: Slurm) -> None:
+def _configure(slurm: Slurm, *, binds_tasks: bool) -> None:
     folder = slurm.folder
     addresses = slurm.net.addresses
+    cpus = os.cpu_count() if binds_tasks else 8
+    tasks = "TaskPlugin=task/affinity\nTaskPluginParam=threads" if binds_tasks else "TaskPlugin=task/none"
     nodes = [
-        f"NodeName={name} NodeHostname={host} NodeAddr={addresses[host]} CPUs=8 RealMemory=16000 Gres=gpu:4"
+        f"NodeName={name} NodeHostname={host} NodeAddr={addresses[host]} CPUs={cpus} RealMemory=16000 Gres=gpu:4"
         for name, host in NODES.items()
     ]
-    (folder / "slurm.conf").write_text(CONFIG.format(folder=folder, controller=addresses["w0"], nodes="\n".join(nodes)))
+    config = CONFIG.format(folder=folder, controller=addresses["w0"], nodes="\n".join(nodes), tasks=tasks)
+    (folder / "slurm.conf").write_text(config)
     (folder / "gres.conf").write_text(f"Name=gpu File={folder}/gpu[0-3]\n")
     (folder / "cgroup.conf").write_text("CgroupPlugin=cgroup/v1\n")  # unused; the plugin of version 2 needs systemd
     for index in range(4):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import sys
 import time
@@ -166,6 +167,17 @@ def test_the_last_task_of_an_array_requeues_itself_alone_from_a_path_with_a_vari
 def test_workers_are_job_steps_on_the_allocated_gpus(resources: str, gpus: list[str], slurm: Slurm) -> None:
     output = slurm.output_of("salloc", "-N2", *resources.split(), *HETURUN, *PROBE, cwd=ROOT)
     assert probed(output) == [f"{each.replace(':', ' step=yes gpus=')} mpi=" for each in gpus]
+
+
+@thorough
+def test_the_workers_have_all_allocated_cores_where_slurm_binds_tasks() -> None:
+    probe = (sys.executable, "-c", "import os; print('cores', len(os.sched_getaffinity(0)))")
+    with private_slurm(binds_tasks=True) as slurm:
+        under_srun, under_heturun = (
+            re.findall(r"cores (\d+)", slurm.output_of("salloc", "-N1", "-n2", *starter, *probe, cwd=ROOT))
+            for starter in (("srun",), HETURUN)
+        )
+    assert (under_srun, under_heturun) == (["1", "1"], ["2", "2"])
 
 
 @thorough
