@@ -41,6 +41,7 @@ from pipeline.cluster.hardware import cpu_limits
 from pipeline.cluster.process_tree import PR_SET_CHILD_SUBREAPER, PR_SET_PDEATHSIG, kill_orphans, prctl
 from pipeline.cluster.relay.client import connect_channel, local_gateway
 from pipeline.cluster.secure import channel as wire
+from pipeline.cluster.secure.pending_connections import raise_file_limit
 from pipeline.cluster.signals import HOLD, PREEMPT, PREEMPTION_SIGNALS
 from pipeline.cluster.standby.client import ForkedProcess, fork_worker, with_recorder
 from pipeline.cluster.standby.protocol import Declined
@@ -245,7 +246,7 @@ class Agent:
                 stdout=writing_ends.get("stdout", subprocess.PIPE),
                 stderr=writing_ends.get("stderr", subprocess.PIPE),
                 start_new_session=True,
-                preexec_fn=partial(_prepare_worker, ignored),
+                preexec_fn=partial(prepare_worker, ignored),
             )
         except OSError as error:
             self._report_spawn_error(rank, f"heturun: {explain_spawn_error(error, spec['command'], directory)}")
@@ -375,8 +376,8 @@ def die_with_parent(number: int = signal.SIGTERM) -> None:
     prctl(PR_SET_PDEATHSIG, number)
 
 
-def _prepare_worker(ignored: Sequence[int]) -> None:
-    """Tie a worker's life to its agent and ignore the signals that the launcher ignores. For `preexec_fn`."""
+def prepare_worker(ignored: Sequence[int]) -> None:
+    """Tie a new process's life to its parent's, and have it ignore these signals. For `preexec_fn`."""
     prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     for number in ignored:
         signal.signal(number, signal.SIG_IGN)
@@ -401,6 +402,7 @@ def main(argv: list[str] | None = None) -> int:
     """Connect to the launcher and run the assigned processes. Their exit statuses go to the launcher."""
     options = _arguments(argv)
     parent_pid = os.getppid()
+    raise_file_limit()  # the workers inherit it; their loaders take several descriptors each
     own_start = json.load(sys.stdin) if options.start_on_stdin else None
     gateway = local_gateway()
     try:

@@ -104,7 +104,6 @@ def as_ddp_job(plan: ProcessPlan) -> ProcessPlan:
         "ROLE_WORLD_SIZE": str(len(plan.processes)),
         "TORCHELASTIC_MAX_RESTARTS": "0",
         "TORCHELASTIC_RESTART_COUNT": "0",
-        "TORCHELASTIC_USE_AGENT_STORE": "False",  # rank 0 serves the store
         RUN_ID: secrets.token_hex(8),
         STARTED_FOR: None,
     }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+import socket
 import subprocess
 import sys
 
@@ -40,6 +41,15 @@ rows = torch.randn(size, 256)
 wide(rows[rank]).sum().backward()
 error = (wide.module.weight.grad - rows.mean(dim=0)).abs().max()
 assert 1e-4 < error < 0.05, error
+"""
+LISTENERS = """
+import ipaddress, os, psutil
+agent = psutil.Process(os.getppid())
+processes = [agent.parent(), agent, *agent.children(recursive=True)]
+listeners = [c.laddr for p in processes for c in p.net_connections("tcp") if c.status == psutil.CONN_LISTEN]
+assert int(os.environ["MASTER_PORT"]) in [port for _, port in listeners], listeners
+assert all(ipaddress.ip_address(ip).is_loopback for ip, _ in listeners), listeners
+dist.barrier()
 """
 FRAMEWORKS = """
 import os, heturun, torch, accelerate, lightning
@@ -83,11 +93,26 @@ def test_a_ddp_script_has_the_gradient_of_one_process(tmp_path):
 
 
 @thorough
+def test_a_job_on_one_machine_listens_only_on_the_loopback_interface(tmp_path):
+    (tmp_path / "ddp.py").write_text(DDP_SCRIPT.replace("dist.destroy", f"{LISTENERS}dist.destroy"))
+    done = heturun("-w", "2", "--ddp", sys.executable, "ddp.py", cwd=tmp_path)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
+@thorough
+def test_a_port_that_is_taken_is_a_usage_error():
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        port = taken.getsockname()[1]
+        done = heturun("-w", "2", "--ddp", "--env", f"MASTER_PORT={port}", "true")
+    assert done.returncode == 2 and f"cannot listen on 127.0.0.1, port {port}" in done.stderr
+
+
+@thorough
 @pytest.mark.parametrize("launcher", ["auto", "mpi"])
 def test_it_trains_on_unequal_hosts(tmp_path, launcher):
     (tmp_path / "ddp.py").write_text(DDP_SCRIPT)
     (tmp_path / "hosts.yml").write_text("nodes: [{host: w0, workers: 1, chief: true}, {host: w1, workers: 2}]")
-    with two_hosts() as net:
+    with two_hosts(outer_card=True) as net:
         words = [
             *HETURUN,
             "-c",

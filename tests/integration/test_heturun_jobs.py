@@ -339,6 +339,14 @@ def test_the_temporary_directory_of_the_user_reaches_the_ranks(tmp_path: Path) -
     assert done.stdout == f"[localhost/0/0] {tmp_path}\n"
 
 
+def test_workers_may_open_as_many_files_as_the_hard_limit_allows() -> None:
+    code = "import resource; print(*resource.getrlimit(resource.RLIMIT_NOFILE))"
+    limited = ["sh", "-c", 'ulimit -Sn 256 && ulimit -Hn 1000 && exec "$@"', "sh"]
+    with job("-w", "1", code=code, starter=[*limited, *HETURUN]) as running:
+        assert running.finish(within_s=LIMIT_S) == 0
+    assert running.lines[0].endswith(" 1000 1000")
+
+
 def test_lookup_timeout_names_the_key() -> None:
     code = (
         "from pipeline.cluster.launcher_client import LauncherClient; control = LauncherClient.from_environment()\n"
