@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Sequence
 
 from heturun.launch.cluster_config import Node
@@ -14,7 +15,7 @@ REMEDIES = (  # (pattern in the error message, remedy)
         "authorise this machine with ssh-copy-id {login}, or pass the key with -i",
     ),
     (r"could not resolve|name or service", "correct its name, or set its `address:` in the cluster file"),
-    (r"host key verification|identification has changed", "if the host was reinstalled, run ssh-keygen -R {host}"),
+    (r"host key verification|identification has changed", "if the host was reinstalled, run {forget_key}"),
     (r"connection refused", "start its ssh server, or set its `port:` in the cluster file"),
     (
         r"exchange_identification|connection (closed|reset) by (?!unknown)\S+ port",
@@ -40,14 +41,25 @@ def misplaced_option(lines: Sequence[str]) -> str | None:
     return launcher_option_error(re.findall(r"[-\w]+", rejected))
 
 
-def hint_for(message: str, node: Node) -> str | None:
+def hint_for(message: str, node: Node, *, output: str = "") -> str | None:
     """Return the remedy for an error message about `node`, or None if none is known.
+
+    `output` is all that ssh has printed, if `message` is only its last line.
 
     >>> hint_for("ssh: connect to host w1 port 22: Connection refused", Node(host="w1"))
     'start its ssh server, or set its `port:` in the cluster file'
     """
     remedy = next((remedy for pattern, remedy in REMEDIES if re.search(pattern, message, re.IGNORECASE)), None)
-    return remedy and remedy.format(host=node.host, login=login(node))
+    return remedy and remedy.format(login=login(node), forget_key=_forget_key(output or message, node))
+
+
+def _forget_key(output: str, node: Node) -> str:
+    """Return the command that removes a host's old key, with the file and the name that ssh has reported."""
+    file = re.search(r"Offending \S+ key in (.+):\d+", output)
+    name = re.search(r"[Hh]ost key for (\S+) has changed", output)
+    if file is None or name is None:
+        return f"ssh-keygen -R {node.host}"
+    return shlex.join(["ssh-keygen", "-f", file[1], "-R", name[1]])
 
 
 def login(node: Node) -> str:

@@ -60,8 +60,9 @@ def host_config(plan: ProcessPlan, node: Node) -> HostConfig:
 
 
 def _why_ended(node: Node, output: bytes) -> str:
-    last = output.decode(errors="replace").strip().rpartition("\n")[2].rstrip(".")
-    remedy = None if ";" in last else hint_for(last, node)
+    text = output.decode(errors="replace")
+    last = text.strip().rpartition("\n")[2].rstrip(".")
+    remedy = None if ";" in last else hint_for(last, node, output=text)
     return f"host {node.host}: {last or 'its heturun process has exited'}{f'; {remedy}' if remedy else ''}"
 
 
@@ -96,7 +97,9 @@ class HostSurvey:
     def _ask_host(self, request: Mapping[str, Any], node: Node) -> list[Claim]:
         with tempfile.TemporaryDirectory(prefix="heturun.ssh.") as directory:
             try:
-                routes = find_routes(self._plan, folder=Path(directory), identity=self._identity, nodes=[node])
+                routes = find_routes(
+                    self._plan, folder=Path(directory), identity=self._identity, nodes=[node], remembers_keys=False
+                )
             except UserError as error:
                 self.silent[node.host] = str(error)
                 return []
@@ -174,7 +177,9 @@ class ServiceStarter:
         with tempfile.TemporaryDirectory(prefix="heturun.ssh.") as directory, spared_by_cleaners(directory):
             try:
                 nodes = [node] if node is self._own else [self._own, node]
-                routes = find_routes(self._plan, folder=Path(directory), identity=self._identity, nodes=nodes)
+                routes = find_routes(
+                    self._plan, folder=Path(directory), identity=self._identity, nodes=nodes, remembers_keys=False
+                )
             except UserError as error:
                 return str(error)
             argv = isolated_command("heturun.replan.host.service")

@@ -90,8 +90,13 @@ def choose(launcher: str, plan: ProcessPlan) -> mpi.Mpirun | None:
     return None
 
 
-def find_routes(plan: ProcessPlan, *, folder: Path, identity: Path | None, nodes: Sequence[Node] = ()) -> Routes:
+def find_routes(
+    plan: ProcessPlan, *, folder: Path, identity: Path | None, nodes: Sequence[Node] = (), remembers_keys: bool = True
+) -> Routes:
     """Resolve every host of the job, or only `nodes`, and write the ssh configuration if any is reached over ssh.
+
+    Args:
+        remembers_keys: as for `ssh.write_config`; False where a new machine may take over a host's address.
 
     Raises:
         UserError: a host does not resolve or has no route.
@@ -109,7 +114,7 @@ def find_routes(plan: ProcessPlan, *, folder: Path, identity: Path | None, nodes
     config = folder / "ssh_config"
     over_ssh = [node for node in remote if node.host not in steps]
     if over_ssh:
-        ssh.write_config(config, over_ssh, identity=identity, lost_s=plan.lost_s)
+        ssh.write_config(config, over_ssh, identity=identity, lost_s=plan.lost_s, remembers_keys=remembers_keys)
     reached = {node.host: steps.get(node.host) or node.address or ssh.real_name(config, node) for node in remote}
     towards = {host: _launcher_address(plan, here, name) for host, name in reached.items()}
     own_address = next(iter(towards.values()))

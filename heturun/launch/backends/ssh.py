@@ -5,9 +5,11 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 import subprocess
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from heturun.launch import hosts
@@ -31,20 +33,25 @@ exec SSH -x -F "${0%.sh}" "$host" "exec /bin/sh -c '$quoted'"
 """
 
 
-def write_config(path: Path, nodes: Sequence[Node], *, identity: Path | None, lost_s: int = 0) -> None:
+def write_config(
+    path: Path, nodes: Sequence[Node], *, identity: Path | None, lost_s: int = 0, remembers_keys: bool = True
+) -> None:
     """Write the ssh configuration for `nodes`, and the script with which mpirun uses it.
 
     ssh uses the first value it finds, so what the job needs precedes the user's files, and defaults follow them.
 
-    `lost_s`: seconds after which an unresponsive host is disconnected; at least 30.
+    Args:
+        lost_s: seconds after which an unresponsive host is disconnected; at least 30.
+        remembers_keys: whether accepted host keys bind later jobs too. Otherwise they are kept beside `path`.
     """
     lines = [line for node in nodes for line in _host(node)]
-    known = (
-        f"{_quoted(path.parent / 'known_hosts')} ~/.ssh/known_hosts ~/.ssh/known_hosts2"  # new keys go to the first one
-    )
+    directory = _state_directory() if remembers_keys else None
+    accepted = (directory or path.parent) / "known_hosts"
+    known = f"{_quoted(accepted)} ~/.ssh/known_hosts ~/.ssh/known_hosts2"  # new keys go to the first file
     lines += [
         "Host *",
         "  BatchMode yes",
+        "  ControlMaster no",  # the user's master is used, but none is started: its end would end the other sessions
         "  RemoteCommand none",  # ssh refuses to run our command together with a user's RemoteCommand
         "  RequestTTY no",  # a terminal would echo the job's key
         f"  ServerAliveInterval {ALIVE_S}",
@@ -57,6 +64,16 @@ def write_config(path: Path, nodes: Sequence[Node], *, identity: Path | None, lo
     path.write_text("\n".join(lines) + "\n")
     path.chmod(0o600)
     mpirun_agent(path).write_text(MPIRUN_AGENT.replace("SSH", shlex.join(PROGRAM)))
+
+
+def _state_directory() -> Path | None:
+    """Create and return heturun's directory for the user's state; None if the user has no writable home."""
+    directory = Path(os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state"), "heturun")
+    if directory.is_absolute():
+        with suppress(OSError):
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            return directory
+    return None
 
 
 def mpirun_agent(config: Path) -> Path:

@@ -591,18 +591,19 @@ class Job:
         first = f"{launch.name} {describe_exit(status)} {when}"
         is_restart = self.job_state.is_restart or launch.incarnation > 0
         if lines and unstarted and not killed and not is_restart:
-            lines[-1] = self._with_remedy(lines[-1], ranks)
+            lines[-1] = self._with_remedy(lines, ranks)
         if lines and self.job_state.elastic is not None:  # one line suffices, since the job continues
             first = f"{first}: {lines[-1]}"
             lines = []
         text = "\n".join([f"{first}:", *lines] if lines else [first])
         return Lost(ranks, text, launch.incarnation, status if killed else None)
 
-    def _with_remedy(self, message: str, ranks: Sequence[int]) -> str:
-        """Append the remedy, if one is known, to an error about a host of `ranks`; the job then exits with status 2."""
+    def _with_remedy(self, lines: Sequence[str], ranks: Sequence[int]) -> str:
+        """Return the last line of an error about a host of `ranks`, with any known remedy; the status is then 2."""
+        message = lines[-1]
         hosts = [self.plan.who(rank).host for rank in ranks]
         about = next((host for host in hosts if re.search(rf"\b{re.escape(host)}\b", message)), hosts[0])
-        remedy = hint_for(message, self.plan.node(about))
+        remedy = hint_for(message, self.plan.node(about), output="\n".join(lines))
         if remedy is None:
             return message
         self.fallback_status = USER_STATUS

@@ -16,7 +16,7 @@ import pytest
 
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import ROOT, clean_environment
-from tests.helpers.netns import NAMES, TwoHosts, two_hosts
+from tests.helpers.netns import NAMES, OUTER_CARD, TwoHosts, two_hosts
 from tests.helpers.plugins.forking.plugin import python_path
 
 LIMIT_S = 60.0
@@ -39,7 +39,7 @@ print("TOLD", json.dumps({"hostname": socket.gethostname(), "directory": os.getc
 
 @pytest.fixture(scope="module")
 def hosts() -> Iterator[TwoHosts]:
-    with two_hosts() as net:
+    with two_hosts(outer_card=True) as net:
         yield net
 
 
@@ -140,7 +140,8 @@ def test_every_rank_runs_on_the_host_that_the_layout_names(launch: Launch, launc
 @thorough
 def test_a_sites_variables_for_open_mpi_do_not_clash_with_the_launchers_options(launch: Launch) -> None:
     code = "from mpi4py import MPI; print('sum', MPI.COMM_WORLD.allreduce(1))"
-    site = {"OMPI_MCA_btl_tcp_if_exclude": "lo", "OMPI_MCA_pml": "ob1", "PRTE_MCA_prte_tmpdir_base": "/tmp"}
+    site = {"OMPI_MCA_pml": "ob1", "PRTE_MCA_prte_tmpdir_base": "/tmp"}
+    site |= {"OMPI_MCA_btl_tcp_if_exclude": f"lo,{OUTER_CARD}", "PRTE_MCA_prte_if_exclude": f"lo,{OUTER_CARD}"}
     status, lines = launch.run("mpi", code, layout="pair", **site)
     assert (status, sum(line.endswith("sum 2") for line in lines)) == (0, 2), lines
 
@@ -204,7 +205,8 @@ def test_ranks_advertise_configured_ipv6_addresses(launch: Launch, launcher: str
         f"{{host: w0, workers: 4, chief: true, address: '{own['w0']}'}}",
         f"{{host: w1, workers: 4, address: '{own['w1']}'}}",
     )
-    status, lines = launch.run(launcher, TELL, layout="pair")
+    # mpirun itself speaks only IPv4, so these addresses do not tell it which card to use.
+    status, lines = launch.run(launcher, TELL, layout="pair", PRTE_MCA_prte_if_include="e0")
     assert status == 0, lines
     assert addresses(lines) == [own["w0"], own["w1"]]
     assert all(value["HETURUN_CONTROL"].startswith(f"[{own['w0']}]:") for value in told(lines).values())
@@ -334,6 +336,25 @@ def test_a_host_that_refuses_the_key_is_named(launch: Launch, launcher: str) -> 
     assert status == 2
     assert any("w1" in line and "Permission denied" in line for line in lines), lines
     assert all(value["hostname"] == "w0" for value in told(lines).values())
+
+
+def test_a_changed_host_key_is_refused_until_the_printed_command_forgets_it(tmp_path: Path) -> None:
+    with two_hosts() as net:
+        Path("/etc/netns", net.namespace("w0"), "ssh/ssh_config").write_text("")  # ssh's defaults
+        launch = Launch(net, tmp_path)
+        options: dict[str, Any] = {"layout": "pair", "XDG_STATE_HOME": str(tmp_path / "my state")}
+        assert launch.run("auto", TELL, **options)[0] == 0
+
+        net.kill("w1")
+        (net.folder / "host_key").write_bytes(net.key.read_bytes())
+        (net.folder / "host_key.pub").unlink()
+        net.switch_on("w1")
+        status, lines = launch.run("auto", TELL, **options)
+        assert status == 2 and 1 not in told(lines), lines
+
+        forget = lines[-1].partition("if the host was reinstalled, run ")[2]
+        subprocess.run(forget, shell=True, check=True, capture_output=True, timeout=20)
+        assert launch.run("auto", TELL, **options)[0] == 0
 
 
 def test_unresolvable_host_is_a_usage_error(launch: Launch, launcher: str) -> None:
