@@ -34,12 +34,17 @@ class LinkSpeed(NamedTuple):
     bytes_per_s: float
 
 
-class Responder:
-    """Serves clients that present the token, in background threads, until this process exits."""
+def listen_on(address: str) -> socket.socket:
+    """Return a socket that listens on a free port of this address alone."""
+    return socket.create_server((address, 0), family=socket.AF_INET6 if ":" in address else socket.AF_INET)
 
-    def __init__(self, token: bytes) -> None:
+
+class Responder:
+    """Serves clients that present the token, on one address and in background threads, until this process exits."""
+
+    def __init__(self, address: str, token: bytes) -> None:
         self._token = token
-        self._listener = socket.create_server(("", 0))
+        self._listener = listen_on(address)
         self.port = int(self._listener.getsockname()[1])
         threading.Thread(target=self._accept, daemon=True).start()
 

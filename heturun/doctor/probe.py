@@ -5,18 +5,17 @@ from __future__ import annotations
 import json
 import os
 import re
-import socket
 import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from heturun.doctor.host_info import look
-from heturun.doctor.link_benchmark import Responder, measure
+from heturun.doctor.link_benchmark import Responder, listen_on, measure
 from heturun.launch.backends.launchers import isolated_command
 from pipeline.selfcheck.scenarios import RESULT_MARK
 
@@ -44,18 +43,17 @@ class NcclReport(NamedTuple):
 def main() -> None:
     """Serve requests from stdin until it closes; the first line is the token for link tests."""
     token = bytes.fromhex(sys.stdin.readline().strip())
-    responder = Responder(token)
     for line in sys.stdin:
         request = json.loads(line)
-        print(MARK + json.dumps(_reply(request, responder, token)), flush=True)
+        print(MARK + json.dumps(_reply(request, token)), flush=True)
 
 
-def _reply(request: dict[str, Any], responder: Responder, token: bytes) -> dict[str, Any]:
+def _reply(request: dict[str, Any], token: bytes) -> dict[str, Any]:
     kind = request.pop("type")
     if kind == "clock":
         return {"time": time.time()}
     if kind == "port":
-        with socket.create_server(("", 0)) as free:
+        with listen_on(request["address"]) as free:
             return {"port": free.getsockname()[1]}
     if kind == "nccl":
         return run_ranks(**request)._asdict()
@@ -67,7 +65,14 @@ def _reply(request: dict[str, Any], responder: Responder, token: bytes) -> dict[
         except OSError as error:
             return {"why": error.strerror or str(error)}
     connected = request.pop("connected") or _connected_by_ssh()
-    return {"port": responder.port, "facts": asdict(look(connected=connected, **request))}
+    facts = look(connected=connected, **request)
+    port = 0
+    if facts.address is not None:
+        try:
+            port = Responder(facts.address, token).port
+        except OSError as error:
+            facts = replace(facts, address=None, no_address=f"cannot listen on {facts.address}: {error.strerror}")
+    return {"port": port, "facts": asdict(facts)}
 
 
 def _connected_by_ssh() -> str:

@@ -196,7 +196,9 @@ def check_nccl(
 
     def run(host: str, ranks: Sequence[int], size: int, init_method: str | None = None) -> NcclReport:
         variables = {**env, **nodes[host].env}
-        if init_method is not None:
+        if init_method is None:
+            variables["HETURUN_ADDRESS"] = LOOPBACK
+        else:
             variables |= _network_variables(nodes[host], str(infos[host].address))
         request = {"ranks": list(ranks), "size": size, "init_method": init_method, "env": variables}
         try:
@@ -210,11 +212,11 @@ def check_nccl(
         return NcclResult((host,), gpus, run(host, range(gpus), gpus).error)
 
     def between_hosts(group: tuple[str, ...]) -> NcclResult:
+        address = str(infos[group[0]].address)
         try:
-            port = probes[group[0]].ask("port", within_s=ANSWER_S)["port"]
+            port = probes[group[0]].ask("port", within_s=ANSWER_S, address=address)["port"]
         except ProbeError as error:
             return NcclResult(group, len(group), f"{group[0]}: {error}")
-        address = str(infos[group[0]].address)
         meeting = f"tcp://[{address}]:{port}" if ":" in address else f"tcp://{address}:{port}"
         with ThreadPoolExecutor(len(group)) as pool:  # all ranks must run at once
             found = list(pool.map(lambda host: run(host, [group.index(host)], len(group), meeting), group))

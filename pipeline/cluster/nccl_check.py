@@ -7,12 +7,14 @@ import signal
 import sys
 import time
 from datetime import timedelta
+from urllib.parse import urlsplit
 
 import torch
 import torch.distributed as dist
 
 from pipeline.cluster.hardware.devices import cuda_device_count, cuda_problem
 from pipeline.cluster.interfaces import networks, set_interface
+from pipeline.cluster.rendezvous import serve_store
 from pipeline.core.io.formatting import plural
 from pipeline.errors import UserError, one_line
 
@@ -38,6 +40,10 @@ def round_trip(init_method: str, *, rank: int, size: int, gpu: int, timeout_s: f
     device = torch.device("cuda", gpu)
     torch.cuda.set_device(device)
     timeout = timedelta(seconds=timeout_s)
+    meeting = urlsplit(init_method)
+    if rank == 0 and meeting.hostname and meeting.port:
+        # While this reference lives, torch uses that store, instead of one that listens on all addresses.
+        _store = serve_store(meeting.hostname, timeout_s, port=meeting.port)
     dist.init_process_group(
         "nccl", init_method=init_method, rank=rank, world_size=size, timeout=timeout, device_id=device
     )
@@ -76,7 +82,7 @@ def main() -> None:
     (rank, size, gpu, timeout_s) = map(int, sys.argv[2:])
     signal.alarm(timeout_s + 5)  # ends a rank that hangs in NCCL after its parent has gone
     try:
-        if "HETURUN_ADDRESS" in os.environ:  # as a job between hosts does
+        if "HETURUN_ADDRESS" in os.environ:  # as a job does
             set_interface(os.environ, os.environ["HETURUN_ADDRESS"], networks())
         bytes_per_s = round_trip(init_method, rank=rank, size=size, gpu=gpu, timeout_s=timeout_s)
     except (UserError, RuntimeError) as error:

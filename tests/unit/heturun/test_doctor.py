@@ -11,6 +11,7 @@ from itertools import combinations
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 
 from heturun.doctor.checks import Finding, findings
@@ -185,6 +186,7 @@ def test_nccl_is_tested_within_each_host_and_then_between_those_that_pass() -> N
     assert results[-1] == NcclResult(("w0", "w1"), 2, "", ("Socket via eth0",) * 2, 1.2e9)
     within, between = probes["w1"].tests
     assert (within["ranks"], within["size"], within["init_method"]) == ([0, 1], 2, None)
+    assert within["env"]["HETURUN_ADDRESS"] == "127.0.0.1"
     assert (between["ranks"], between["size"], between["init_method"]) == ([1], 2, "tcp://10.0.0.4:1234")
     assert between["env"] == {"HETURUN_ADDRESS": "10.0.0.5", "NCCL_IB_DISABLE": "1"}
     lines = [each for each in findings(reports, (), directory="/", nccl=results) if each.about == "NCCL"]
@@ -243,8 +245,10 @@ def test_a_real_nccl_rank_that_finds_no_gpu_reports_why() -> None:
     assert report.error == "GPU 0: there is no GPU 0; torch detects 0 GPUs"
 
 
-def test_link_responder_requires_its_token() -> None:
-    responder = Responder(b"t" * 32)
+def test_link_responder_requires_its_token_and_listens_on_one_address() -> None:
+    responder = Responder("127.0.0.1", b"t" * 32)
+    listening = [each.laddr for each in psutil.Process().net_connections() if each.status == psutil.CONN_LISTEN]
+    assert [address.ip for address in listening if address.port == responder.port] == ["127.0.0.1"]
     carried = measure("127.0.0.1", responder.port, b"t" * 32)
     assert carried.latency_s > 0 and carried.bytes_per_s > 0
     with pytest.raises(OSError):
@@ -275,7 +279,7 @@ def test_a_host_that_is_slow_to_answer_is_not_called_unreachable(tmp_path: Path)
 def test_doctor_checks_two_hosts_and_names_an_unreachable_third(tmp_path: Path) -> None:
     nodes = ("{host: w0, workers: 1, chief: true}", "{host: w1, workers: 1}", "{host: nowhere.invalid, workers: 1}")
     (tmp_path / "three.yml").write_text("nodes:\n" + "".join(f"  - {node}\n" for node in nodes))
-    with two_hosts() as net:
+    with two_hosts(outer_card=True) as net:
         command = [sys.executable, "-m", "heturun", "doctor", "-c", "three.yml", "-i", str(net.key)]
         environment = clean_environment(PATH=f"{os.path.dirname(sys.executable)}:{os.environ['PATH']}")
         done = net.run_in(
