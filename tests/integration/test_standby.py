@@ -146,6 +146,18 @@ def test_an_uncaught_exception_has_its_traceback_and_status(ready, error, status
     assert ended.errors.endswith(f"{error}: wrong\n") and ended.status == status
 
 
+def test_no_file_of_the_standby_holds_the_value_of_a_variable(host):
+    secrets = {"HF_TOKEN": "a-secret", "WANDB_API_KEY": "another-secret"}
+    (host.libraries / "first.py").write_text(LIBRARY + "KEYS = os.environ['HF_TOKEN'], os.environ['WANDB_API_KEY']")
+    (host.directory / "script.py").write_text(SCRIPT.format(imports="import first"))
+    time.sleep(0.02)  # the clock of files is coarse
+    assert host.run(**secrets).status == 0
+    assert host.standby.is_pending()
+    assert not [file.name for file in host.state.iterdir() if b"-secret" in file.read_bytes()]
+    host.standby.warm_up()
+    assert host.run("print(*first.KEYS)", **secrets)[:2] == ("first", "a-secret another-secret\n")
+
+
 def test_the_agent_knows_the_forks_own_pid_and_its_signals_arrive(ready):
     worker = ready.start("signal.signal(15, lambda *_: sys.exit(7)); print(os.getpid(), flush=True); time.sleep(60)")
     assert worker.stdout.readline() == b"first second\n" and int(worker.stdout.readline()) == worker.pid

@@ -30,7 +30,7 @@ from pipeline.cluster.process_tree import PR_SET_CHILD_SUBREAPER, PR_SET_PDEATHS
 from pipeline.cluster.standby import protocol
 from pipeline.cluster.standby.owner import CLAIMED, HURRY, POLL_S, SOCKET, standby_arguments
 from pipeline.cluster.standby.preloading import Preloader, Recording
-from pipeline.cluster.standby.recorder import READ_LATER, RECORDING, call_site, watch_variables
+from pipeline.cluster.standby.recorder import READ_LATER, RECORDING, call_site, load_environment, watch_variables
 from pipeline.cluster.standby.server import PADDING, Call, ForkServer, become, run_program, show_command
 from pipeline.core.gc_freeze import freeze_objects
 
@@ -71,7 +71,9 @@ class _Standby:
         return (self._directory / HURRY).exists()
 
     def _read_recording(self) -> Recording:
-        return Recording(**marshal.loads((self._directory / CLAIMED).read_bytes()))
+        fields = marshal.loads((self._directory / CLAIMED).read_bytes())
+        fields["environment"] = load_environment(str(self._directory), fields["environment"])
+        return Recording(**fields)
 
     def wait_for_recording(self) -> NoReturn:
         (self._directory / CLAIMED).unlink(missing_ok=True)

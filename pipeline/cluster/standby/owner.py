@@ -12,10 +12,10 @@ from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from pipeline.cluster.standby.recorder import RECORDING
+from pipeline.cluster.standby.recorder import ENVIRONMENTS, RECORDING
 from pipeline.core.extra_arguments import NO_STANDBY, STANDBY, is_switched_on
 from pipeline.core.io.tmp_cleaners import spared_by_cleaners
-from pipeline.core.system_calls import pidfd_open
+from pipeline.core.system_calls import memfd_create, pidfd_open
 
 PREFIX = "heturun.standby."  # name prefix of a standby's directory
 SOCKET = "socket"
@@ -67,7 +67,7 @@ class Standby:
     ) -> None:
         self.variables: dict[str, str] = {}
         self._process: subprocess.Popen[bytes] | None = None
-        self._locks = ExitStack()
+        self._resources = ExitStack()
         if not is_switched_on(environment, NO_STANDBY) and standby_directory(environment) is None:
             with suppress(OSError):  # such as a full disk, or an old kernel
                 self._start(delay_s, directory)
@@ -81,7 +81,10 @@ class Standby:
         else:
             directory.mkdir(mode=0o700)
         self._directory = directory.absolute()
-        self._locks.enter_context(spared_by_cleaners(directory))
+        self._resources.enter_context(spared_by_cleaners(directory))
+        memory = memfd_create(ENVIRONMENTS)
+        self._resources.callback(os.close, memory)
+        (self._directory / ENVIRONMENTS).write_text(f"/proc/{os.getpid()}/fd/{memory}")
         with (self._directory / LOG).open("wb") as log:
             self._process = subprocess.Popen(
                 [sys.executable, *standby_arguments(self._directory, delay_s)],
@@ -112,15 +115,15 @@ class Standby:
 
     def close(self, within_s: float = EXIT_S) -> None:
         """End the standby, and with it any worker that was forked from it and still runs after `within_s`."""
-        self._locks.close()
-        if self._process is None or self._process.stdin is None:
-            return
-        self._process.stdin.close()
-        with suppress(subprocess.TimeoutExpired):
-            self._process.wait(within_s)
-        self._process.kill()
-        self._process.wait()
-        shutil.rmtree(self._directory, ignore_errors=True)
+        with self._resources:  # a worker must not write to a descriptor that has been reused
+            if self._process is None or self._process.stdin is None:
+                return
+            self._process.stdin.close()
+            with suppress(subprocess.TimeoutExpired):
+                self._process.wait(within_s)
+            self._process.kill()
+            self._process.wait()
+            shutil.rmtree(self._directory, ignore_errors=True)
 
 
 def main() -> None:

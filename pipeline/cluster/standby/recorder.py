@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 
 RECORD_IN = "HETURUN_RECORD_IN"  # the standby's directory
 RECORDING = "recording"
+# Variables may hold secrets, so workers append theirs to a file in the memory of the standby's owner.
+ENVIRONMENTS = "environments"  # the file that holds that file's path
 HOOK = os.path.join(os.path.dirname(__file__), "hook")
 # Prefixes of variables that no compiled code reads while it is loaded. The standby observes reads by Python code.
 READ_LATER = (
@@ -242,7 +244,7 @@ class Recorder:
             "executable": sys.executable,
             "program": self._program,
             "directory": self._working_directory,
-            "environment": self._environment,
+            "environment": _store_environment(self._directory, self._environment),
             "steps": [(name, libraries[name]) for name in dict.fromkeys(steps) if name in libraries],
             "after_seed": self._after_seed,
             "path": [os.path.abspath(entry) for entry in sys.path if isinstance(entry, str)],
@@ -269,6 +271,25 @@ class Recorder:
             if any(_defining_file(value) in users_files for value in list(namespace.values())):
                 limits.append(self._steps_until.get(name, 0))
         return min(limits)
+
+
+def _environments_path(directory: str) -> str:
+    with open(os.path.join(directory, ENVIRONMENTS)) as file:
+        return file.read()
+
+
+def _store_environment(directory: str, environment: dict[str, str]) -> int:
+    """Hand a worker's variables to the standby's owner, and return the offset for `load_environment`."""
+    with open(_environments_path(directory), "ab", buffering=0) as memory:
+        size = memory.write(marshal.dumps(environment))
+        return memory.tell() - size
+
+
+def load_environment(directory: str, offset: int) -> dict[str, str]:
+    """Return the variables that a recording refers to."""
+    with open(_environments_path(directory), "rb") as memory:
+        memory.seek(offset)
+        return dict(marshal.load(memory))
 
 
 def _may_notice_imports(file: str) -> bool:
