@@ -32,7 +32,7 @@ from typing import NamedTuple
 
 from heturun.launch.event_queue import EventQueue
 from pipeline.cluster.secure import channel as wire
-from pipeline.cluster.secure.pending_connections import PendingConnections
+from pipeline.cluster.secure.pending_connections import PendingConnections, raise_file_limit
 from pipeline.core.config.output import DEFAULT_GRACE_S
 from pipeline.core.deadlines import DEADLINES
 from pipeline.core.io.formatting import numbered, plural
@@ -47,6 +47,8 @@ FAILED = 1
 USAGE_ERROR = 2
 SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGINT)
 PR_SET_PDEATHSIG = 1
+# Kubernetes replaces a pod only once it has ended, which an unreachable node never reports.
+DEAD_NODE_REMEDY = "if a pod stays Terminating on a dead node, taint that node with node.kubernetes.io/out-of-service"
 
 
 class Event(NamedTuple):
@@ -168,7 +170,7 @@ class Pod:
             try:
                 event = self._events.get(timeout=min(left_s, REPORT_S))
             except Empty:
-                self._log(f"waiting for {awaited}")
+                self._log(f"waiting for {awaited}; {DEAD_NODE_REMEDY}")
                 continue
             if event.kind == "signal":
                 raise PodFailed(f"received {signal.Signals(event.number).name} during startup", 128 + event.number)
@@ -190,6 +192,7 @@ class Pod:
     def _start_workers(self, environ: Mapping[str, str], master: str) -> None:
         options = self._options
         prctl = ctypes.CDLL(None).prctl
+        raise_file_limit()
         for rank in options.ranks[self._index]:
             env = {"PYTHONUNBUFFERED": "1", "TORCH_CPP_LOG_LEVEL": "ERROR", "MASTER_PORT": str(STORE_PORT), **environ}
             env |= worker_environment(rank, options.ranks, self._index, master=master)

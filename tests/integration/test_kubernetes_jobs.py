@@ -97,7 +97,10 @@ def test_a_lost_pod_restarts_the_job_from_its_checkpoint(
     assert 10 <= int(resumed_at) < 100
     assert not any((tmp_path / "mounted").iterdir())
     plane.kubectl(*delete)
-    wait_for("the deletion of all objects", lambda: not plane.kubectl("get", KINDS, "-l", delete[-1], "-o", "name"))
+    claim = f"persistentvolumeclaim/{delete[-1].partition('=')[2]}"
+    listing = ("get", KINDS, "-l", delete[-1], "-o", "name")
+    wait_for("the deletion of all but the checkpoints", lambda: plane.kubectl(*listing).split() == [claim])
+    plane.kubectl("delete", claim)
     assert plane.kubectl("get", KINDS, "-o", "name").split() in ([], ["service/kubernetes"])
 
 

@@ -158,11 +158,9 @@ def manifest(plan: ProcessPlan, *, env: Mapping[str, str], key: str, options: Po
     template = {"metadata": {"labels": {LABEL: name}}, "spec": _pod(plan, command, name, public, mounts, options)}
     restarts = RESTARTS if options.max_restarts is None else options.max_restarts
     objects.append(_object("batch/v1", "Job", name, spec={**_job(len(pods), restarts), "template": template}))
-    kinds = [resource["kind"].lower() for resource in reversed(objects)]
-    delete = f"to delete the job: kubectl delete {','.join(kinds)} -l {LABEL}={name}"
-    hints = [delete]
-    if "persistentvolumeclaim" in kinds:
-        hints.append("that deletes the checkpoints too; to keep them, omit persistentvolumeclaim")
+    hints = [f"to delete the job: kubectl delete job,service,secret -l {LABEL}={name}"]
+    if any(mount.claim == name for mount in mounts):
+        hints.append(f"the checkpoints stay in the persistent volume claim {name} until you delete that too")
     documents = (yaml.dump(resource, Dumper=_ManifestDumper, sort_keys=False, width=math.inf) for resource in objects)
     text = "".join(f"# {line}\n" for line in hints) + "---\n".join(documents)
     return Manifest(text, (*_notes(plan, pods, mounts), *hints))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import re
 import shlex
 from pathlib import Path
 from typing import Any
@@ -161,6 +162,14 @@ def test_credentials_are_only_in_the_secret(
     found = printed(tmp_path, capsys, TWO, *(f"--env={name}={given[name]}" for name in given), "--env=MINE", "true")
     assert found.pop("Secret")["stringData"].items() > {**given, "MINE": "hidden$$"}.items()
     assert "hidden" not in str(found)
+
+
+def test_the_printed_delete_command_spares_the_checkpoints(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["-w", "1", "--print", "k8s", *TRAIN, "--placement", "1x1", "--checkpoint", "ck"]) == 0
+    shown = capsys.readouterr()
+    kinds = {document["kind"].lower() for document in yaml.safe_load_all(shown.out)}
+    (deleted,) = set(re.findall(r"kubectl delete (\S+)", shown.out + shown.err))
+    assert kinds - set(deleted.split(",")) == {"persistentvolumeclaim"}
 
 
 def test_every_pod_may_fail_at_each_restart_and_resumes_from_a_volume(
