@@ -208,6 +208,8 @@ class TensorBoard:
         for event, group in self.TAG_GROUPS.items():
             self._tags[event] |= {name: f"{group}/{name}" for name in means}
         try:
+            if purge_step is None and not any(Path(directory).glob("events.out.tfevents.*")):
+                purge_step = 0  # TensorBoard's Python reader ignores a run's first purge
             self._writer: Any = SummaryWriter(str(directory), purge_step=purge_step)
         except OSError as error:
             raise UserError(f"--runs: {directory} cannot be written ({error.strerror})") from None

@@ -299,6 +299,21 @@ def test_tensorboard_has_all_bert_metrics_and_the_settings(tmp_path: Path) -> No
     assert "| adam_eps | 1e-07 |" in text and "| model | bert-base |" in text
 
 
+def test_tensorboards_reader_drops_the_points_that_the_first_resume_repeats(tmp_path: Path) -> None:
+    from tensorboard.backend.event_processing.plugin_event_accumulator import EventAccumulator
+
+    for purge_step, updates in ((None, (1, 2, 3)), (2, (2, 3, 4))):
+        board = TensorBoard(tmp_path, purge_step=purge_step)
+        for update in updates:
+            board.write("window", {"update": update, "loss": 1.0})
+        board.close()
+        for file in tmp_path.iterdir():  # files are read by name, and two of one second may be out of order
+            file.rename(file.with_name(file.name.replace("tfevents.", "tfevents.0")))
+    events = EventAccumulator(str(tmp_path))
+    events.Reload()
+    assert [point.step for point in events.Tensors("Performance/loss")] == [1, 2, 3, 4]
+
+
 def test_group_size_histogram_is_built_from_counts(tmp_path: Path) -> None:
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
