@@ -16,6 +16,8 @@ nodes:
   - {host: w1, workers: 8}
 env:                    # optional: variables for every process, exactly as typed
   NCCL_DEBUG: WARN
+
+A hostfile, as for DeepSpeed or Horovod, has one line of `[USER@]HOST slots=N` per host; the first host is the chief.
 """
 
 from __future__ import annotations
@@ -26,9 +28,10 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from pipeline.compat.hostfile import parse_entry
 from pipeline.core.extra_arguments import USER_ARGS
 from pipeline.core.io.safe_parse import parse_yaml
-from pipeline.core.io.text_files import read_text
+from pipeline.core.io.text_files import content_lines, read_text
 from pipeline.core.limits import (
     MAX_ENV_CHARACTERS,
     MAX_PROCESSES_PER_HOST,
@@ -42,6 +45,10 @@ from pipeline.placement import HostLimits
 
 MAX_GPUS = MAX_PROCESSES_PER_HOST
 EXAMPLE = "{name: V100, memory_gb: 16, speed: 1.5}"
+_FIRST_LINE = re.compile(r"^[ \t]*([^#\s][^#\n]*)", re.MULTILINE)
+_HOST_START = re.compile(r"\w|\[[\w:.%]+\]")
+_YAML_KEY = re.compile(r":(\s|$)")
+_SLOTS_LINE = re.compile(r"\s*\S+\s+slots\s*=\s*[0-9]+")
 
 
 class GpuSpec(NamedTuple):
@@ -150,7 +157,7 @@ def this_machine(*, workers: int, servers: int) -> Cluster:
 
 
 def load_cluster(path: Path) -> Cluster:
-    """Read and validate a cluster file.
+    """Read and validate a cluster file or a hostfile.
 
     Raises:
         UserError: one line with the file, the key, the problem and the remedy.
@@ -159,15 +166,43 @@ def load_cluster(path: Path) -> Cluster:
         path, remedy="run heturun init to create config/local.yml, or pass -w N instead", limit=MAX_YAML_BYTES
     )
     try:
-        values = parse_yaml(text)
-        if isinstance(values, dict):
-            _keep_variables_as_typed(values, parse_yaml(text, as_text=True))
-    except ValueError as error:
-        raise UserError(f"{path}: {error}; correct it, using config/local.yml as an example") from None
-    try:
-        return parse_cluster(values)
+        return parse_cluster(_hostfile_values(text) if _is_hostfile(text) else _yaml_values(text))
     except UserError as error:
         raise UserError(f"{path}: {error}") from None
+    except ValueError as error:
+        raise UserError(f"{path}: {error}; correct it, using config/local.yml as an example") from None
+
+
+def _is_hostfile(text: str) -> bool:
+    """Return whether a file begins with a host's name, and not with a key or other syntax of YAML."""
+    first = _FIRST_LINE.search(text)
+    return first is not None and _HOST_START.match(first[1]) is not None and _YAML_KEY.search(first[1]) is None
+
+
+def _hostfile_values(text: str) -> dict[str, Any]:
+    """Return the values of the cluster file that a hostfile stands for."""
+    nodes: list[dict[str, Any]] = []
+    for number, line in content_lines(text):
+        entry = parse_entry(line)
+        # Launchers disagree on what the other forms mean, such as a bare HOST or HOST:4.
+        if entry is None or entry.suffix is not None or not entry.slots or not _SLOTS_LINE.fullmatch(line):
+            raise UserError(
+                f"line {number}: expected [USER@]HOST slots=N, found {quoted(line)}; write, for example, "
+                "w0 slots=8, or use a cluster file such as config/local.yml"
+            )
+        user, _, host = entry.host.rpartition("@")
+        node = {"host": host, "workers": entry.slots, "chief": not nodes}
+        if user:
+            node["user"] = user
+        nodes.append(node)
+    return {"nodes": nodes}
+
+
+def _yaml_values(text: str) -> object:
+    values = parse_yaml(text)
+    if isinstance(values, dict):
+        _keep_variables_as_typed(values, parse_yaml(text, as_text=True))
+    return values
 
 
 def _keep_variables_as_typed(values: dict[Any, Any], typed: dict[Any, Any]) -> None:

@@ -44,7 +44,7 @@ def parse_hostfile(text: str) -> list[HostEntry]:
     total = 0
     try:
         for number, line in content_lines(text):
-            entry = _entry(line.strip()) if len(line) <= _LONGEST_LINE else None
+            entry = parse_entry(line)
             if entry is None:
                 raise ValueError(
                     f"line {number}: {quoted(line)} is not a host entry; "
@@ -63,8 +63,11 @@ def parse_hostfile(text: str) -> list[HostEntry]:
     return entries
 
 
-def _entry(line: str) -> HostEntry | None:
-    name, *rest = line.split(maxsplit=1)
+def parse_entry(line: str) -> HostEntry | None:
+    """Return the entry of a line that has no comment and is not blank; None if it is malformed."""
+    if len(line) > _LONGEST_LINE:
+        return None
+    name, *rest = line.strip().split(maxsplit=1)
     host = _HOST.fullmatch(name)
     options = "".join(rest)
     if host is None:

@@ -62,6 +62,13 @@ WRONG_FILES = {
     "an empty file": ("", ["nothing", "nodes:"]),
     "env no mapping": (f"nodes: [{{{A}}}]\nenv: [A]", ["env", "expected a mapping", "env: {NCCL_DEBUG: WARN}"]),
     "env true": (f"nodes: [{{{A}}}]\nenv: {{A: true}}", ["env.A", "True", "quotes"]),
+    "a bare host": ("w0 slots=2\nw1", ["line 2", "'w1'", "[USER@]HOST slots=N", "w0 slots=8"]),
+    "a port or a count": ("w0:4", ["line 1", "w0 slots=8"]),
+    "a port and slots": ("w0:22 slots=4", ["line 1", "w0 slots=8"]),
+    "only a maximum": ("w0 max_slots=4", ["line 1", "w0 slots=8"]),
+    "no slots": ("w0 slots=0", ["line 1", "w0 slots=8"]),
+    "a hostfile's host twice": ("w0 slots=1\nw0 slots=1", ["w0 is listed twice"]),
+    "a hostfile's host like an option": ("me@-oX slots=1", ["'-oX'", "use letters"]),
     "no YAML": ("nodes: [", ["line 1", "not YAML", "correct it"]),
 }
 
@@ -119,6 +126,16 @@ def test_every_key_of_a_cluster_file_is_read(tmp_path: Path) -> None:
     assert (cluster.nodes[0].gpus, cluster.nodes[0].interface) == (4, "ib0")
     assert (cluster.nodes[1].address, cluster.nodes[1].user, cluster.nodes[1].port) == ("fd00::1", "me", 2222)
     assert cluster.env == {"A": "1", "B": "x y"}
+
+
+def test_a_hostfile_gives_the_hosts_and_its_first_is_the_chief(tmp_path: Path) -> None:
+    path = tmp_path / "hostfile"
+    path.write_text("# note: new\n\nme@w1\tslots=8  # was: 4\r\n# w2 slots=1\n10.0.0.4 slots=2\n[fd00::8] slots=1\n")
+    assert load_cluster(path).nodes == (
+        Node(host="w1", user="me", workers=8, chief=True),
+        Node(host="10.0.0.4", workers=2),
+        Node(host="fd00::8", workers=1),
+    )
 
 
 @pytest.mark.parametrize("path", sorted((ROOT / "config").glob("*.yml")), ids=lambda path: path.name)
