@@ -1,6 +1,7 @@
 """Load plugins: wherever an option takes a registered name, it also takes FILE.py:NAME.
 
-    --sync ring.py:Ring       Ring from ring.py, in the working directory or else next to the script
+    --sync ring.py:Ring             Ring from ring.py, in the working directory or else next to the script
+    --sync ring.py:Ring:hops=2      the same, called with a keyword argument
 
 Every failure is a one-line `UserError`: a missing file or name, an exception in the file, or an object of the wrong
 kind.
@@ -16,7 +17,7 @@ import runpy
 import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from types import MappingProxyType, ModuleType
@@ -26,27 +27,63 @@ from pipeline.errors import UserError
 
 T = TypeVar("T")
 PLUGIN_SYNTAX = "FILE.py:NAME"
+_PLUGIN = re.compile(r"(.+?\.py):(\w+)(?::(.*))?")
 _RUN_LOCK = threading.RLock()  # running a file changes sys.path, and workers may be threads
 _PARSE_LOCK = threading.Lock()
 _loaded_files: set[str] = set()
 
 
 def is_plugin(given: str) -> bool:
-    """Return whether a value has the form FILE.py:NAME."""
-    return re.fullmatch(r".+\.py:\w+", given) is not None
+    """Return whether a value has the form FILE.py:NAME, with or without a further colon and arguments."""
+    return _PLUGIN.fullmatch(given) is not None
 
 
-def load_object(given: str, *, option: str) -> Any:
+def split_plugin(given: str) -> tuple[str, str, str]:
+    """Return a plugin's file, its name, and the text of its arguments.
+
+    >>> split_plugin("ring.py:Ring:hops=2,mode='a:b'")
+    ('ring.py', 'Ring', "hops=2,mode='a:b'")
+    """
+    match = _PLUGIN.fullmatch(given)
+    if match is None:
+        file, _, name = given.rpartition(":")
+        return file, name, ""
+    return match[1], match[2], match[3] or ""
+
+
+def plugin_keywords(given: str, *, option: str) -> dict[str, Any]:
+    """Return the keyword arguments of FILE.py:NAME:key=value,...
+
+    Raises:
+        UserError: they are not Python literals.
+    """
+    _, _, text = split_plugin(given)
+    with suppress(SyntaxError, ValueError, TypeError):
+        call = ast.parse(f"f({text})", mode="eval").body
+        if isinstance(call, ast.Call) and isinstance(call.func, ast.Name) and not call.args:
+            keywords = {keyword.arg: ast.literal_eval(keyword.value) for keyword in call.keywords if keyword.arg}
+            if len(keywords) == len(call.keywords):
+                return keywords
+    raise UserError(
+        f"{option} {given}: expected different keywords with Python literals after the name; "
+        "write them as in \"FILE.py:NAME:alpha=0.3,mode='ring'\""
+    )
+
+
+def load_object(given: str, *, option: str, takes_arguments: bool = False) -> Any:
     """Run a plugin's file and return the object that it names.
 
     Args:
         given: FILE.py:NAME.
         option: the option that named the plugin, such as "--sync", for error messages.
+        takes_arguments: whether `given` may end with keyword arguments, which `bind_plugin` then binds.
 
     Raises:
         UserError: the file or the name does not exist, or the file raises an exception.
     """
-    file, _, name = given.rpartition(":")
+    file, name, arguments = split_plugin(given)
+    if arguments and not takes_arguments:
+        raise UserError(f"{option} {given}: this option passes no arguments; use {option} {file}:{name}")
     path = find(file, search_directories(), given=f"{option} {given}", option=option)
     defined = run(path)
     _loaded_files.add(str(path.absolute()))
@@ -135,37 +172,44 @@ def _line_in(path: Path, error: Exception) -> str:
     return f", line {lines[-1]}" if lines else ""
 
 
-def load_plugin(given: str, *, option: str, offered: Mapping[str, Any]) -> Callable[[], Any]:
+def load_plugin(
+    given: str, *, option: str, offered: Mapping[str, Any], takes_arguments: bool = False
+) -> Callable[[], Any]:
     """Load a plugin's function or class, and bind those of the `offered` values that it has parameters for.
 
     Args:
         given: FILE.py:NAME.
         option: the option that named the plugin, such as "--model", for error messages.
         offered: the available arguments, by name.
+        takes_arguments: whether `given` may end with keyword arguments, which override the offered values.
 
     Raises:
         UserError: as for `load_object`; or the object is not callable, or requires an argument that is not offered.
     """
-    return bind_plugin(load_object(given, option=option), given, option=option, offered=offered)
+    loaded = load_object(given, option=option, takes_arguments=takes_arguments)
+    return bind_plugin(loaded, given, option=option, offered=offered)
 
 
 def bind_plugin(function: Any, given: str, *, option: str, offered: Mapping[str, Any]) -> Callable[[], Any]:
     """Bind an object that `load_object` has returned, as `load_plugin` does."""
     if not callable(function):
         raise UserError(f"{option} {given}: expected a function, but got {function!r:.60}")
+    keywords = plugin_keywords(given, option=option)
+    offered = {**offered, **keywords}
     parameters = _parameters(function)
     if any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters):
         return partial(function, **offered)
-    named = [parameter for parameter in parameters if parameter.kind is not parameter.VAR_POSITIONAL]
-    for parameter in named:
-        if parameter.default is parameter.empty and parameter.name not in offered:
+    named = {parameter.name: parameter for parameter in parameters if parameter.kind is not parameter.VAR_POSITIONAL}
+    for name in keywords:
+        if name not in named:
+            raise UserError(f"{option} {given}: it has no parameter {name}; it takes {', '.join(named) or 'none'}")
+    for name, parameter in named.items():
+        if parameter.default is parameter.empty and name not in offered:
             raise UserError(
-                f"{option} {given} requires the argument {parameter.name}, which heturun cannot supply; "
+                f"{option} {given} requires the argument {name}, which heturun cannot supply; "
                 f"the available arguments are {', '.join(offered)}"
             )
-    return partial(
-        function, **{parameter.name: offered[parameter.name] for parameter in named if parameter.name in offered}
-    )
+    return partial(function, **{name: offered[name] for name in named if name in offered})
 
 
 def _parameters(function: Any) -> list[inspect.Parameter]:
@@ -202,7 +246,7 @@ def read_constant(given: str, attribute: str, otherwise: T, *, directories: Sequ
         class Ring:                     def ring(settings): ...
             elastic = False             ring.elastic = False
     """
-    file, _, name = given.rpartition(":")
+    file, name, _ = split_plugin(given)
     path = search(file, directories)
     try:
         body = [] if path is None else parse_file(path).body

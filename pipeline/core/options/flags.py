@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 from pipeline.core.limits import MAX_INTEGER, OPTION_LIMITS, check_limit
 from pipeline.core.options.needs import Need
 from pipeline.core.options.value_parsers import is_path
-from pipeline.core.plugins import PLUGIN_SYNTAX, is_plugin
+from pipeline.core.plugins import PLUGIN_SYNTAX, is_plugin, plugin_keywords
 from pipeline.core.registry import did_you_mean
 from pipeline.errors import UserError
 
@@ -146,7 +146,10 @@ class Flag:
 
     def _check_choice(self, value: object, names: Collection[str]) -> None:
         text = str(value)
-        if (self.plugin and is_plugin(text)) or (self.file and is_path(text)):
+        if self.plugin and is_plugin(text):
+            plugin_keywords(text, option=option(self.field))
+            return
+        if self.file and is_path(text):
             return
         if names and (text.partition(":")[0] if self.numbered else value) not in names:
             others = (f", or {PLUGIN_SYNTAX}" if self.plugin else "") + (", or a FILE" if self.file else "")

@@ -42,7 +42,7 @@ from pipeline.core.extra_arguments import COMPARES, HOST_DIRECTORY, PROBE
 from pipeline.core.log import get_logger
 from pipeline.core.named_directory import name_checkpoint, name_output_dir
 from pipeline.core.options.value_parsers import is_path
-from pipeline.core.plugins import is_plugin
+from pipeline.core.plugins import is_plugin, split_plugin
 from pipeline.errors import PeerLost, UserError
 from pipeline.hetero.load import read_profile
 from pipeline.loading.damaged import WithStandIns
@@ -516,7 +516,7 @@ def _options(settings: Settings, pipelines: int) -> dict[str, Any]:
         if flag.field in _GIVEN_OR_NOT:
             value = "not given" if value is None else "given"
         elif isinstance(value, str) and is_plugin(value):
-            value = value.rpartition(":")[2]
+            value = value.removeprefix(f"{split_plugin(value)[0]}:")
         elif flag.field == "pipeline":  # the launcher passes it on
             value = "built in"
         elif isinstance(value, str) and flag.file and is_path(value):

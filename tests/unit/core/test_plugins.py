@@ -249,3 +249,34 @@ def test_files_are_parsed_while_other_code_parses_too(tmp_path: Path) -> None:
         gc.set_threshold(*thresholds)
         gc.callbacks.remove(parse_too)
     assert elastic is False and len(script.body) == 2 and gc.isenabled()
+
+
+TUNED = """
+class Tuned:
+    def __init__(self, alpha, settings, more=None):
+        self.given = alpha, more
+    def mix(self): ...
+"""
+NOT_KEYWORDS = ("0.3", "alpha=mean", "alpha=1,alpha=2", "alpha=1)(more=2", "alpha=", "**{}")
+
+
+def test_a_synchroniser_gets_the_literals_after_its_name(folder: Path) -> None:
+    write(TUNED)
+    assert synchroniser("mine.py:Tuned:alpha=-0.3,more=('a.py:b', [1, 2])").given == (-0.3, ("a.py:b", [1, 2]))
+
+
+@pytest.mark.parametrize(
+    ("option", "arguments", "expected"),
+    [
+        *[("--sync", text, "expected different keywords with Python literals") for text in NOT_KEYWORDS],
+        ("--sync", "alpha=1,beta=2", "has no parameter beta; it takes alpha, settings, more$"),
+        ("--model", "alpha=1", "passes no arguments; use --model mine.py:Tuned$"),
+        ("--pipeline", "alpha=1", "passes no arguments"),
+    ],
+)
+def test_arguments_that_a_plugin_cannot_take_are_refused(
+    folder: Path, option: str, arguments: str, expected: str
+) -> None:
+    write(TUNED)
+    with pytest.raises(UserError, match=expected):
+        MAKERS[option](f"mine.py:Tuned:{arguments}")
