@@ -3,6 +3,7 @@
     python bench/gpu_profiles.py resnet50 gpu.json
     python bench/gpu_profiles.py resnet50 small.json --stretch 3 --shrink 256 --timings bench/resnet50.json
     python bench/gpu_profiles.py situations bench/situations     the profiles of comparison.py
+    python bench/gpu_profiles.py shipped config/profiles         those that `heturun init` writes
 
 The GPU multiplies at 11 TFLOP/s in float32, as a V100 does, and a backward takes twice as long as its forward. Each
 value that a convolution puts out costs another 0.11 ns, for the normalisation and activation that follow it. The sizes
@@ -17,6 +18,7 @@ divides all sizes and the links' speeds by another. Neither changes the ratio of
 from __future__ import annotations
 
 import argparse
+import json
 import sys
 from collections.abc import Sequence
 from dataclasses import replace
@@ -33,6 +35,7 @@ from pipeline.models.profile_file import (  # noqa: E402
     Profile,
     ProfiledData,
     TiedSize,
+    profile_values,
     read_profile_file,
     save_profile,
 )
@@ -252,15 +255,40 @@ def situation_profiles() -> dict[str, Profile]:
     }
 
 
+def shipped_profiles() -> dict[str, dict[str, object]]:
+    """Return the contents of the files in config/profiles/, by their names."""
+    links = "Links are assumed: 12 GB/s within a host, and 100 Gbit/s between the hosts w0 to w3."
+    sources = {
+        "resnet50.json": (
+            measured_resnet50(),
+            "Sums over each block of the layer times that PipeDream's authors measured on a GPU "
+            "(msr-fiddle/pipedream, profiles/resnet50), scaled to a batch of 64. update_s is arithmetic.",
+        ),
+        "bert-base.json": (
+            with_launches(bert_base(), BERT_LAUNCH_S),
+            "Not measured: the times follow from the model's multiply-adds at 11 TFLOP/s, as on a V100 in float32.",
+        ),
+    }
+    files: dict[str, dict[str, object]] = {}
+    for name, (profile, source) in sources.items():
+        linked = on_two_hosts(profile, gbit=GOODPUT * 100, hosts=("w0", "w1", "w2", "w3"))
+        files[name] = {"comment": f"{source} {links}", **profile_values(linked)}
+    return files
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("model", choices=[*MODELS, "situations"])
+    parser.add_argument("model", choices=[*MODELS, "situations", "shipped"])
     parser.add_argument("out", type=Path)
     parser.add_argument("--timings", type=Path, help="profile measured on a GPU, to use instead of the estimates")
     parser.add_argument("--gbit", type=float, default=100, help="link rate between hosts w0 and w1, in Gbit/s")
     parser.add_argument("--stretch", type=float, default=1.0)
     parser.add_argument("--shrink", type=float, default=1.0)
     options = parser.parse_args()
+    if options.model == "shipped":
+        for name, values in shipped_profiles().items():
+            (options.out / name).write_text(json.dumps(values, indent=1) + "\n", encoding="utf-8")
+        return
     if options.model == "situations":
         for name, profile in situation_profiles().items():
             save_profile(options.out / name, profile)

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from pipeline.placement import Placement
 
 STEPS = 100
+WARMUP = 20
 SHIPPED_SCRIPTS = ("train_resnet.py", "train_bert.py")
 USAGE = """heturun compare (-c FILE.yml | -w N) --run NAME[:OPTION[=VALUE],...] ... [options] -- COMMAND...
        heturun compare DIR... [--target METRIC=VALUE] [--warmup N] [--out DIR]"""
@@ -53,12 +54,17 @@ examples:
       -- python3 train_resnet.py --placement 1x3 --dataset digits --model resnet8 --image-size 8 --epochs 8 \\
       --lr-schedule cosine
 
+  heturun compare --simulate -c config/32_gpus.yml --run allreduce --run preduce \\
+      --scenario '8: --placement 4x2' --scenario '16: --placement 4x4' --scenario '32: --placement 4x8' \\
+      -- python3 train_resnet.py --model resnet50 --batch-size 64 --profile config/profiles/resnet50.json
+
   heturun compare out/allreduce out/preduce --target acc=75%
 
 The second example runs every synchroniser without stragglers and under every preset in config/hetero, with five hours
 of each preset compressed into 30 seconds. It takes about two hours, or ten minutes with only two synchronisers.
 
-The output directory gets index.html (the report), table.md, the charts, their data as CSV, and results.json.
+The output directory gets index.html (the report), table.md, a matrix of runs by scenarios as CSV and LaTeX,
+the charts, each panel as a PDF for a paper's column, the curves' data as CSV, and results.json.
 Repeating the command resumes an interrupted comparison, retries failed runs and adds new runs or rounds.
 You may then also change options that affect no measurement, such as --max-restarts and --grace.
 With --target, an interrupted trial saves a checkpoint, and continues from it.
@@ -79,11 +85,22 @@ def parser() -> Parser:
         "The first one is the baseline",
     )
     add(
+        "--scenario",
+        action="append",
+        default=[],
+        dest="scenarios",
+        type=_scenario,
+        metavar="'LABEL: FLAGS'",
+        help="conditions under which to try every run, as any flags of the script; repeatable. "
+        "If all labels are numbers, the speed is drawn as a line over them",
+    )
+    add(
         "--hetero",
         action="append",
         default=[],
+        dest="scenarios",
         metavar="PROFILE",
-        help="a straggler scenario, as for the training scripts; 0 for none, all for every preset; repeatable",
+        help="short for a scenario with only the scripts' --hetero; 0 for no stragglers, all for every preset",
     )
     add(
         "--target",
@@ -96,12 +113,26 @@ def parser() -> Parser:
         action="store_true",
         help="stop each trial as soon as it reaches --target, without shortening its learning-rate schedule",
     )
+    add(
+        "--simulate",
+        action="store_true",
+        help="predict the speeds from the command's --profile, as heturun simulate does; starts no job",
+    )
     add("--steps", type=int, metavar="N", help=f"measured steps per run (default: {STEPS}; with --target, all)")
-    add("--warmup", type=int, default=20, metavar="N", help="unmeasured warm-up steps (default: 20)")
+    add("--warmup", type=int, default=WARMUP, metavar="N", help=f"unmeasured warm-up steps (default: {WARMUP})")
     add("--rounds", type=int, default=1, metavar="R", help="repeat all runs R times and take medians (default: 1)")
     add("--out", type=_path, default=Path("out/compare"), metavar="DIR", help="output directory (default: out/compare)")
     add("--dry-run", action="store_true", help="print the commands; start nothing")
     return result_parser
+
+
+def _scenario(text: str) -> str:
+    from heturun.compare.scenarios import parse_scenario
+
+    try:
+        return parse_scenario(text)
+    except UserError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
 
 
 def _path(text: str) -> Path:
@@ -116,20 +147,19 @@ def main(argv: Sequence[str]) -> int:
     options, launcher, command = _parse(argv)
 
     from heturun.compare.launcher_options import without_env_values
-    from heturun.compare.results import Comparison, Trial, plan_trials, resume_comparison
-    from heturun.compare.storage import lock_directory, read_comparison
-    from heturun.compare.variants import check_variants, expand_heteros, parse_variants
+    from heturun.compare.results import Comparison, plan_trials, resume_comparison
+    from heturun.compare.storage import lock_directory, read_comparison, save_comparison
+    from heturun.compare.variants import check_variants, parse_variants
     from heturun.launch.script_options import ScriptOptions
-    from heturun.launch.stragglers import check_stragglers
 
     variants = parse_variants(options.run, command)
     target = None if options.target is None else Target.parse(options.target)
-    check_variants(variants, options.hetero, has_target=target is not None)
+    check_variants(variants, options.scenarios, has_target=target is not None)
     if target is not None and "--seed" in flag_values(command):
         raise UserError(
             "the command's --seed cannot be used with --target, whose rounds use the seeds 0, 1, ...; remove it"
         )
-    default_steps = STEPS if target is None else 0
+    default_steps = STEPS if target is None and not options.simulate else 0
     steps = options.steps or default_steps
     script_options = ScriptOptions.parse(command, os.environ)
     if script_options.resume_from:
@@ -142,7 +172,7 @@ def main(argv: Sequence[str]) -> int:
     requested = Comparison(
         command=command,
         launcher=launcher,
-        warmup=options.warmup,
+        warmup=0 if options.simulate else options.warmup,
         steps=steps,
         target=target,
         stops_at_target=options.stop_at_target,
@@ -150,39 +180,83 @@ def main(argv: Sequence[str]) -> int:
     )
     if target is not None and _has_built_in_metrics(requested, variants):
         target.check_range()
-    launcher_options, plan = run.planned(requested.argv(Trial(variants[0], "", 0), "")[1:])
-    heteros = expand_heteros(options.hetero, lacking=_lacking(plan.placement, launcher_options.launcher))
-    if not launcher_options.guesses_layout:
-        for hetero in heteros:
-            check_stragglers([*command, "--hetero", hetero], plan.placement)
-    trials = plan_trials(variants, heteros, options.rounds)
+    scenarios = _checked_scenarios(requested, variants, options.scenarios, simulates=options.simulate)
+    trials = plan_trials(variants, scenarios, options.rounds)
     out = options.out
     with nullcontext() if options.dry_run else lock_directory(out):
         stored = read_comparison(out)
-        comparison = requested if stored is None else resume_comparison(stored, requested, variants, where=str(out))
+        if stored is None or stored.is_simulated:  # a simulation is repeated, since its profile may have changed
+            comparison = requested
+        elif options.simulate:
+            raise UserError(f"--out {out} contains a comparison of real jobs; use another --out for --simulate")
+        else:
+            comparison = resume_comparison(stored, requested, variants, scenarios, where=str(out))
         _check_key_is_free(comparison)
         if options.dry_run:
             shown = replace(comparison, launcher=without_env_values(launcher))
             for trial in trials:
                 print("heturun", shlex.join(shown.argv(trial, f"{out}/trials/N")))
             return 0
-        comparison = _run_trials(comparison.typed_as(argv, trials).asking_for(trials), trials, out)
+        comparison = comparison.typed_as(argv, trials).asking_for(trials)
+        if options.simulate:
+            from heturun.compare.simulated import simulate_trials
+
+            comparison = simulate_trials(comparison, trials)
+            save_comparison(out, comparison)
+        else:
+            comparison = _run_trials(comparison, trials, out)
     _report(comparison, out)
     tried = [result for result in comparison.results if result.why or result.has_ended]
     return 0 if all(result.is_final(target) for result in tried) else 1
 
 
+def _checked_scenarios(
+    comparison: Comparison, variants: Sequence[Variant], texts: Sequence[str], *, simulates: bool
+) -> list[str]:
+    """Return the scenarios that the command asks for.
+
+    Raises:
+        UserError: the cluster cannot hold a trial's layout, or a --hetero names a place that the layout lacks.
+    """
+    from heturun.compare.results import Trial
+    from heturun.compare.scenarios import expand_scenarios, scenario_options
+    from heturun.compare.simulated import simulated_layout
+    from heturun.launch.stragglers import check_stragglers
+
+    layouts: dict[str | None, Placement | None] = {}  # by the --placement of a run or a scenario
+
+    def layout_of(variant: Variant, scenario: str) -> Placement | None:
+        name = flag_values([*variant.options, *scenario_options(scenario)]).get("--placement")
+        if name not in layouts:
+            trial = Trial(variant, "" if name is None else scenario, 1)
+            if simulates:
+                layouts[name] = simulated_layout(trial, comparison)
+            else:
+                launcher_options, plan = run.planned(comparison.argv(trial, "")[1:])
+                layouts[name] = None if launcher_options.guesses_layout else plan.placement
+        return layouts[name]
+
+    first = layout_of(variants[0], next(iter(texts), ""))
+    scenarios = expand_scenarios(texts, lacking=_lacking(first, as_threads=comparison.as_threads))
+    for scenario in scenarios or [""]:
+        for variant in variants:
+            layout = layout_of(variant, scenario)
+            if variant is variants[0]:  # another run's trial may fail alone
+                check_stragglers([*comparison.command, *scenario_options(scenario)], layout)
+    return scenarios
+
+
 def _report(comparison: Comparison, out: Path) -> None:
-    """Print the table and its notes, write the report, and print its path."""
+    """Print the notes and the matrix, write the report, and print its path."""
+    from heturun.compare.matrix import Matrix
     from heturun.compare.notes import Notes
     from heturun.compare.storage import aggregates_of, write_report
-    from heturun.compare.table import markdown
 
     aggregates = aggregates_of(comparison)
     notes = Notes.of(comparison, aggregates)
-    if notes.partial:
-        print(notes.partial, end="\n\n")
-    print(markdown(aggregates, for_terminal=True), "", *notes.paragraphs(), sep="\n")
+    failures = dict.fromkeys(f"{row.label}: {row.why}" for row in aggregates if row.why)
+    lines = filter(None, [notes.partial, *failures, *notes.paragraphs()])
+    print(*lines, "", Matrix(aggregates).for_terminal(), "", sep="\n")
     print(write_report(out, {"": comparison}))
 
 
@@ -254,6 +328,8 @@ def _parse(argv: Sequence[str]) -> tuple[argparse.Namespace, tuple[str, ...], tu
         raise UserError("nothing to run; put the command after --, as in -- python3 train_resnet.py --dataset digits")
     if options.stop_at_target and options.target is None:
         raise UserError("--stop-at-target needs a target; set one, such as --target acc=75%")
+    if options.simulate and options.target is not None:
+        raise UserError("--target cannot be used with --simulate, which trains no model; remove one of them")
     if Path(command[0]).is_dir():
         raise UserError(
             f"{command[0]} is a directory, but --run needs a command; to compare finished jobs, omit --run and --"
@@ -315,12 +391,12 @@ def _has_built_in_metrics(comparison: Comparison, variants: Sequence[Variant]) -
     return script is not None and script.path.name in SHIPPED_SCRIPTS and "--loss" not in flag_values(words)
 
 
-def _lacking(layout: Placement | None, launcher: str) -> list[str]:
+def _lacking(layout: Placement | None, *, as_threads: bool) -> list[str]:
     """Return the requirements of --hetero presets that a job does not meet."""
     lacking = {
         "links": layout is not None and max(layout.depths) == 1,
         "pipelines": layout is not None and layout.num_pipelines == 1,
-        "processes": launcher == "threads",
+        "processes": as_threads,
         "host w1": layout is None or "w1" not in layout.hosts,
     }
     return [need for need, lacks in lacking.items() if lacks]

@@ -249,7 +249,7 @@ def planned(argv: Sequence[str]) -> tuple[argparse.Namespace, ProcessPlan]:
     from heturun.launch.cluster_config import load_cluster
     from heturun.launch.script_options import ScriptOptions
 
-    options = _launcher_options(argv)
+    options = launcher_options(argv)
     allocation = _allocation(options)
     cluster_file = None if options.config is None else load_cluster(options.config)
     if cluster_file is not None:
@@ -280,7 +280,7 @@ def planned(argv: Sequence[str]) -> tuple[argparse.Namespace, ProcessPlan]:
     return options, _plan(options, command, script_options, cluster, allocation)
 
 
-def _launcher_options(argv: Sequence[str]) -> argparse.Namespace:
+def launcher_options(argv: Sequence[str]) -> argparse.Namespace:
     """Parse and check the launcher's options, then add the implied options and the command that a worker runs."""
     options: argparse.Namespace = parser().parse_args(argv)
     if options.ddp:

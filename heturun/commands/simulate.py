@@ -7,6 +7,7 @@ import os
 import sys
 from collections.abc import Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from heturun.commands.parser import (
     add_trainer_option,
@@ -22,6 +23,10 @@ from pipeline.core.limits import MAX_WORKERS
 from pipeline.core.registry import RegistryEntry, load
 from pipeline.core.startup import pause_gc
 from pipeline.errors import UserError
+
+if TYPE_CHECKING:
+    from heturun.launch.cluster_config import Cluster
+    from pipeline.placement import Placement
 
 USAGE = "heturun simulate [-c FILE.yml | -w N] [--profile FILE] [options] -- python3 train_resnet.py ..."
 EPILOG = """COMMAND is the training command to simulate. Its schedule, synchroniser and coordinator run on a virtual
@@ -50,21 +55,21 @@ def main(argv: Sequence[str]) -> int:
         options.replan |= "--replan" in replan_flags
     if options.replan and options.plot is not None:
         raise UserError("--plot and --replan both set the number of pipelines; use only one of them")
-    print(_predicted(options, command))
+    print(predicted(options, command, as_json=options.json, profile=options.profile, plot=options.plot))
     return 0
 
 
-def _predicted(options: argparse.Namespace, command: Sequence[str]) -> str:
+def cluster_and_layout(options: argparse.Namespace, command: Sequence[str]) -> tuple[Cluster | None, Placement]:
+    """Return the cluster of -c or -w, if either is given, and the command's layout on it.
+
+    Raises:
+        UserError: there is no layout, or it does not fit the cluster.
+    """
     from heturun.launch.process_plan import layout_of
-    from heturun.launch.script_options import ScriptOptions, script_flags
-    from heturun.replan.policy import MIN_GAIN
-    from heturun.replan.slowdowns import MILD
+    from heturun.launch.script_options import ScriptOptions
     from pipeline.placement import check
 
     cluster = cluster_from_options(options, most_workers=MAX_WORKERS)
-    servers = list[str]()
-    script = require_training_script(command, to="simulate")
-    flags = script_flags(script, command)
     script_options = ScriptOptions.parse(command, os.environ)
     if cluster is None:
         placement = layout_of(command, script_options, directory=Path())
@@ -76,11 +81,30 @@ def _predicted(options: argparse.Namespace, command: Sequence[str]) -> str:
         raise UserError("no layout given; add --placement to the command, e.g. --placement 2x4")
     if cluster is not None:
         check(placement, cluster.limits)
-        servers = [node.host for node in cluster.nodes for _ in range(node.servers)]
+    return cluster, placement
+
+
+def predicted(
+    options: argparse.Namespace,
+    command: Sequence[str],
+    *,
+    as_json: bool,
+    profile: Path | None = None,
+    plot: Path | None = None,
+) -> str:
+    """Return the simulator's report on a command; `options` has the launcher's -c, -w and --replan."""
+    from heturun.launch.script_options import script_flags
+    from heturun.replan.policy import MIN_GAIN
+    from heturun.replan.slowdowns import MILD
+
+    script = require_training_script(command, to="simulate")
+    flags = script_flags(script, command)
+    cluster, placement = cluster_and_layout(options, command)
+    servers = [] if cluster is None else [node.host for node in cluster.nodes for _ in range(node.servers)]
     pause_gc()  # while torch is imported; parsing the script's arguments resumes it
-    predicted: str = load(SIMULATOR)(
-        script, flags, placement, servers=servers, profile=options.profile,
-        as_json=options.json, plot=options.plot, offers=() if cluster is None else available_devices(cluster),
+    report: str = load(SIMULATOR)(
+        script, flags, placement, servers=servers, profile=profile,
+        as_json=as_json, plot=plot, offers=() if cluster is None else available_devices(cluster),
         replan=(MILD, MIN_GAIN) if options.replan else None,
     )  # fmt: skip
-    return predicted
+    return report

@@ -1,6 +1,7 @@
 """The charts of a comparison, in a light and a dark theme: bar charts, and curves of losses and validation metrics.
 
-Each --hetero scenario gets its own panels, on common scales; each variant has the same colour in all charts.
+Each scenario gets its own panels, on common scales; each variant has the same colour, marker and dashes in all charts.
+The speeds of a sweep are a line per variant instead.
 """
 
 from __future__ import annotations
@@ -8,7 +9,7 @@ from __future__ import annotations
 import io
 import math
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from itertools import chain, cycle
@@ -17,11 +18,13 @@ from statistics import median
 from textwrap import fill
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from heturun.compare.bands import band_of
 from heturun.compare.metrics import Curve, Validation
-from heturun.compare.results import DIVERGED
-from heturun.compare.scenarios import hetero_title
-from heturun.compare.table import MISSING, Aggregate
+from heturun.compare.scenarios import scenario_number, scenario_title
+from heturun.compare.sweep import ideal_speeds, sweep_axis
+from heturun.compare.table import Aggregate, speed_unit, why_no_result
 from heturun.compare.units import NO_UNIT, Unit, Units
 from pipeline.core.target import Target
 from pipeline.report.plots import smooth
@@ -30,6 +33,8 @@ COLOURS = (
     "#4c78a8", "#f58518", "#54a24b", "#e45756", "#b279a2", "#72b7b2", "#9d755d", "#eeca3b", "#ff9da6", "#8e8e8e",
 )  # fmt: skip
 MARKERS = "os^Dv<>PX*"  # markers tell the variants apart in print
+LINES = ("-", "--", "-.", (0, (8, 2)), (0, (6, 1, 1, 1, 1, 1)), (0, (2, 4)), (0, (8, 2, 3, 2)))  # and so do these
+COLUMN_INCHES = 3.3  # width of a paper's column
 MOST_MARKERS = 25  # most markers on one curve
 MOST_METRICS = 8  # most metrics that get a chart; the CSV has all metrics
 SMOOTHED_FROM = 20  # a training loss with at least this many points is smoothed
@@ -38,6 +43,8 @@ DPI = 200
 VALIDATION = "validation-"  # a chart of a metric is named by this prefix and the metric
 TIME_TO_TARGET = "time-to-target"  # name of a chart
 X_MARGIN = 1.35  # x-axis length relative to the longest bar, to leave space for its label
+NARROW_X_MARGIN = 1.7  # the same in a paper's column
+MOST_TICKS = 10
 MOST_COLUMNS = 3  # most scenarios side by side; further scenarios go below
 
 
@@ -113,19 +120,46 @@ def draw_charts(aggregates: Sequence[Aggregate], theme: Theme, file_format: str 
     if not aggregates:
         return {}
     images = {}
-    for name, rows in _bar_charts(aggregates[0]).items():
-        if drawn := [bars for bars in rows if any(any(bars.values(aggregate)) for aggregate in aggregates)]:
-            images[name] = draw_bars(aggregates, drawn, theme, file_format)
+    for name, rows in _bar_charts(aggregates).items():
+        if name == "speed" and rows and sweep_axis(aggregates):
+            images[name] = draw_sweep(aggregates, rows, theme, file_format)
+        elif rows:
+            images[name] = draw_bars(aggregates, _by_scenario(aggregates), rows, theme, file_format)
     for name, grid in _curve_charts(aggregates).items():
         if any(panel.all_curves for row in grid for panel in row):
             images[name] = draw_curves(grid, _colours(aggregates), theme, file_format)
     return images
 
 
-def _bar_charts(first: Aggregate) -> dict[str, list[Bars]]:
-    """Return the rows of each bar chart, by name."""
+def draw_panels(aggregates: Sequence[Aggregate], names: Collection[str]) -> dict[str, bytes]:
+    """Return each panel of the charts with these `names` as a PDF for a paper's column, numbered within its chart."""
+    if not names:
+        return {}
+    drawings: dict[str, list[Callable[..., bytes]]] = {}
+    for name, rows in _bar_charts(aggregates).items():
+        if name == "speed" and sweep_axis(aggregates):
+            drawings[name] = [partial(draw_sweep, aggregates, [bars]) for bars in rows]
+        else:
+            scenarios = _by_scenario(aggregates)
+            drawings[name] = [partial(draw_bars, aggregates, [here], [bars]) for bars in rows for here in scenarios]
+    for name, grid in _curve_charts(aggregates).items():
+        panels = [panel for panel in chain(*grid) if panel.all_curves]
+        drawings[name] = [partial(draw_curves, [[panel]], _colours(aggregates)) for panel in panels]
+    return {
+        f"{name}-{number}": draw(LIGHT, "pdf", is_narrow=True)
+        for name in names
+        for number, draw in enumerate(drawings[name], 1)
+    }
+
+
+def _bar_charts(aggregates: Sequence[Aggregate]) -> dict[str, list[Bars]]:
+    """Return the rows of each bar chart that have data, by name."""
+    first = aggregates[0]
     units = first.units
-    speed = [Bars("throughput", Unit("samples/s", 1), attrgetter("speeds"), attrgetter("speed_up"))]
+    speed = [
+        Bars("throughput", speed_unit(first), attrgetter("speeds"), attrgetter("speed_up")),
+        Bars("progress", speed_unit(first), partial(_figure, "progress")),
+    ]
     to_target = []
     if first.to_target is not None:
         target = first.to_target.target
@@ -139,7 +173,11 @@ def _bar_charts(first: Aggregate) -> dict[str, list[Bars]]:
         Bars(TRAFFIC.name, units.traffic, partial(_figure, "replica_bytes")),
         Bars("peak memory", units.memory, partial(_figure, "peak_bytes")),
     ]
-    return {"speed": speed, TIME_TO_TARGET: to_target, "costs": costs}
+    charts = {"speed": speed, TIME_TO_TARGET: to_target, "costs": costs}
+    return {
+        name: [bars for bars in rows if any(any(bars.values(aggregate)) for aggregate in aggregates)]
+        for name, rows in charts.items()
+    }
 
 
 def describe_target(target: Target, units: Units) -> str:
@@ -164,7 +202,7 @@ def _figure(name: str, aggregate: Aggregate) -> list[float]:
 
 def _curve_charts(aggregates: Sequence[Aggregate]) -> dict[str, list[list[Panel]]]:
     """Return the rows of panels of each chart of curves, by name."""
-    scenarios = _by_hetero(aggregates)
+    scenarios = _by_scenario(aggregates)
     rows = _in_rows(scenarios)
     target = next((aggregate.to_target.target for aggregate in aggregates if aggregate.to_target), None)
 
@@ -208,38 +246,99 @@ def _validation_curves(metric: str, axis: Axis, aggregate: Aggregate) -> list[Cu
     return curves
 
 
-def draw_bars(aggregates: Sequence[Aggregate], rows: Sequence[Bars], theme: Theme, file_format: str) -> bytes:
-    """Draw a panel per metric and scenario, with a labelled bar per variant: its median, and a line for its range."""
+def draw_sweep(
+    aggregates: Sequence[Aggregate], rows: Sequence[Bars], theme: Theme, file_format: str, *, is_narrow: bool = False
+) -> bytes:
+    """Draw a panel per metric, with a line per variant over the scenarios' numbers: its medians, and their ranges."""
     colours = _colours(aggregates)
-    grid = [(bars, row) for row in _in_rows(_by_hetero(aggregates)) for bars in rows]
+    places = {row.scenario: scenario_number(row.scenario) or 0.0 for row in aggregates}
+    ordered = sorted(aggregates, key=lambda row: places[row.scenario])
+    ideal = ideal_speeds(aggregates)
+    size = (COLUMN_INCHES, 2.2 + _legend_inches(colours)) if is_narrow else (_width(len(rows)), 3.8)
+    with _panels(1, len(rows), size=size, theme=theme, is_narrow=is_narrow, shares_y=False) as (figure, panels):
+        lines: dict[str, Any] = {}
+        for bars, axes in zip(rows, panels[0], strict=True):
+            for label in colours:
+                points = [(places[row.scenario], *_range_of(row, bars)) for row in ordered if row.label == label]
+                x, least, middle, most = np.array(points).T
+                axes.vlines(x, least, most, color=colours[label], linewidth=1)
+                (lines[label],) = axes.plot(x, middle, **_line_style(label, colours, has_markers=True))
+            if ideal and bars.name == "throughput":
+                x, y = zip(*sorted((places[scenario], speed) for scenario, speed in ideal.items()), strict=True)
+                (lines["ideal"],) = axes.plot(x, y, ":", color=theme.foreground, linewidth=1)
+            if len(places) <= MOST_TICKS and _are_apart(places.values()):
+                axes.set_xticks(list(places.values()), [f"{place:g}" for place in places.values()])
+            if not bars.as_dots:
+                axes.set_ylim(bottom=0)
+            axes.set(xlabel=sweep_axis(aggregates), ylabel=bars.unit.after(bars.name))
+            axes.grid(alpha=0.2)
+        _add_legend(figure, lines, columns=len(rows), is_narrow=is_narrow)
+        return _saved(figure, file_format)
+
+
+def _are_apart(places: Collection[float]) -> bool:
+    """Return whether an axis has room for a label at each of these places."""
+    return bool(np.diff(sorted(places)).min() * MOST_TICKS >= max(places) - min(places))
+
+
+def _range_of(aggregate: Aggregate, bars: Bars) -> tuple[float, float, float]:
+    """Return the least, the median and the largest of a variant's values; NaN leaves a gap in its line."""
+    values = [value / bars.unit.size for value in bars.values(aggregate)]
+    if not values or not all(map(math.isfinite, values)):
+        return math.nan, math.nan, math.nan
+    return min(values), median(values), max(values)
+
+
+def draw_bars(
+    aggregates: Sequence[Aggregate],
+    scenarios: Sequence[list[Aggregate]],
+    rows: Sequence[Bars],
+    theme: Theme,
+    file_format: str,
+    *,
+    is_narrow: bool = False,
+) -> bytes:
+    """Draw a panel per metric and scenario, with a labelled bar per variant: its median, and a line for its range.
+
+    The scales suit all `aggregates`, of which `scenarios` may be a part.
+    """
+    colours = _colours(aggregates)
+    grid = [(bars, row) for row in _in_rows(scenarios) for bars in rows]
     columns = len(grid[0][1])
-    size = (_width(columns), len(grid) * (0.9 + 0.25 * len(colours)))
-    with _panels(len(grid), columns, size=size, theme=theme) as (figure, panels):
+    size = (COLUMN_INCHES if is_narrow else _width(columns), len(grid) * (0.9 + 0.25 * len(colours)))
+    has_rounds = any(len(aggregate.speeds) > 1 for aggregate in aggregates)
+    with _panels(len(grid), columns, size=size, theme=theme, is_narrow=is_narrow) as (figure, panels):
+        remarks = ["Simulated."] if aggregates[0].figures.is_simulated else []
+        if has_rounds and any(bars.ratio(aggregate) for bars in rows for aggregate in aggregates):
+            remarks.append("A factor is the median of the rounds' own factors.")
+        if remarks:
+            figure.supxlabel(" ".join(remarks), fontsize=7)
         for (bars, row), across in zip(grid, panels, strict=True):
             values = [value for aggregate in aggregates for value in bars.values(aggregate)]
-            limits = _x_limits([value / bars.unit.size for value in values if math.isfinite(value)], bars)
+            finite = [value / bars.unit.size for value in values if math.isfinite(value)]
+            limits = _x_limits(finite, bars, margin=NARROW_X_MARGIN if is_narrow else X_MARGIN)
             for here, axes in zip(row, across, strict=False):
                 for aggregate in here:
                     place = list(colours).index(aggregate.label)
                     _draw_bar(axes, aggregate, bars, place=place, colour=colours[aggregate.label], left=limits[0])
-                axes.set_yticks(range(len(colours)), [fill(label, 28) for label in colours])
+                axes.set_yticks(range(len(colours)), [fill(label, 16 if is_narrow else 28) for label in colours])
                 axes.set_ylim(len(colours) - 0.5, -0.5)
                 axes.set_xlim(*limits)
                 axes.set_xlabel(bars.unit.after(bars.name))
                 if bars is rows[0]:
-                    _set_title(axes, here[0].hetero)
+                    _set_title(axes, here[0].scenario, is_narrow=is_narrow)
             _hide(across[len(row) :])
         return _saved(figure, file_format)
 
 
-def _x_limits(values: Sequence[float], bars: Bars) -> tuple[float, float]:
+def _x_limits(values: Sequence[float], bars: Bars, *, margin: float) -> tuple[float, float]:
     """Return the ends of an x-axis that holds these finite values and their labels."""
     right = max(values, default=0.0)
     left = 0.0
     if bars.as_dots and values:
         spread = right - min(values) or abs(right) or 1.0
         left = min(values) - (X_MARGIN - 1) * spread
-    return left, left + (X_MARGIN * (right - left) or 1.0)
+    return left, left + ((X_MARGIN if bars.as_dots else margin) * (right - left) or 1.0)
 
 
 def _draw_bar(axes: Any, aggregate: Aggregate, bars: Bars, *, place: int, colour: str, left: float) -> None:
@@ -260,7 +359,7 @@ def _draw_bar(axes: Any, aggregate: Aggregate, bars: Bars, *, place: int, colour
         if len(reached) > 1:
             axes.plot([min(reached), end], [place, place], "|-", color=axes.title.get_color(), linewidth=1)
     label = _bar_label(aggregate, values, bars)
-    font: dict[str, Any] = {"fontsize": 8, "linespacing": 0.9}
+    font: dict[str, Any] = {"linespacing": 0.9}
     if dot is None:
         axes.annotate(label, (end, place), (6, 0), textcoords="offset points", va="center", **font)
     else:  # above the dot, since a label beyond the whisker would be read against the wrong value
@@ -270,9 +369,7 @@ def _draw_bar(axes: Any, aggregate: Aggregate, bars: Bars, *, place: int, colour
 def _bar_label(aggregate: Aggregate, values: Sequence[float], bars: Bars) -> str:
     is_unfinished = aggregate.figures.is_unfinished
     if not values:
-        if aggregate.why:
-            return "diverged" if DIVERGED in aggregate.why else "failed"
-        return "unfinished" if is_unfinished else MISSING
+        return why_no_result(aggregate)
     if diverged := sum(map(math.isnan, values)):
         return "diverged" if diverged == len(values) else f"diverged in {diverged} of {len(values)}"
     parts = []
@@ -288,31 +385,58 @@ def _bar_label(aggregate: Aggregate, values: Sequence[float], bars: Bars) -> str
     return "\n".join(filter(None, ["   ".join(parts), aggregate.figures.uncompressed]))
 
 
-def draw_curves(grid: Sequence[Sequence[Panel]], colours: Mapping[str, str], theme: Theme, file_format: str) -> bytes:
+def draw_curves(
+    grid: Sequence[Sequence[Panel]],
+    colours: Mapping[str, str],
+    theme: Theme,
+    file_format: str,
+    *,
+    is_narrow: bool = False,
+) -> bytes:
     """Draw rows of panels, each with a line per variant: the median of its rounds, in a band that spans them."""
     columns = len(grid[0])
     lines: dict[str, Any] = {}
-    size = (_width(columns), 0.5 + 3.1 * len(grid))
-    with _panels(len(grid), columns, size=size, theme=theme) as (figure, all_axes):
+    size = (COLUMN_INCHES, 2.4 + _legend_inches(colours)) if is_narrow else (_width(columns), 0.5 + 3.1 * len(grid))
+    with _panels(len(grid), columns, size=size, theme=theme, is_narrow=is_narrow) as (figure, all_axes):
         for panel, axes in zip(chain(*grid), all_axes.flat, strict=False):
             alike = [other for other in chain(*grid) if other.axis is panel.axis]
             x_unit = panel.axis.unit(panel.aggregates[0].units)
             _set_x_axis(axes, panel.axis, x_unit, [curve for other in alike for curve in other.all_curves])
             lines |= _draw_panel(axes, panel, colours, x_unit)
+            _set_title(axes, panel.aggregates[0].scenario, is_narrow=is_narrow)
         _hide(all_axes[-1, len(grid[-1]) :])
         first = grid[0][0]
         for axes in all_axes[:, 0]:
             axes.set_ylabel(first.unit.after(first.quantity))
-        labels = [label for label in colours if label in lines]
-        handles = [lines[label] for label in labels]
-        names = [fill(label, 28) for label in labels]
+        lines = {label: lines[label] for label in colours if label in lines}
         if first.level is not None:
             for axes in all_axes.flat:
                 dashed = axes.axhline(first.level / first.unit.size, color=theme.foreground, ls="--", linewidth=0.8)
-            handles.append(dashed)
-            names.append("target")
-        figure.legend(handles, names, loc="outside lower center", ncols=2 + 2 * columns, frameon=False, fontsize=9)
+            lines["target "] = dashed  # the space keeps it apart from a run of that name
+        _add_legend(figure, lines, columns=columns, is_narrow=is_narrow)
         return _saved(figure, file_format)
+
+
+def _add_legend(figure: Any, lines: Mapping[str, Any], *, columns: int, is_narrow: bool) -> None:
+    names = [fill(label, 20 if is_narrow else 28) for label in lines]
+    across = 2 if is_narrow else 2 + 2 * columns
+    figure.legend(
+        list(lines.values()), names, loc="outside lower center", ncols=across, frameon=False, handlelength=3.5
+    )
+
+
+def _legend_inches(labels: Collection[str]) -> float:
+    """Return the height of a narrow figure's legend."""
+    return 0.16 * (len(labels) // 2 + 1)
+
+
+def _line_style(label: str, colours: Mapping[str, str], *, has_markers: bool) -> dict[str, Any]:
+    """Return the style of a variant's line, which differs from the others' without colour too."""
+    number = list(colours).index(label)
+    style: dict[str, Any] = {"color": colours[label], "linewidth": 1.3, "linestyle": LINES[number % len(LINES)]}
+    if has_markers:  # hollow, so that equal curves do not hide each other
+        style |= {"marker": MARKERS[number % len(MARKERS)], "markersize": 5, "fillstyle": "none"}
+    return style
 
 
 def _set_x_axis(axes: Any, axis: Axis, unit: Unit, curves: Sequence[Curve]) -> None:
@@ -331,7 +455,6 @@ def _set_x_axis(axes: Any, axis: Axis, unit: Unit, curves: Sequence[Curve]) -> N
 
 def _draw_panel(axes: Any, panel: Panel, colours: Mapping[str, str], x_unit: Unit) -> dict[str, Any]:
     """Draw a panel, and return the line of each variant in it."""
-    markers = dict(zip(colours, cycle(MARKERS), strict=False))
     lines = {}
     notes = []
     for aggregate in panel.aggregates:
@@ -347,10 +470,10 @@ def _draw_panel(axes: Any, panel: Panel, colours: Mapping[str, str], x_unit: Uni
         places = places / x_unit.size
         least, middle, most = (value / panel.unit.size for value in values)
 
-        style: dict[str, Any] = {"color": colours[label], "linewidth": 1.3}
-        if not panel.is_training or points == 1:
-            style |= {"marker": markers[label], "markersize": 5, "markevery": 1 + points // MOST_MARKERS}
-            style["fillstyle"] = "none"  # so that equal curves do not hide each other
+        # A marker is a measurement, and the median of several rounds is interpolated.
+        is_measured = len(curves) == 1 and not panel.is_training
+        style = _line_style(label, colours, has_markers=is_measured or len(places) == 1)
+        style["markevery"] = 1 + points // MOST_MARKERS
         if aggregate.figures.uncompressed:
             style["linestyle"] = ":"
             notes.append(f"{label}: {aggregate.figures.uncompressed}")
@@ -360,7 +483,6 @@ def _draw_panel(axes: Any, panel: Panel, colours: Mapping[str, str], x_unit: Uni
     if not lines:
         notes.append("no data")
     axes.text(0.98, 0.5, "\n".join(dict.fromkeys(notes)), transform=axes.transAxes, ha="right", fontsize=7)
-    _set_title(axes, panel.aggregates[0].hetero)
     axes.grid(alpha=0.2)
     return lines
 
@@ -379,10 +501,10 @@ def _colours(aggregates: Sequence[Aggregate]) -> dict[str, str]:
     return dict(zip(dict.fromkeys(aggregate.label for aggregate in aggregates), cycle(COLOURS), strict=False))
 
 
-def _by_hetero(aggregates: Sequence[Aggregate]) -> list[list[Aggregate]]:
+def _by_scenario(aggregates: Sequence[Aggregate]) -> list[list[Aggregate]]:
     scenarios: dict[str, list[Aggregate]] = {}
     for aggregate in aggregates:
-        scenarios.setdefault(aggregate.hetero, []).append(aggregate)
+        scenarios.setdefault(aggregate.scenario, []).append(aggregate)
     return list(scenarios.values())
 
 
@@ -392,9 +514,9 @@ def _in_rows(scenarios: Sequence[list[Aggregate]]) -> list[Sequence[list[Aggrega
     return [scenarios[first : first + columns] for first in range(0, len(scenarios), columns)]
 
 
-def _set_title(axes: Any, hetero: str) -> None:
-    effects = hetero_title(hetero).split("; ")
-    axes.set_title(";\n".join(fill(effect, 48) for effect in effects), loc="left", fontsize=9)
+def _set_title(axes: Any, scenario: str, *, is_narrow: bool) -> None:
+    effects = scenario_title(scenario).split("; ")
+    axes.set_title(";\n".join(fill(effect, 36 if is_narrow else 48) for effect in effects), loc="left")
 
 
 def _hide(unused_axes: Sequence[Any]) -> None:
@@ -403,8 +525,10 @@ def _hide(unused_axes: Sequence[Any]) -> None:
 
 
 @contextmanager
-def _panels(rows: int, columns: int, *, size: tuple[float, float], theme: Theme) -> Iterator[tuple[Any, Any]]:
-    """Yield an off-screen figure of this size in inches, and its grid of axes, which share the y-axis."""
+def _panels(
+    rows: int, columns: int, *, size: tuple[float, float], theme: Theme, is_narrow: bool, shares_y: bool = True
+) -> Iterator[tuple[Any, Any]]:
+    """Yield an off-screen figure of this size in inches, and its grid of axes."""
     import matplotlib
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
@@ -414,13 +538,15 @@ def _panels(rows: int, columns: int, *, size: tuple[float, float], theme: Theme)
         ("figure.facecolor", "axes.facecolor"), theme.background
     )
     style |= {"axes.spines.top": False, "axes.spines.right": False, "text.parse_math": False}
-    style |= {"axes.labelsize": 9, "xtick.labelsize": 8, "ytick.labelsize": 9}
+    small, large = (7, 7.5) if is_narrow else (8, 9)  # points
+    style |= dict.fromkeys(("font.size", "xtick.labelsize"), small)
+    style |= dict.fromkeys(("axes.labelsize", "axes.titlesize", "ytick.labelsize", "legend.fontsize"), large)
     style["figure.constrained_layout.h_pad"] = 0.08  # inches
     style["pdf.fonttype"] = 42  # publishers refuse the default, Type 3
     with matplotlib.rc_context(style):
         figure = Figure(figsize=size, dpi=DPI, layout="constrained")
         FigureCanvasAgg(figure)
-        yield figure, figure.subplots(rows, columns, squeeze=False, sharey=True)
+        yield figure, figure.subplots(rows, columns, squeeze=False, sharey=shares_y)
 
 
 def _saved(figure: Any, file_format: str) -> bytes:

@@ -24,7 +24,7 @@ def csv_files(results: Sequence[Result]) -> dict[str, str]:
     validations: list[list[Cell]] = []
     losses: list[list[Cell]] = []
     for result in results:
-        trial = (result.trial.variant.label, result.trial.hetero, result.trial.round)
+        trial = (result.trial.variant.label, result.trial.scenario, result.trial.round)
         for validation in result.figures.validations:
             spent = (validation.step, validation.epochs, validation.seconds, validation.samples, validation.sent_bytes)
             validations.append([*trial, *spent, *map(validation.metrics.get, metrics)])
@@ -33,13 +33,14 @@ def csv_files(results: Sequence[Result]) -> dict[str, str]:
     files = {}
     if validations:
         columns = (*TRIAL_COLUMNS, "step", "epochs", "trained_s", "trained_samples", "replica_bytes", *metrics)
-        files["validation"] = _csv([columns, *validations])
+        files["validation"] = csv_text([columns, *validations])
     if losses:
-        files["losses"] = _csv([(*TRIAL_COLUMNS, "trained_s", "loss"), *losses])
+        files["losses"] = csv_text([(*TRIAL_COLUMNS, "trained_s", "loss"), *losses])
     return files
 
 
-def _csv(rows: Iterable[Sequence[Cell]]) -> str:
+def csv_text(rows: Iterable[Sequence[Cell]]) -> str:
+    """Return the rows as CSV, in which no text is a formula."""
     text = io.StringIO()
     csv.writer(text, lineterminator="\n").writerows(map(_cell, row) for row in rows)
     return text.getvalue()

@@ -8,7 +8,7 @@ from typing import Any
 
 from heturun.compare.metrics import without_numbers
 from heturun.compare.results import Comparison
-from heturun.compare.scenarios import hetero_label
+from heturun.compare.scenarios import scenario_label, scenario_name
 from pipeline.core.io.formatting import with_current_plurals
 from pipeline.core.options.flags import option
 from pipeline.settings import FLAGS
@@ -49,6 +49,8 @@ def differences(comparison: Comparison) -> list[str]:
     """Return a line for every setting that differs between trials, and for runs whose settings are all equal."""
     values_by_label = _values_by_label(comparison)
     names = dict.fromkeys(name for values in values_by_label.values() for name in values)
+    scenarios = {result.trial.scenario for result in comparison.results}
+    has_scenarios = any(scenario_name(scenario) != scenario for scenario in scenarios)  # with flags of their own
     lines = []
     for name in names:
         labels_by_text = defaultdict[str, list[str]](list)
@@ -61,7 +63,8 @@ def differences(comparison: Comparison) -> list[str]:
             labels_by_text = _not_named_by(labels_by_text)
         elif all(name in values for values in values_by_label.values()):
             _call_majority_the_others(labels_by_text)
-        if len(seen) > 1 and labels_by_text:
+        is_of_scenarios = has_scenarios and len(labels_by_text) == 1 and name != "synchroniser"
+        if len(seen) > 1 and labels_by_text and not is_of_scenarios:
             lines.append(f"{_title(name)}: {describe_groups(labels_by_text)}")
 
     labels_by_settings = defaultdict[tuple[Any, ...], list[str]](list)
@@ -99,11 +102,11 @@ def warning_lines(comparison: Comparison) -> list[str]:
     """Return each warning of the trials once, after the runs that have given it."""
     labels_by_warning = defaultdict[str, dict[str, None]](dict)
     seen = set()
-    scenarios = {result.trial.hetero for result in comparison.results}
+    scenarios = {result.trial.scenario for result in comparison.results}
     for result in comparison.results:
         label = result.trial.variant.label
         if len(scenarios) > 1:
-            label += f" ({hetero_label(result.trial.hetero)})"
+            label += f" ({scenario_label(result.trial.scenario)})"
         warnings = result.figures.warnings
         if comparison.command and result.is_complete and result.figures.trained_s is None:
             warnings = (*warnings, EARLIER_RELEASE)
@@ -119,7 +122,7 @@ def warning_lines(comparison: Comparison) -> list[str]:
                 seen.add((label, without_numbers(warning)))
                 labels_by_warning[warning][label] = None
 
-    runs = {(result.trial.variant.label, result.trial.hetero) for result in comparison.results}
+    runs = {(result.trial.variant.label, result.trial.scenario) for result in comparison.results}
     lines = []
     for warning, labels in labels_by_warning.items():
         who = listed(list(labels))
@@ -161,7 +164,7 @@ def _values_by_label(comparison: Comparison) -> dict[str, dict[str, tuple[str, .
     varies_seed = comparison.target is not None if comparison.command else has_rounds
     for result in comparison.results:
         settings = dict(result.figures.settings)
-        if result.trial.hetero:
+        if result.trial.scenario:
             settings.pop("hetero", None)
         if "layout" in settings:  # an earlier release's wording must not look like a different layout
             settings["layout"] = with_current_plurals(str(settings["layout"]))

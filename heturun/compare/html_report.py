@@ -12,7 +12,8 @@ from typing import NamedTuple
 from heturun.compare.charts import DPI, METRIC_NAMES, TIME_TO_TARGET, VALIDATION, describe_target
 from heturun.compare.notes import Notes
 from heturun.compare.results import Comparison
-from heturun.compare.scenarios import hetero_title
+from heturun.compare.scenarios import scenario_title
+from heturun.compare.sweep import ideal_speeds, sweep_axis
 from heturun.compare.table import MISSING, RUN, RUN_COLUMNS, TARGET_COLUMNS, Aggregate, Column, table_cells
 from heturun.launch.process_plan import shown
 from pipeline.core.version import VERSION
@@ -124,11 +125,13 @@ def _table(aggregates: Sequence[Aggregate], wanted: Sequence[Column]) -> str:
     kinds = [' class="number"' if column.numbers else "" for column in columns]
     head = "".join(f"<th{kind}>{escape(column.title)}</th>" for kind, column in zip(kinds, columns, strict=True))
     lines = []
-    hetero = ""
+    scenario = ""
     for aggregate, row in zip(aggregates, rows, strict=True):
-        if aggregate.hetero != hetero:
-            hetero = aggregate.hetero
-            lines.append(f'<tr><th class="scenario" colspan="{len(columns)}">{escape(hetero_title(hetero))}</th></tr>')
+        if aggregate.scenario != scenario:
+            scenario = aggregate.scenario
+            lines.append(
+                f'<tr><th class="scenario" colspan="{len(columns)}">{escape(scenario_title(scenario))}</th></tr>'
+            )
         cells = "".join(f"<td{kind}>{escape(cell)}</td>" for kind, cell in zip(kinds, row, strict=True))
         lines.append(f"<tr>{cells}</tr>")
     body = "\n".join(lines)
@@ -165,11 +168,18 @@ def _caption(name: str, section: Section) -> list[str]:
     elif name == "speed" and has_final_values:
         subject += ", and the target's metric at the last validation"
     sentences = [f"{subject}."]
+    is_sweep = name == "speed" and sweep_axis(section.aggregates) is not None
+    if is_sweep and ideal_speeds(section.aggregates):
+        sentences.append("The ideal line scales the first run's speed on the fewest devices by the number of devices.")
+    if section.comparison.is_simulated:
+        return [f"{subject.removesuffix(' after the warm-up')}, simulated.", *sentences[1:]]
 
     rounds = section.comparison.rounds
     repeats = f"{rounds} rounds" if first.to_target is None else f"{rounds} seeds"
     if rounds == 1:
         sentences.append("Each run was measured once.")
+    elif is_sweep:
+        sentences.append(f"A marker is the median of up to {repeats}, and its error bar shows their range.")
     elif name in COMPARED_BARS:
         mark = "A bar or dot" if name == "speed" and has_final_values else "A bar"
         sentences.append(f"{mark} is the median of up to {repeats}, and its error bar shows their range.")
@@ -180,8 +190,8 @@ def _caption(name: str, section: Section) -> list[str]:
     results = section.comparison.all_results
     if len(results) == rounds * len(section.aggregates) and all(result.is_complete for result in results):
         sentences[-1] = sentences[-1].replace("up to ", "")
-    if name in COMPARED_BARS:
-        first_labels = {row.hetero: row.label for row in reversed(section.aggregates)}
+    if name in COMPARED_BARS and not is_sweep:
+        first_labels = {row.scenario: row.label for row in reversed(section.aggregates)}
         base = first.label if len(set(first_labels.values())) == 1 else "the first run of its scenario"
         sentences.append(f"A factor is a run's speed-up over {base}, computed within each round.")
     if name == TIME_TO_TARGET:
@@ -202,7 +212,7 @@ def _data_files(names: Sequence[str]) -> str:
 def _method(comparison: Comparison) -> str:
     """Return the commands that reproduce the comparison, and the versions that have run them."""
     sentences = []
-    if comparison.command:
+    if comparison.command and not comparison.is_simulated:
         rounds = "1 round" if comparison.rounds == 1 else f"{comparison.rounds} rounds"
         length = "the whole command"
         if comparison.steps:

@@ -85,6 +85,9 @@ class RunMetrics:
         warnings: the warnings in the run's log, and notes on whatever else limits its figures.
         is_unfinished: the run has not ended, so the figures cover the training so far.
         gaps: where its metrics file lacks records, as after a full disk.
+        workers: the number of workers.
+        is_simulated: the figures are predicted.
+        progress: of a simulated run, the samples/s times the estimate of its sample efficiency.
     """
 
     samples_per_s: float | None = None
@@ -108,6 +111,9 @@ class RunMetrics:
     warnings: Sequence[str] = ()
     is_unfinished: bool = False
     gaps: Sequence[Gap] = ()
+    workers: float | None = None
+    is_simulated: bool = False
+    progress: float | None = None
 
     def has_gap_before(self, position: int) -> bool:
         """Return whether records are missing between the validation at `position`, or the end, and the one before."""
@@ -342,6 +348,7 @@ def _from_summary(summary: Mapping[str, Any], peaks: Callable[[Iterable[float]],
     return {
         "samples_per_s": totals["samples_per_s"],
         "bubble": totals["bubble"],
+        "workers": len(summary["ranks"]),
         "trained_s": totals["seconds"],
         "trained_samples": totals.get("samples"),
         "sent_bytes": totals["bytes_sent"],

@@ -10,6 +10,8 @@ from heturun.compare.results import Comparison
 from heturun.compare.table import Aggregate
 from heturun.compare.verdicts import ONE_ROUND, UNRANKED, caveats, conclusions, partial_notice
 
+SIMULATED = "All figures are simulated from the profile's times; no job has run."
+
 
 class Notes(NamedTuple):
     """Sentences, and `lists` of lines by their headings. `partial` is shown first, unless it is empty."""
@@ -22,6 +24,8 @@ class Notes(NamedTuple):
 
     @classmethod
     def of(cls, comparison: Comparison, aggregates: Sequence[Aggregate]) -> Notes:
+        if comparison.is_simulated:  # without noise, there is nothing to test
+            return cls(partial_notice(comparison), [SIMULATED], [], [], {"Assumptions": warning_lines(comparison)})
         sentences = conclusions(aggregates)
         has_one_round = all(result.trial.round == 1 for result in comparison.all_results)
         if comparison.command and has_one_round and ONE_ROUND in sentences:

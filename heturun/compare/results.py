@@ -1,7 +1,7 @@
 """The trials of a comparison, their order, and their results as stored in results.json.
 
-    round 1    allreduce  preduce  adpsgd    without --hetero
-               allreduce  preduce  adpsgd    --hetero slow:...
+    round 1    allreduce  preduce  adpsgd    in the first scenario
+               allreduce  preduce  adpsgd    in the second
     round 2    allreduce  preduce  adpsgd    ...
 
 Variants are interleaved so that a busy period of the machine affects all of them alike.
@@ -10,7 +10,7 @@ Variants are interleaved so that a busy period of the machine affects all of the
 from __future__ import annotations
 
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from pathlib import Path
@@ -27,8 +27,8 @@ from heturun.compare.launcher_options import (
     without_env_values,
 )
 from heturun.compare.metrics import RunMetrics
-from heturun.compare.scenarios import hetero_label
-from heturun.compare.variants import NO_STRAGGLERS, Variant, hetero_options
+from heturun.compare.scenarios import NO_STRAGGLERS, scenario_label, scenario_name, scenario_options
+from heturun.compare.variants import Variant
 from heturun.launch.script_options import flag_values, uses_api, with_added_flags
 from pipeline.core.extra_arguments import TRIAL, TRIAL_GOES_ON, TRIAL_TARGET
 from pipeline.core.io.file_format import METRICS_FILE
@@ -50,22 +50,22 @@ COMMAND_FOR_TRIAL = RegistryEntry(
     entry_point="pipeline.analysis.trial_flags:command_for_trial", help="loaded lazily: imports all configs"
 )
 # Format 2 adds the target and validations, 3 the totals, settings and warnings, 4 the trials that are unfinished,
-# and 5 the gaps in their metrics.
-RESULTS_FORMAT = 5
+# 5 the gaps in their metrics, and 6 labelled scenarios and simulated trials.
+RESULTS_FORMAT = 6
 DIVERGED = "the training has diverged"  # part of the message of every `TrainingDiverged`
 WINDOWS = 25  # throughput lines that a run logs; sets the resolution of the warm-up's end and of the loss curve
 
 
 class Trial(NamedTuple):
-    """One run of a variant under one --hetero scenario, in one round (counted from 1)."""
+    """One run of a variant in one scenario (see scenarios.py), in one round (counted from 1)."""
 
     variant: Variant
-    hetero: str
+    scenario: str
     round: int
 
     @override
     def __str__(self) -> str:
-        where = f", {hetero_label(self.hetero)}" if self.hetero else ""
+        where = f", {scenario_label(self.scenario)}" if self.scenario else ""
         return f"round {self.round}{where}: {self.variant.label}"
 
 
@@ -158,6 +158,7 @@ class Comparison:
         results: the trials' results, in the order of the trials.
         waiting: the trials that were asked for, and have no result yet.
         typed: the arguments of the `heturun compare` commands that have asked for trials, without the values of --env.
+        has_earlier_defaults: it began in a format before 6, when the scripts ran plain PipeDream by default.
     """
 
     command: tuple[str, ...] = ()
@@ -170,12 +171,17 @@ class Comparison:
     stops_at_target: bool = False
     preset: Mapping[str, str] = field(default_factory=dict)
     typed: tuple[tuple[str, ...], ...] = ()
+    has_earlier_defaults: bool = False
 
     @property
     def all_results(self) -> list[Result]:
         """The results, and an empty one for each trial that is waiting."""
         nothing_yet = RunMetrics(is_unfinished=True)
         return [*self.results, *(Result(trial=trial, figures=nothing_yet) for trial in self.waiting)]
+
+    @property
+    def is_simulated(self) -> bool:
+        return any(result.figures.is_simulated for result in self.results)
 
     @property
     def as_threads(self) -> bool:
@@ -192,10 +198,11 @@ class Comparison:
 
     def argv(self, trial: Trial, directory: str) -> list[str]:
         """Return the arguments of the `heturun` command that runs `trial` and writes its output to `directory`."""
-        flags = [*trial.variant.options, *hetero_options(trial.hetero)]
+        flags = list(trial.variant.options)
+        if trial.scenario != NO_STRAGGLERS or "--hetero" in {*flag_values(self.command), *self.preset}:
+            flags += scenario_options(trial.scenario)
         typed = flag_values([*self.command, *flags])
-        if trial.hetero == NO_STRAGGLERS and "--hetero" in {*typed, *self.preset}:
-            flags += ["--hetero", NO_STRAGGLERS]
+        flags += self._earlier_defaults(typed)
         if self.steps:
             total = self.warmup + self.steps
             flags += ["--max-steps", str(total)]
@@ -225,6 +232,18 @@ class Comparison:
             launcher += replan_flags
         kept = load(COMMAND_FOR_TRIAL)(self.command[start:], flags, directory=directory, own_flags=own_flags)
         return ["run", *with_added_flags(launcher, [*self.command[:start], *kept], flags)]
+
+    def _earlier_defaults(self, typed: Collection[str]) -> list[str]:
+        """Return the flags that give a trial the defaults with which a stored comparison has run its other trials."""
+        schedules = [result.figures.settings.get("pipeline") for result in self.results]
+        if not self.has_earlier_defaults or self.preset or "pipedream" not in schedules:
+            return []
+        flags = []
+        if not uses_api(self.command) and "--pipeline" not in typed and "--microbatches" not in typed:
+            flags += ["--pipeline", "pipedream"]
+        if "--predict-weights" not in typed:
+            flags.append("--no-predict-weights")
+        return flags
 
     def with_result(self, result: Result) -> Comparison:
         """Return a copy with `result` added, replacing an earlier result of the same trial."""
@@ -259,7 +278,7 @@ class Comparison:
         words = list(without_env_values(self.launcher))
         for variant in dict.fromkeys(trial.variant for trial in trials):
             words += ["--run", f"{variant.label}: {shlex.join(variant.options)}"]
-        for hetero in dict.fromkeys(trial.hetero for trial in trials if trial.hetero):
+        for hetero in dict.fromkeys(trial.scenario for trial in trials if trial.scenario):
             words += ["--hetero", hetero]
         if self.target is not None:
             words += ["--target", str(self.target)]
@@ -312,24 +331,25 @@ class Comparison:
             stops_at_target=values.get("stops_at_target", False),
             preset=values.get("preset", {}),
             typed=tuple(map(tuple, values.get("typed", ()))),
+            has_earlier_defaults=values.get("has_earlier_defaults", True),
             **commands,
         )
 
 
 def _trial_values(trial: Trial) -> dict[str, Any]:
-    return {**trial.variant._asdict(), "hetero": trial.hetero, "round": trial.round}
+    return {**trial.variant._asdict(), "hetero": trial.scenario, "round": trial.round}
 
 
 def _read_trial(entry: Mapping[str, Any]) -> Trial:
     return Trial(Variant(entry["label"], tuple(entry["options"])), entry["hetero"], entry["round"])
 
 
-def plan_trials(variants: Sequence[Variant], heteros: Sequence[str], rounds: int) -> list[Trial]:
+def plan_trials(variants: Sequence[Variant], scenarios: Sequence[str], rounds: int) -> list[Trial]:
     """Return all trials in the order in which they run."""
     return [
-        Trial(variant, hetero, number)
+        Trial(variant, scenario, number)
         for number in range(1, rounds + 1)
-        for hetero in heteros or ("",)
+        for scenario in scenarios or ("",)
         for variant in variants
     ]
 
@@ -344,7 +364,12 @@ def next_trial(trials: Sequence[Trial], comparison: Comparison, failed: Sequence
 
 
 def resume_comparison(
-    stored: Comparison, requested: Comparison, variants: Sequence[Variant], *, where: str
+    stored: Comparison,
+    requested: Comparison,
+    variants: Sequence[Variant],
+    scenarios: Sequence[str] = (),
+    *,
+    where: str,
 ) -> Comparison:
     """Return `stored` after checking that `requested` continues it.
 
@@ -357,6 +382,7 @@ def resume_comparison(
     """
     try:
         _check_continues(stored, requested, variants, where=where)
+        _check_scenarios(stored, scenarios, where=where)
     except UserError:
         has_progress = [result.is_complete or result.figures.trained_s for result in stored.results if not result.why]
         if stored.all_results and not any(has_progress):
@@ -385,6 +411,14 @@ def _check_continues(stored: Comparison, requested: Comparison, variants: Sequen
             raise UserError(f"--run {variant.label}: {where} has a run of this name with other options; rename yours")
 
 
+def _check_scenarios(stored: Comparison, scenarios: Sequence[str], *, where: str) -> None:
+    known = {scenario_name(result.trial.scenario): result.trial.scenario for result in stored.results}
+    for scenario in scenarios:
+        name = scenario_name(scenario)
+        if known.get(name, scenario) != scenario:
+            raise UserError(f"--scenario {name}: {where} has a scenario of this name with other flags; rename yours")
+
+
 def _check_launcher(stored: Comparison, requested: Comparison, *, where: str) -> None:
     changed = changed_options(stored.launcher, requested.launcher)
     measured = [name for name in changed if name not in MAY_CHANGE]
@@ -395,13 +429,15 @@ def _check_launcher(stored: Comparison, requested: Comparison, *, where: str) ->
         )
     after_a_kill = [name for name in changed if name in AFTER_A_KILL]
     for result in stored.results:
-        if after_a_kill and result.is_complete and _kills_pipelines(result.trial.hetero):
+        if after_a_kill and result.is_complete and _kills_pipelines(result.trial.scenario):
             raise UserError(
-                f"--out {where} has results that depend on {', '.join(after_a_kill)}, because --hetero "
-                f"{result.trial.hetero} kills pipelines; pass the same values as before, or use another --out"
+                f"--out {where} has results that depend on {', '.join(after_a_kill)}, because the scenario "
+                f"{scenario_name(result.trial.scenario)} kills pipelines; pass the same values as before, "
+                "or use another --out"
             )
 
 
-def _kills_pipelines(hetero: str) -> bool:
+def _kills_pipelines(scenario: str) -> bool:
+    hetero = flag_values(scenario_options(scenario)).get("--hetero") or ""
     effects = [effect.partition(":")[0] for effect in hetero.split("+")]
     return any(effect == "away" or NEEDS.get(effect) == "processes" for effect in effects)

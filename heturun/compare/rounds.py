@@ -9,7 +9,8 @@ from string import digits
 from typing import Any, NamedTuple
 
 from heturun.compare.results import Trial
-from heturun.compare.variants import NO_STRAGGLERS, Variant
+from heturun.compare.scenarios import NO_STRAGGLERS
+from heturun.compare.variants import Variant
 
 MAY_DIFFER = ("seed", "hetero", "blocks_per_stage", "flushes_each_batch")  # start-up chooses the last two
 

@@ -1,11 +1,16 @@
-"""The --hetero scenarios of a comparison in words, for its titles, tables and sentences."""
+"""The scenarios of a comparison: their flags, and the words for them in titles, tables and sentences.
+
+A scenario is a text: `LABEL: FLAGS` from --scenario, a value of --hetero, or "" in a comparison without either.
+"""
 
 from __future__ import annotations
 
 import math
 import re
+import shlex
+from collections.abc import Collection, Sequence
 
-from pipeline.core.options.hetero_presets import PROFILES
+from pipeline.core.options.hetero_presets import NEEDS, PROFILES
 from pipeline.errors import UserError, attempt
 from pipeline.hetero.parse import is_yaml, parse_profile, split_effects
 from pipeline.hetero.slowdowns import (
@@ -25,13 +30,89 @@ from pipeline.hetero.slowdowns import (
 
 BIT_RATES = (("Gbit/s", 1e9), ("Mbit/s", 1e6), ("kbit/s", 1e3))
 
+NO_STRAGGLERS = "0"  # the --hetero value for no stragglers
+ALL = "all"
+_LABELLED = re.compile(r"(.+?): (--.*|)", re.DOTALL)
 
-def hetero_label(hetero: str) -> str:
-    """Describe a --hetero value.
 
-    >>> hetero_label("0"), hetero_label("slow:pipeline=3,factor=5")
-    ('no stragglers', 'pipeline 3 is 5 times slower')
+def parse_scenario(text: str) -> str:
+    """Return a value of --scenario in the one spelling by which results identify it.
+
+    >>> parse_scenario("8 :  --placement  4x2")
+    '8: --placement 4x2'
+
+    Raises:
+        UserError: it has another form.
     """
+    label, _, flags = f"{text} ".partition(": ")
+    try:
+        scenario = f"{label.strip()}: {shlex.join(shlex.split(flags))}"
+    except ValueError as error:
+        raise UserError(f"{text}: {error}") from None
+    if label == f"{text} " or not _LABELLED.fullmatch(scenario):
+        raise UserError(f"{text}: expected a label and flags, such as '8: --placement 4x2'")
+    return scenario
+
+
+def expand_scenarios(texts: Sequence[str], *, lacking: Collection[str] = ()) -> list[str]:
+    """Expand `--hetero all` to no stragglers plus every preset; `all:scale=60` speeds them up 60 times.
+
+    `all` skips presets that need something in `lacking` (see `NEEDS`).
+
+        >>> expand_scenarios(["all:scale=60"])[:2]
+        ['0', 'last_stage:scale=60']
+    """
+    scenarios: list[str] = []
+    named = [name for name in PROFILES if NEEDS.get(name) not in lacking]
+    for text in texts:
+        name, colon, scale = text.partition(":")
+        if name == ALL and not _LABELLED.fullmatch(text):
+            scenarios += [NO_STRAGGLERS, *(f"{preset}{colon}{scale}" for preset in named)]
+        else:
+            scenarios.append(text)
+    return list(dict.fromkeys(scenarios))
+
+
+def scenario_options(scenario: str) -> tuple[str, ...]:
+    """Return the flags that a scenario adds to the training command."""
+    if labelled := _LABELLED.fullmatch(scenario):
+        return tuple(shlex.split(labelled[2]))
+    return ("--hetero", scenario) if scenario else ()
+
+
+def scenario_name(scenario: str) -> str:
+    """Return the label of a --scenario, or the value of a --hetero."""
+    labelled = _LABELLED.fullmatch(scenario)
+    return labelled[1] if labelled else scenario
+
+
+def scenario_number(scenario: str) -> float | None:
+    """Return a scenario's name as a finite number, if it is one."""
+    name = scenario_name(scenario)
+    return float(name) if re.fullmatch(r"-?(\d+\.?\d*|\.\d+)(e-?\d\d?)?", name) else None
+
+
+def scenario_label(scenario: str) -> str:
+    """Describe a scenario.
+
+    >>> [scenario_label(each) for each in ("0", "slow:pipeline=3,factor=5", "deep: --placement 8x1", "8: --seed 8")]
+    ['no stragglers', 'pipeline 3 is 5 times slower', 'deep', '8 (--seed 8)']
+    """
+    labelled = _LABELLED.fullmatch(scenario)
+    if labelled is None:
+        return _describe_hetero(scenario)
+    if labelled[2] and scenario_number(scenario) is not None:
+        return f"{labelled[1]} ({labelled[2]})"
+    return labelled[1]
+
+
+def scenario_title(scenario: str) -> str:
+    """Return `scenario_label` for the start of a sentence; a user's label stays as it is."""
+    label = scenario_label(scenario)
+    return label if _LABELLED.fullmatch(scenario) else label[:1].upper() + label[1:]
+
+
+def _describe_hetero(hetero: str) -> str:
     if not hetero:
         return ""
     profile = attempt(lambda: parse_profile(hetero))
@@ -41,12 +122,6 @@ def hetero_label(hetero: str) -> str:
     if len(effects) == len(profile.links) + len(profile.replica_links):
         effects.insert(0, "no stragglers")
     return "; ".join(effects)
-
-
-def hetero_title(hetero: str) -> str:
-    """Return `hetero_label` for the start of a sentence."""
-    label = hetero_label(hetero)
-    return label[:1].upper() + label[1:]
 
 
 def _describe_effect(effect: str) -> str:

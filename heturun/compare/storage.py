@@ -3,7 +3,8 @@
 OUT/results.json    all metrics; an interrupted comparison resumes from it
     index.html      the self-contained report
     speed.png, time-to-target.png, target.png, validation-METRIC.png, losses.png, traffic.png, costs.png, and their PDFs
-    table.md, validation.csv, losses.csv
+    panels/         each panel of those charts as a PDF for one column of a paper
+    table.md, matrix.csv, matrix.tex, validation.csv, losses.csv
     profiles/       the measurements of the blocks that the trials share
     trials/001 ...  each trial's log.txt, metrics.jsonl, summary.json and tensorboard/; checkpoint/ until it ends
 """
@@ -17,14 +18,16 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from heturun.compare.charts import DARK, LIGHT, draw_charts
+from heturun.compare.charts import DARK, LIGHT, draw_charts, draw_panels
 from heturun.compare.csv_files import csv_files
 from heturun.compare.html_report import Chart, Section, page
+from heturun.compare.matrix import Matrix
 from heturun.compare.metrics import IDLE, RunMetrics, extract_metrics
 from heturun.compare.notes import Notes
 from heturun.compare.records import find_gaps
 from heturun.compare.results import RESULTS_FORMAT, Comparison, Result, Trial
 from heturun.compare.rounds import trials_of_jobs
+from heturun.compare.scenarios import scenario_options
 from heturun.compare.table import Aggregate, aggregate_results, markdown
 from heturun.compare.variants import Variant
 from heturun.launch.credentials import hide_secrets, secrets_in
@@ -233,7 +236,8 @@ def save_comparison(directory: Path, comparison: Comparison) -> None:
 def _secrets_of(comparison: Comparison) -> list[str]:
     """Return the tokens and passwords among the options of a comparison's command and of its runs."""
     commands = [comparison.command, *comparison.typed]
-    commands += [result.trial.variant.options for result in comparison.all_results]
+    for result in comparison.all_results:
+        commands += [result.trial.variant.options, scenario_options(result.trial.scenario)]
     return [secret for command in commands for secret in secrets_in(command)]
 
 
@@ -270,6 +274,11 @@ def write_report(directory: Path, comparisons: Mapping[str, Comparison]) -> Path
             _write(directory, f"{name}{suffix}.png", chart.light)
         for name, pdf in draw_charts(aggregates, LIGHT, "pdf").items():
             _write(directory, f"{name}{suffix}.pdf", pdf)
+        for name, pdf in draw_panels(aggregates, charts).items():
+            _write(directory / f"panels{suffix}", f"{name}.pdf", pdf)
+        if aggregates:
+            matrix = Matrix([replace(row, label=hide_secrets(row.label, secrets)) for row in aggregates])
+            data_files = data_files | {f"matrix{suffix}.csv": matrix.as_csv(), f"matrix{suffix}.tex": matrix.as_latex()}
         for name, text in data_files.items():
             _write(directory, name, hide_secrets(text, secrets).encode())
     _write(directory, "table.md", hide_secrets("\n".join(tables), secrets).encode())

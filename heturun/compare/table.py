@@ -1,4 +1,4 @@
-"""The table of a comparison: one row per variant and --hetero scenario, with medians over the rounds.
+"""The table of a comparison: one row per variant and scenario, with medians over the rounds.
 
 Speed-up and loss at equal time are computed within each round, under the same machine load, before the median.
 A row without a finished run shows the figures of its unfinished runs so far, and says so.
@@ -15,8 +15,8 @@ from typing import Any, NamedTuple
 
 from heturun.compare.metrics import OF_UPDATES, Curve, RunMetrics, Validation, loss_at, value_at_samples
 from heturun.compare.noise import ByRound
-from heturun.compare.results import Outcome, Result
-from heturun.compare.scenarios import hetero_label
+from heturun.compare.results import DIVERGED, Outcome, Result
+from heturun.compare.scenarios import scenario_label
 from heturun.compare.target import TargetRuns
 from heturun.compare.units import NO_UNIT, Unit, Units
 from pipeline.core.io.markdown import escape_markdown
@@ -44,7 +44,7 @@ class Aggregate:
     """
 
     label: str
-    hetero: str
+    scenario: str
     figures: RunMetrics
     speed_by_round: ByRound = dataclasses.field(default_factory=dict)
     equal_loss_by_round: ByRound = dataclasses.field(default_factory=dict)
@@ -75,8 +75,8 @@ def aggregate_results(
         are_stopped: whether the trials ended at the target.
     """
     rows = []
-    for hetero in dict.fromkeys(result.trial.hetero for result in results):
-        here = [result for result in results if result.trial.hetero == hetero]
+    for scenario in dict.fromkeys(result.trial.scenario for result in results):
+        here = [result for result in results if result.trial.scenario == scenario]
         labels = list(dict.fromkeys(result.trial.variant.label for result in here))
         rows += [_aggregate(label, labels[0], here, target, are_stopped) for label in labels]
     units = Units.of([result.figures for result in results])
@@ -102,8 +102,8 @@ def _aggregate(label: str, first: str, here: Sequence[Result], target: Target | 
     return Aggregate(
         to_target=to_target,
         label=label,
-        hetero=here[0].trial.hetero,
-        figures=_medians(list(all_figures)),
+        scenario=here[0].trial.scenario,
+        figures=dataclasses.replace(_medians(list(all_figures)), is_simulated=here[0].figures.is_simulated),
         speed_by_round=_known({number: figures.samples_per_s for number, figures in rounds.items()}),
         equal_loss_by_round=equal_losses,
         speed_up=_median(_ratio(rounds[number], base[number]) for number in rounds if number in base),
@@ -154,7 +154,16 @@ def _median(values: Iterable[float | None]) -> float | None:
 
 def _medians(runs: Sequence[RunMetrics]) -> RunMetrics:
     descriptions = ("settings", *OF_UPDATES)
-    others = ("curve", "traffic_curve", "validations", "warnings", "is_unfinished", "gaps", *descriptions)
+    others = (
+        "curve",
+        "traffic_curve",
+        "validations",
+        "warnings",
+        "is_unfinished",
+        "is_simulated",
+        "gaps",
+        *descriptions,
+    )
     names = [field.name for field in dataclasses.fields(RunMetrics) if field.name not in others]
     medians: dict[str, Any] = {name: _median(getattr(figures, name) for figures in runs) for name in names}
     if any(figures.is_unfinished for figures in runs):
@@ -180,7 +189,7 @@ class Column(NamedTuple):
 def _column_in(
     unit: Callable[[Aggregate], Unit], title: str, meaning: str, value: Callable[[RunMetrics], float | None]
 ) -> Column:
-    return Column(title, meaning, lambda row: _number(value(row.figures), unit(row).size), unit=unit)
+    return Column(title, meaning, lambda row: number_text(value(row.figures), unit(row).size), unit=unit)
 
 
 TIME = attrgetter("units.time")
@@ -192,7 +201,7 @@ def _metric_unit(aggregate: Aggregate) -> Unit:
     return NO_UNIT if aggregate.to_target is None else aggregate.units.of_metric(aggregate.to_target.target.metric)
 
 
-def _number(value: float | None, unit: float = 1.0) -> str:
+def number_text(value: float | None, unit: float = 1.0) -> str:
     """Format with three significant digits, or as an integer from 100 on; None is empty."""
     if value is None:
         return ""
@@ -205,16 +214,29 @@ def _percent(value: float | None) -> str:
     return f"{value:.0%}" if value >= 0.01 else f"{value:.2%}"
 
 
-def _run_name(aggregate: Aggregate) -> str:
+def speed_unit(aggregate: Aggregate) -> Unit:
+    return Unit("simulated samples/s" if aggregate.figures.is_simulated else "samples/s", 1)
+
+
+def why_no_result(aggregate: Aggregate) -> str:
+    """Return the word that stands in place of a figure that a run lacks."""
+    if aggregate.why:
+        return "diverged" if DIVERGED in aggregate.why else "failed"
+    return "unfinished" if aggregate.figures.is_unfinished else MISSING
+
+
+def run_name(aggregate: Aggregate) -> str:
     mark = aggregate.figures.uncompressed
     return f"{aggregate.label} ({mark})" if mark else aggregate.label
 
 
 def _speed(aggregate: Aggregate) -> str:
     spread = (
-        f" ({_number(min(aggregate.speeds))} to {_number(max(aggregate.speeds))})" if len(aggregate.speeds) > 1 else ""
+        f" ({number_text(min(aggregate.speeds))} to {number_text(max(aggregate.speeds))})"
+        if len(aggregate.speeds) > 1
+        else ""
     )
-    return _number(aggregate.figures.samples_per_s) + spread
+    return number_text(aggregate.figures.samples_per_s) + spread
 
 
 def _speed_up(aggregate: Aggregate) -> str:
@@ -233,7 +255,9 @@ def _with_range(values: Sequence[float], text: Callable[[float], str]) -> str:
 
 def _cost(costs: ByRound, unit: Unit) -> str:
     """Format the rounds' costs to the target; a round that has missed the target counts as the most expensive."""
-    return _with_range(list(costs.values()), lambda cost: "missed" if cost == math.inf else _number(cost, unit.size))
+    return _with_range(
+        list(costs.values()), lambda cost: "missed" if cost == math.inf else number_text(cost, unit.size)
+    )
 
 
 def _reached(runs: TargetRuns, unit: Unit) -> str:
@@ -249,7 +273,7 @@ def _equal_samples(aggregate: Aggregate) -> str:
     if aggregate.equal_samples is None:
         return ""
     samples, loss = aggregate.equal_samples
-    return f"{_number(loss)} at {samples:,.0f}"
+    return f"{number_text(loss)} at {samples:,.0f}"
 
 
 def _state(aggregate: Aggregate) -> str:
@@ -331,21 +355,31 @@ TARGET_COLUMNS = (
 )
 RUN_COLUMNS = (
     Column("unfinished", "no round of this run has finished", _state, numbers=False),
-    Column("samples/s", "total throughput after the warm-up: median over the rounds, and range", _speed),
-    Column("speed-up", "throughput relative to the first run, within the same round", _speed_up),
-    Column("step (ms)", "time per optimiser step, after the warm-up", lambda s: _number(s.figures.step_s, 1e-3)),
+    Column(
+        "samples/s",
+        "total throughput after the warm-up: median over the rounds, and range",
+        _speed,
+        unit=lambda row: Unit("simulated", 1) if row.figures.is_simulated else NO_UNIT,
+    ),
+    Column("speed-up", "throughput relative to the first run in the same round: median over the rounds", _speed_up),
+    Column(
+        "progress",
+        "samples/s times the sample efficiency, which is an estimate from small models",
+        lambda s: number_text(s.figures.progress),
+    ),
+    Column("step (ms)", "time per optimiser step, after the warm-up", lambda s: number_text(s.figures.step_s, 1e-3)),
     _column_in(
         TIME,
         "time",
         "training time of the whole run, without start-up, validations and checkpoints",
         attrgetter("trained_s"),
     ),
-    Column("samples", "total samples processed by all pipelines", lambda s: _number(s.figures.trained_samples)),
+    Column("samples", "total samples processed by all pipelines", lambda s: number_text(s.figures.trained_samples)),
     Column("idle", "fraction of the whole run in which workers did not compute", lambda s: _percent(s.figures.bubble)),
     Column(
         "sync wait", "fraction of the whole run spent synchronising with replicas", lambda s: _percent(s.figures.waited)
     ),
-    Column("group size", "mean number of replicas per averaging group", lambda s: _number(s.figures.group)),
+    Column("group size", "mean number of replicas per averaging group", lambda s: number_text(s.figures.group)),
     _column_in(
         TRAFFIC,
         "sent between replicas",
@@ -359,11 +393,13 @@ RUN_COLUMNS = (
         attrgetter("sent_bytes"),
     ),
     _column_in(MEMORY, "memory", "sum of all workers' peak memory", attrgetter("peak_bytes")),
-    Column("final loss", "mean training loss over the last tenth of the run", lambda s: _number(s.loss)),
+    Column("final loss", "mean training loss over the last tenth of the run", lambda s: number_text(s.loss)),
     Column(
-        "loss at equal time", "training loss at the time when the fastest run finished", lambda s: _number(s.equal_loss)
+        "loss at equal time",
+        "training loss at the time when the fastest run finished",
+        lambda s: number_text(s.equal_loss),
     ),
-    Column("validation loss", "loss of the last validation", lambda s: _number(s.figures.validation)),
+    Column("validation loss", "loss of the last validation", lambda s: number_text(s.figures.validation)),
     Column("loss at equal samples", "validation loss at a sample count that all runs reached", _equal_samples),
     Column(
         "failed",
@@ -373,8 +409,8 @@ RUN_COLUMNS = (
     ),
 )
 COLUMNS = (*TARGET_COLUMNS, *RUN_COLUMNS)
-RUN = Column("run", "", _run_name, numbers=False)
-SCENARIO = Column("scenario", "", lambda s: hetero_label(s.hetero), numbers=False)
+RUN = Column("run", "", run_name, numbers=False)
+SCENARIO = Column("scenario", "", lambda s: scenario_label(s.scenario), numbers=False)
 
 
 def table_cells(
@@ -393,14 +429,9 @@ def _cell(column: Column, aggregate: Aggregate) -> str:
     return MISSING if column.numbers and not text else text
 
 
-def markdown(aggregates: Sequence[Aggregate], *, for_terminal: bool = False) -> str:
-    """Return the table as Markdown. With `for_terminal`, only | is escaped."""
+def markdown(aggregates: Sequence[Aggregate]) -> str:
+    """Return the table as Markdown."""
     columns, rows = table_cells(aggregates)
     rules = ["---:" if column.numbers else "---" for column in columns]
     lines = [[column.title for column in columns], rules, *rows]
-    escaped = _escape_pipes if for_terminal else escape_markdown
-    return "\n".join(f"| {' | '.join(map(escaped, line))} |" for line in lines)
-
-
-def _escape_pipes(cell: str) -> str:
-    return cell.replace("|", "\\|")
+    return "\n".join(f"| {' | '.join(map(escape_markdown, line))} |" for line in lines)

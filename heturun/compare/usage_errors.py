@@ -6,7 +6,7 @@ import re
 from collections.abc import Sequence
 
 from heturun.compare.results import Comparison, Result, Trial
-from heturun.compare.variants import hetero_options
+from heturun.compare.scenarios import scenario_options
 from pipeline.errors import UserError
 
 DEPENDS_ON_ANY_FLAG = re.compile(r"\bmemory\b|--nan\b")  # too little memory, and a diverged loss
@@ -26,7 +26,7 @@ def common_usage_error(result: Result, trials: Sequence[Trial], comparison: Comp
         return None
     error = UserError(result.usage_error)
     for trial in trials:
-        for word in (*trial.variant.options, *hetero_options(trial.hetero)):
+        for word in (*trial.variant.options, *scenario_options(trial.scenario)):
             if word.startswith("--"):
                 is_named = _names(result.usage_error, word.partition("=")[0])
             else:

@@ -10,17 +10,15 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
+from heturun.compare.scenarios import ALL, scenario_name, scenario_options
 from pipeline.core.options.flags import option
-from pipeline.core.options.hetero_presets import NEEDS, PROFILES
 from pipeline.core.registry import did_you_mean
 from pipeline.errors import UserError
 from pipeline.sync.registry import SYNCHRONISERS, canonical_sync_name, sync_option
 
-NO_STRAGGLERS = "0"  # the --hetero value for no stragglers
-ALL = "all"
 SET_HERE = {
     "--out": "put it before --",
     "--runs": "its output is written under --out",
@@ -59,22 +57,6 @@ def _all_synchronisers(command: Sequence[str]) -> list[Variant]:
     return variants
 
 
-def expand_heteros(texts: Sequence[str], *, lacking: Collection[str] = ()) -> list[str]:
-    """Expand the --hetero values: `all` is no stragglers plus every preset, and `all:scale=60` speeds them up 60 times.
-
-    `all` skips presets that need something in `lacking` (see `NEEDS`).
-
-        >>> expand_heteros(["all:scale=60"])[:2]
-        ['0', 'last_stage:scale=60']
-    """
-    scenarios: list[str] = []
-    named = [name for name in PROFILES if NEEDS.get(name) not in lacking]
-    for text in texts:
-        name, colon, scale = text.partition(":")
-        scenarios += [NO_STRAGGLERS, *(f"{preset}{colon}{scale}" for preset in named)] if name == ALL else [text]
-    return list(dict.fromkeys(scenarios))
-
-
 def parse_variant(text: str) -> Variant:
     """Parse one --run value.
 
@@ -108,31 +90,40 @@ def _split_flags(text: str, flags: str) -> tuple[str, ...]:
         raise UserError(f"--run {text}: {error}") from None
 
 
-def hetero_options(hetero: str) -> tuple[str, ...]:
-    """Return the training options for a scenario; none for "0", or for "", where the command may set its own."""
-    return () if hetero in ("", NO_STRAGGLERS) else ("--hetero", hetero)
-
-
-def check_variants(variants: Sequence[Variant], heteros: Sequence[str], *, has_target: bool = False) -> None:
-    """Check that no --run has an option that compare sets.
+def check_variants(variants: Sequence[Variant], scenarios: Sequence[str], *, has_target: bool = False) -> None:
+    """Check the labels, and that each flag is set by only one of a run, a scenario and compare itself.
 
     Raises:
-        UserError: a run has such an option, or two runs have the same label.
+        UserError: a label or a flag is given twice.
     """
-    labels = [variant.label for variant in variants]
-    twice = next((label for label in labels if labels.count(label) > 1), None)
+    twice = _repeated([variant.label for variant in variants])
     if twice is not None:
         raise UserError(f"--run {twice} was given twice; list it once, and use --rounds to repeat it")
+    twice = _repeated([scenario_name(scenario) for scenario in dict.fromkeys(scenarios)])
+    if twice is not None:
+        raise UserError(f"two scenarios have the label {twice}; rename one of them")
     taken = {name: f"heturun compare sets it; {instead}" for name, instead in SET_HERE.items()}
     if has_target:
         taken["--seed"] = "with --target, the rounds use the seeds 0, 1, ...; remove the option"
-    if heteros:
-        taken["--hetero"] = "it is also set before --; set it only once"
+    of_scenarios = {}
+    for scenario in scenarios:
+        name = scenario_name(scenario)
+        _check_flags(f"--scenario {name}", scenario_options(scenario), taken)
+        for flag in _names(scenario_options(scenario)):
+            of_scenarios[flag] = f"scenario {name} sets it too; set it in the runs or in the scenarios"
     for variant in variants:
-        variant_flags = _names(variant.options)
-        wrong = next((name for name in variant_flags if name in taken), None)
-        if wrong is not None:
-            raise UserError(f"{wrong} in --run {variant.label}: {taken[wrong]}")
+        _check_flags(f"--run {variant.label}", variant.options, taken | of_scenarios)
+
+
+def _repeated(labels: Sequence[str]) -> str | None:
+    return next((label for label in labels if labels.count(label) > 1), None)
+
+
+def _check_flags(given: str, options: Sequence[str], taken: Mapping[str, str]) -> None:
+    """Raise `UserError` if `options` have a flag of `taken`, which maps it to the reason."""
+    for name in _names(options):
+        if name in taken:
+            raise UserError(f"{name} in {given}: {taken[name]}")
 
 
 def _names(arguments: Iterable[str]) -> list[str]:

@@ -21,7 +21,7 @@ from heturun.compare.noise import (
     quickest,
 )
 from heturun.compare.results import UNKNOWN, Comparison, Outcome, Result
-from heturun.compare.scenarios import hetero_title
+from heturun.compare.scenarios import scenario_title
 from heturun.compare.table import Aggregate
 from heturun.compare.units import Units
 from pipeline.core.io.formatting import with_current_plurals
@@ -53,11 +53,11 @@ def _state(result: Result, target: Target | None) -> Outcome:
 
 
 def conclusions(aggregates: Sequence[Aggregate]) -> list[str]:
-    """Return one summary sentence per --hetero scenario, as far as its rounds support one."""
+    """Return one summary sentence per scenario, as far as its rounds support one."""
     sentences = []
     has_one_round = False
-    for hetero in dict.fromkeys(aggregate.hetero for aggregate in aggregates):
-        here = [aggregate for aggregate in aggregates if aggregate.hetero == hetero]
+    for scenario in dict.fromkeys(aggregate.scenario for aggregate in aggregates):
+        here = [aggregate for aggregate in aggregates if aggregate.scenario == scenario]
         times = {row.label: _known_times(row) for row in here if _known_times(row).latest}
         can_rank = all(len(run_times.latest) >= LEAST_ROUNDS for run_times in times.values())
         has_one_round |= not can_rank and len(times) > 1
@@ -71,7 +71,7 @@ def conclusions(aggregates: Sequence[Aggregate]) -> list[str]:
         if sentence and unknown:
             sentence += f"; there is no result for {listed(unknown)}"
         if sentence:
-            where = f"{hetero_title(hetero)}: " if hetero else ""
+            where = f"{scenario_title(scenario)}: " if scenario else ""
             sentences.append(f"{where}{sentence}.")
         idle = [f"{aggregate.label}: {aggregate.idle}." for aggregate in here if aggregate.idle]
         sentences += idle[:1]
@@ -85,7 +85,7 @@ def _idle_compressors(aggregates: Sequence[Aggregate]) -> list[str]:
     for row in aggregates:
         if mark := row.figures.uncompressed:
             holds_in_all = all(other.figures.uncompressed == mark for other in aggregates if other.label == row.label)
-            where = "" if holds_in_all else f" ({hetero_title(row.hetero)})"
+            where = "" if holds_in_all else f" ({scenario_title(row.scenario)})"
             sentences.append(f"{row.label}{where}: {mark}, so its figures do not show the effect of that compression.")
     return list(dict.fromkeys(sentences))
 

@@ -16,6 +16,7 @@ PATTERNS = (
     "device_list.py",
     "config/**/*.yml",
     "config/**/*.csv",
+    "config/profiles/*.json",
     "examples/paced.py",  # the model and the data of the README's comparison
 )
 

@@ -55,7 +55,9 @@ def test_each_run_gets_a_row_and_a_rerun_does_only_the_missing_trials(folder: Pa
     done = compare(folder, *runs, "--run", "wrong: --broken 1", "--hetero", "0", "--hetero", "slow:factor=2")
     assert done.returncode == 1, done.stderr
     table = (folder / "results" / "table.md").read_text()
-    assert done.stdout.split() == [*table.split(), "results/index.html"]
+    *_, quick, wrong, _, page = done.stdout.splitlines()
+    assert quick.split()[:3] == ["quick", "40", "4.00x"] and wrong.split()[:2] == ["wrong", "failed"]
+    assert page == "results/index.html" and "wrong: status 1: it is broken" in done.stdout
     rows = {tuple(row.split(" | ")[:2]): row for row in table.splitlines()[4:]}
     assert "| 40 | 4.00x | 200 |" in rows["| quick", "no stragglers"]
     assert "| 20 | 4.00x | 400 |" in rows["| quick", "every worker is 2 times slower"]
@@ -160,7 +162,8 @@ def test_a_trial_saves_on_sigterm_and_the_same_command_trains_only_the_rest(tmp_
 
     (tmp_path / "slow").unlink()
     done = heturun(*words, cwd=tmp_path)
-    assert done.returncode == 0 and "| 0 of 1 | missed |" in done.stdout, done.stderr
+    assert done.returncode == 0, done.stderr
+    assert "| 0 of 1 | missed |" in (tmp_path / "out/compare/table.md").read_text()
     (result,) = read_comparison(tmp_path / "out/compare").results
     assert result.figures.trained_samples == 8 * batches.stat().st_size == 512
     assert result.figures.trained_s > 1, "the slow batches of the first start count"
@@ -205,6 +208,19 @@ def test_report_rejects_bad_inputs_in_one_line(folder: Path, words: list[str], s
 
 
 @thorough
+def test_scenarios_run_on_different_numbers_of_workers(tmp_path: Path) -> None:
+    done = heturun(
+        "compare", "-w", "2", "--run", "allreduce", "--steps", "15", "--warmup", "5", "--out", str(tmp_path),
+        "--scenario", "1: --placement 1x1", "--scenario", "2: --placement 1x2",
+        "--", sys.executable, "train_resnet.py", "--emulate", "5,5", "--batch-size", "4", cwd=ROOT,
+    )  # fmt: skip
+    assert done.returncode == 0, done.stderr
+    figures = [result.figures for result in read_comparison(tmp_path).results]
+    assert [(each.workers, each.trained_samples) for each in figures] == [(1, 80), (2, 160)]
+    assert "The ideal line" in (tmp_path / "index.html").read_text()
+
+
+@thorough
 def test_real_training_yields_all_metrics(tmp_path: Path) -> None:
     """Runs two emulated replicas under partial reduce, end to end."""
     done = heturun(
@@ -216,7 +232,7 @@ def test_real_training_yields_all_metrics(tmp_path: Path) -> None:
     (result,) = json.loads((tmp_path / "results.json").read_text())["results"]
     figures = result["figures"]
     missing = {name for name, value in figures.items() if value is None}
-    assert missing == {"validation"} and figures["curve"] == [], "emulated computing has no losses"
+    assert missing == {"validation", "progress", "weight_lag"} and figures["curve"] == [], "emulation has no losses"
     assert figures["step_s"] >= 0.008 and 0 < figures["samples_per_s"] <= 2 * 4 / 0.008
     assert 1 <= figures["group"] <= 2 and 0 <= figures["bubble"] < 1 and figures["sent_bytes"] > 0
 

@@ -48,10 +48,10 @@ def trials_of(arguments):
     """Return the settings of each trial of a `heturun compare` command."""
     options, launcher, command = compare._parse(arguments)
     variants = parse_variants(options.run, command)
-    check_variants(variants, options.hetero, has_target=True)
+    check_variants(variants, options.scenarios, has_target=True)
     target = Target.parse(options.target)
     comparison = Comparison(command=command, launcher=launcher, target=target, stops_at_target=options.stop_at_target)
-    trials = plan_trials(variants, options.hetero, options.rounds)
+    trials = plan_trials(variants, options.scenarios, options.rounds)
     return [settings_of(comparison.argv(trial, "trial")[1:]) for trial in trials]
 
 
@@ -100,12 +100,12 @@ def test_the_comparison_restarts_and_has_the_best_setting_for_its_one_slow_gpu()
 
     slow_devices = set()
     for variant in variants:
-        trial = Trial(variant, options.hetero[-1], 1)
+        trial = Trial(variant, options.scenarios[-1], 1)
         planned, plan = run.planned(Comparison(command=command, launcher=launcher).argv(trial, "trial")[1:])
         assert planned.replan == ("--replan" in variant.options)
         first = plan.placement.pipelines[0][0]
         slow_devices.add((first.host, first.index))
-    assert options.hetero[-1] == "slow:pipeline=0,stage=0,factor=3" and slow_devices == {("w0", 0)}
+    assert options.scenarios[-1] == "slow:pipeline=0,stage=0,factor=3" and slow_devices == {("w0", 0)}
 
 
 def test_sdpipes_comparison_updates_after_every_batch_with_sdpipes_rules():
@@ -176,6 +176,11 @@ def run_shrunk(words, folder):
     return done.stdout
 
 
+def table_of(words, folder):
+    page = run_shrunk(words, folder).splitlines()[-1]
+    return (folder / page).with_name("table.md").read_text()
+
+
 @thorough
 @pytest.mark.integration
 @pytest.mark.forkable
@@ -184,22 +189,22 @@ def test_the_shrunk_jobs_run_and_are_compared(tmp_path):
     with_all_reduce = shlex.join(whole).replace("--preduce", "--sync allreduce").replace("/preduce", "/allreduce")
     for words in (trial, whole, shlex.split(with_all_reduce)):
         assert "warning: the warm-up" not in run_shrunk(words, tmp_path)
-    printed = run_shrunk(["compare", *OF_DIRECTORIES], tmp_path)
-    assert printed.count("| stage 0 of pipeline 0 is 3 times slower | 1 of 1 |") == 2
+    table = table_of(["compare", *OF_DIRECTORIES], tmp_path)
+    assert table.count("| stage 0 of pipeline 0 is 3 times slower | 1 of 1 |") == 2
 
 
 @thorough
 @pytest.mark.integration
 @pytest.mark.forkable
 def test_sdpipes_shrunk_comparison_reaches_its_target(tmp_path):
-    assert run_shrunk(["compare", *OF_SDPIPE], tmp_path).count("| 1 of 1 |") == 4
+    assert table_of(["compare", *OF_SDPIPE], tmp_path).count("| 1 of 1 |") == 4
 
 
 @thorough
 @pytest.mark.integration
 @pytest.mark.forkable
 def test_the_shrunk_comparison_reaches_its_target_and_a_browser_shows_its_page(tmp_path):
-    assert run_shrunk(["compare", *OF_PRESET], tmp_path).count("| 1 of 1 |") == 7
+    assert table_of(["compare", *OF_PRESET], tmp_path).count("| 1 of 1 |") == 7
     exact, int8, *_ = (result.figures.validations[0] for result in read_comparison(tmp_path / "out/main").results)
     assert 0 < int8.sent_bytes == exact.sent_bytes
     assert "int8 (nothing was compressed) |" in (tmp_path / "out/main/table.md").read_text()

@@ -19,6 +19,7 @@ _EVERYWHERE = [
     "no * on PATH (conda-forge: kubernetes-server *",
     "no browser here *",
     "no chromium here *",
+    "no pdflatex here *",
     "no systemd-analyze here",
     "this torch has no TorchScript",
     "this torch binds every NCCL group to a GPU",

@@ -13,7 +13,7 @@ import pytest
 
 from heturun.compare.metrics import IDLE, RunMetrics, extract_metrics, loss_at
 from heturun.compare.results import Comparison, Result, Trial, next_trial, plan_trials, resume_comparison
-from heturun.compare.scenarios import hetero_label
+from heturun.compare.scenarios import scenario_label
 from heturun.compare.storage import lock_directory
 from heturun.compare.table import aggregate_results, markdown
 from heturun.compare.variants import Variant, check_variants, parse_variant
@@ -73,7 +73,7 @@ def test_invalid_variant_is_rejected(text: str, said: str) -> None:
 @pytest.mark.parametrize(
     ("runs", "heteros", "said"),
     [
-        (["x: --hetero 0.1"], ["0"], "--hetero in --run x: it is also set before --"),
+        (["x: --hetero 0.1"], ["0"], "--hetero in --run x: scenario 0 sets it too"),
         (["x: --metrics=m.jsonl"], [], "--metrics in --run x: heturun compare sets it"),
         (["allreduce:max-steps=9"], [], "put --warmup and --steps before --"),
         (["allreduce", "allreduce"], [], "given twice"),
@@ -89,7 +89,7 @@ def test_option_given_in_two_places_is_rejected(runs: list[str], heteros: list[s
 
 
 def describe(trials: Sequence[Trial]) -> str:
-    return " ".join(f"{trial.variant.label}{trial.hetero}{trial.round}" for trial in trials)
+    return " ".join(f"{trial.variant.label}{trial.scenario}{trial.round}" for trial in trials)
 
 
 def test_variants_alternate_within_each_round() -> None:
@@ -185,7 +185,7 @@ def test_only_options_that_change_no_measurement_may_change(launcher: str, chang
 def test_restarts_are_a_part_of_the_measurement_where_a_scenario_kills_pipelines(hetero: str) -> None:
     begun = Comparison().with_result(result(Trial(B, hetero, 1)))
     with pytest.raises(
-        UserError, match=r"depend on --max-restarts, --no-standby, because --hetero .* kills pipelines;"
+        UserError, match=r"depend on --max-restarts, --no-standby, because the scenario .* kills pipelines;"
     ):
         resume_comparison(begun, Comparison(launcher=("--max-restarts", "9", "--no-standby")), [B], where="d")
 
@@ -464,7 +464,7 @@ SCENARIOS = {
 
 
 def test_every_kind_of_scenario_is_put_into_words() -> None:
-    assert {hetero: hetero_label(hetero) for hetero in SCENARIOS} == SCENARIOS
+    assert {hetero: scenario_label(hetero) for hetero in SCENARIOS} == SCENARIOS
 
 
 def test_each_start_up_line_on_a_compressor_that_does_nothing_marks_the_run() -> None:

@@ -64,7 +64,11 @@ def train(folder, *, criterion=None, pipelines=2, stages=1, size=160, **values):
     return Path(settings.out)
 
 
-def table(text):
+def table(out="out/compare"):
+    return rows_of(Path(out, "table.md").read_text().replace("\\", ""))
+
+
+def rows_of(text):
     lines = [line.strip("|").split("|") for line in text.splitlines() if line.startswith("|")]
     return [{name.strip(): cell.strip() for name, cell in zip(lines[0], row, strict=True)} for row in lines[2:]]
 
@@ -155,7 +159,7 @@ def test_finished_jobs_are_compared_without_training(jobs, monkeypatch, capsys):
     monkeypatch.chdir(jobs)
     assert compare.main(["exact", "--target", "loss=9", "local", "--out", "report"]) == 0
     printed = capsys.readouterr().out
-    exact, local = table(printed)
+    exact, local = table("report")
     assert (exact["samples to target"], exact["samples"], exact["group size"]) == ("160", "320", "2")
     assert float(cell(local, "sent between replicas")) < float(cell(exact, "sent between replicas"))
     assert float(cell(exact, "sent between replicas")) < float(cell(exact, "sent in total"))
@@ -175,10 +179,10 @@ def test_finished_jobs_are_compared_without_training(jobs, monkeypatch, capsys):
     assert (float(last["acc"]), float(last["trained_s"])) == pytest.approx((validation["acc"], validation["trained_s"]))
 
 
-def test_a_job_whose_compressor_did_nothing_is_marked_though_it_left_no_log(jobs, tmp_path, capsys, no_charts):
+def test_a_job_whose_compressor_did_nothing_is_marked_though_it_left_no_log(jobs, tmp_path, no_charts):
     idle = train(tmp_path, out=str(tmp_path / "idle"), epochs=1, compressor="int8")
     assert compare.main([str(jobs / "exact"), str(idle), "--out", str(tmp_path / "report")]) == 0
-    assert [row["run"] for row in table(capsys.readouterr().out)] == [
+    assert [row["run"] for row in table(tmp_path / "report")] == [
         str(jobs / "exact"),
         f"{idle} (nothing was compressed)",
     ]
@@ -191,7 +195,7 @@ def test_a_running_job_takes_nothing_from_the_summary_of_an_earlier_one(jobs, tm
     Path("=running/metrics.jsonl").write_text("\n".join(lines[:-5]) + "\n" + lines[-5][:30])
     assert compare.main([str(jobs / "exact"), "=running"]) == 0
     printed = capsys.readouterr().out
-    _, running = table(printed)
+    _, running = table()
     assert 160 < int(running["samples"]) == json.loads(lines[-6])["trained_samples"] < 320
     assert cell(running, "memory") == cell(running, "sent between replicas") == "n/a"
     assert printed.startswith("This report is partial: 1 unfinished of 2 jobs") and "have identical" in printed
@@ -206,7 +210,7 @@ def test_jobs_that_differ_in_seed_or_stragglers_are_rounds_and_scenarios(tmp_pat
         train(tmp_path, out=name, epochs=1, **options)
     compare.main([*jobs, "--target", "loss=9"])
     printed = capsys.readouterr().out
-    assert [(row["run"], row["scenario"], row["reached"]) for row in table(printed)] == [
+    assert [(row["run"], row["scenario"], row["reached"]) for row in table()] == [
         ("a-*", "no stragglers", "2 of 2"),
         ("b", "no stragglers", "1 of 1"),
         (
@@ -248,7 +252,7 @@ def test_a_job_that_diverges_has_missed_and_one_that_crashes_has_failed(tmp_path
             train_alone(tmp_path, Breaking(spoil), out=name)
     compare.main(["diverged", "crashed", "--target", "loss=0.01"])
     printed = capsys.readouterr().out
-    rows = [(row["reached"], row["time to target (s)"]) for row in table(printed)]
+    rows = [(row["reached"], row["time to target (s)"]) for row in table()]
     assert rows == [("0 of 1", "missed"), ("1 failed", "n/a")]
     assert "loss <= 0.01 was missed by diverged; there is no result for crashed." in printed
 
@@ -353,7 +357,7 @@ def test_every_warning_of_a_trial_is_repeated_once(monkeypatch, capsys):
 
 def test_missing_zero_and_small_values_look_different():
     results = [trial(label, waited=waited) for label, waited in {"a": None, "b": 0.0, "c": 0.003}.items()]
-    assert [row["sync wait"] for row in table(markdown(aggregate_results(results)))] == ["n/a", "0.00%", "0.30%"]
+    assert [row["sync wait"] for row in rows_of(markdown(aggregate_results(results)))] == ["n/a", "0.00%", "0.30%"]
 
 
 @pytest.mark.parametrize(

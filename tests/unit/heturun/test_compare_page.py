@@ -274,7 +274,7 @@ def test_results_without_a_typed_command_get_one_that_asks_for_their_trials(page
     shown = page_of(comparison()).partition("heturun compare -")[2].partition(" 2 rounds")[0]
     options, _, command = compare._parse(shlex.split(f"-{shown}"))
     assert parse_variants(options.run) == [A, B, ODD] and command == comparison().command
-    assert (options.hetero, options.rounds, options.steps, options.warmup) == ([SLOW], 2, 50, 5)
+    assert (options.scenarios, options.rounds, options.steps, options.warmup) == ([SLOW], 2, 50, 5)
     added = ("--run", "new: --y")
     extended = comparison().typed_as(added, [Trial(Variant("new", ("--y",)), "", 1)])
     assert extended.commands == [*comparison().commands, added]

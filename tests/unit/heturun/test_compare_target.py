@@ -90,7 +90,7 @@ def run(*options, flags=()):
 def test_each_variant_gets_its_costs_to_the_target_and_a_miss_shows(launches, capsys):
     assert run("--target", "acc=90%") == 0
     printed = capsys.readouterr().out
-    plain, quick, lossy = (line.split(" | ")[1:9] for line in printed.splitlines()[2:5])
+    plain, quick, lossy = (line.split(" | ")[1:9] for line in Path("out/table.md").read_text().splitlines()[2:5])
     assert plain == [
         "3 of 3",
         "20 (10 to 30)",
@@ -162,7 +162,7 @@ def test_a_diverged_trial_has_missed_and_a_failed_one_is_continued(launches, mis
     monkeypatch.setattr("heturun.compare.storage.draw_charts", lambda *_: {})
     mishaps.update({1: "the loss is not finite any more: the training has diverged", 5: "a disk is gone"})
     assert run("--target", "acc=90%") == 1
-    plain, quick, _ = (line.split(" | ")[1:3] for line in capsys.readouterr().out.splitlines()[4:7])
+    plain, quick, _ = (line.split(" | ")[1:3] for line in Path("out/table.md").read_text().splitlines()[4:7])
     assert plain == ["2 of 3", "30 (10 to missed)"]
     assert quick == ["1 of 1, 1 failed, 1 unfinished", "5"]
     assert run("--target", "acc=90%") == 0
@@ -356,7 +356,7 @@ def test_stopped_trials_have_no_final_value_and_cannot_serve_another_target(laun
         run("--stop-at-target")
     run("--target", "acc=90%", "--stop-at-target")
     assert all("--env=HETURUN_TRIAL_TARGET=acc >= 0.9" in flags for flags in launches)
-    assert "final value" not in capsys.readouterr().out
+    assert "final value" not in Path("out/table.md").read_text() and "acc (%)" not in capsys.readouterr().out
     with pytest.raises(UserError, match=r"contains trials that stopped at acc >= 0\.9;"):
         run("--target", "acc=95%", "--stop-at-target")
     with pytest.raises(UserError, match="a different choice of --stop-at-target"):

@@ -51,7 +51,7 @@ def test_a_file_in_place_of_a_directory_is_a_usage_error(tmp_path: Path, capsys:
     (tmp_path / "config").write_text("mine")
     assert main(["init", str(tmp_path)]) == 2
     (line,) = capsys.readouterr().err.splitlines()
-    assert f"cannot create directory {tmp_path / 'config' / 'hetero'}: part of that path is a file" in line
+    assert f"cannot create directory {tmp_path / 'config'}: part of that path is a file" in line
     assert (tmp_path / "config").read_text() == "mine"
 
 

@@ -1,0 +1,168 @@
+"""The summary of a comparison as a matrix of runs by scenarios: for a terminal, as CSV, and as a LaTeX table."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Callable, Sequence
+from operator import attrgetter
+from statistics import median
+from textwrap import wrap
+from typing import NamedTuple
+
+from heturun.compare.csv_files import Cell, csv_text
+from heturun.compare.scenarios import scenario_label, scenario_name
+from heturun.compare.table import MISSING, Aggregate, number_text, run_name, speed_unit, why_no_result
+
+WIDTH = 100  # columns of a terminal
+GAP = "   "  # between two scenarios
+LONGEST_NAME = 16  # if a scenario's name is longer, the scenarios are lettered, and explained below the matrix
+LATEX = {
+    **{sign: f"\\{sign}" for sign in "#$%&_{}"},
+    **{"\\": r"\textbackslash{}", "~": r"\textasciitilde{}", "^": r"\textasciicircum{}", "|": r"\textbar{}"},
+    **{"<": r"\textless{}", ">": r"\textgreater{}", "[": "{[}", "]": "{]}", "*": "{*}", "-": "{-}"},
+}
+
+
+class Quantity(NamedTuple):
+    """One of the figures in each scenario's columns."""
+
+    title: str
+    value: Callable[[Aggregate], float | None]
+    text: Callable[[float], str] = number_text
+
+
+class Matrix:
+    """A row per run, and a column per scenario and quantity."""
+
+    def __init__(self, aggregates: Sequence[Aggregate]) -> None:
+        self._aggregates = aggregates
+        self._by_place = {(row.label, row.scenario): row for row in aggregates}
+        self._runs = list(dict.fromkeys(row.label for row in aggregates))
+        self._scenarios = list(dict.fromkeys(row.scenario for row in aggregates))
+        self._quantities = _quantities(aggregates)
+        self._headings = {scenario: scenario_name(scenario) for scenario in self._scenarios}
+        self._is_lettered = any(len(name) > LONGEST_NAME for name in self._headings.values())
+        if self._is_lettered:
+            self._headings = {scenario: f"scenario {number}" for number, scenario in enumerate(self._scenarios, 1)}
+
+    def for_terminal(self) -> str:
+        """Return aligned text. Scenarios that do not fit beside each other continue below."""
+        names = _padded(["", "run", *map(self._name, self._runs)], str.ljust)
+        blocks = [names]
+        for scenario in self._scenarios:
+            column = self._terminal_column(scenario)
+            if blocks[-1] is not names and len(blocks[-1][0] + GAP + column[0]) > WIDTH:
+                blocks.append(names)
+            blocks[-1] = [left + GAP + right for left, right in zip(blocks[-1], column, strict=True)]
+        tables = ["\n".join(line.rstrip() for line in block if line.strip()) for block in blocks]
+        legend = [line for sentence in self._legend() for line in wrap(sentence, WIDTH, subsequent_indent="  ")]
+        return "\n\n".join(filter(None, ["\n".join(legend), *tables]))
+
+    def as_csv(self) -> str:
+        titles: list[Cell] = ["run"]
+        for scenario in self._scenarios:
+            titles += [": ".join(filter(None, [scenario_name(scenario), each.title])) for each in self._quantities]
+        rows = [titles]
+        for run in self._runs:
+            rows.append([run])
+            for scenario in self._scenarios:
+                row = self._by_place.get((run, scenario))
+                rows[-1] += [None if row is None else quantity.value(row) for quantity in self._quantities]
+        return csv_text(rows)
+
+    def as_latex(self) -> str:
+        """Return a `tabular` that needs the package booktabs, with the legend in its last row."""
+        span = len(self._quantities)
+        columns = 1 + span * len(self._scenarios)
+        lines = ["% Needs \\usepackage{booktabs}.", f"\\begin{{tabular}}{{l{'r' * (columns - 1)}}}", "\\toprule"]
+        if any(self._scenarios):
+            headings = [f"\\multicolumn{{{span}}}{{c}}{{{_latex(text)}}}" for text in self._headings.values()]
+            lines.append(f" & {' & '.join(headings)} \\\\")
+            lines.append("".join(f"\\cmidrule(lr){{{at}-{at + span - 1}}}" for at in range(2, columns + 1, span)))
+        lines.append(_latex_row(["run", *[quantity.title for quantity in self._quantities] * len(self._scenarios)]))
+        lines.append("\\midrule")
+        for run in self._runs:
+            cells = [cell for scenario in self._scenarios for cell in self._cells(run, scenario)]
+            lines.append(_latex_row([self._name(run), *cells]))
+        lines.append("\\bottomrule")
+        for sentence in self._legend():
+            for line in wrap(sentence, WIDTH):
+                lines.append(f"\\multicolumn{{{columns}}}{{l}}{{\\footnotesize {_latex(line)}}} \\\\")
+        return "\n".join([*lines, "\\end{tabular}", ""])
+
+    def _name(self, run: str) -> str:
+        """Return a run's label, with the longest of its remarks."""
+        return max((run_name(row) for row in self._aggregates if row.label == run), key=len)
+
+    def _cells(self, run: str, scenario: str) -> list[str]:
+        row = self._by_place.get((run, scenario))
+        if row is None:
+            return [""] * len(self._quantities)
+        cells = []
+        for quantity in self._quantities:
+            value = quantity.value(row)
+            cells.append(MISSING if value is None else quantity.text(value))
+        if row.figures.samples_per_s is None:
+            cells[0] = why_no_result(row)
+        elif row.figures.is_unfinished:
+            cells[0] += " so far"
+        return cells
+
+    def _terminal_column(self, scenario: str) -> list[str]:
+        """Return the lines of one scenario, which have equal lengths."""
+        rows = [[quantity.title for quantity in self._quantities], *(self._cells(run, scenario) for run in self._runs)]
+        columns = [_padded(column, str.rjust) for column in zip(*rows, strict=True)]
+        lines = [" ".join(cells) for cells in zip(*columns, strict=True)]
+        heading = self._headings[scenario]
+        return _padded([f" {heading} ".center(len(lines[0]), "-") if heading else "", *lines], str.rjust)
+
+    def _legend(self) -> list[str]:
+        sentences = []
+        if self._is_lettered:
+            sentences += [f"{text.capitalize()}: {scenario_label(key)}." for key, text in self._headings.items()]
+        if any(len(row.speeds) > 1 for row in self._aggregates):
+            sentences.append("Figures are medians over the rounds; a factor is the median of the rounds' own factors.")
+        return sentences
+
+
+def _quantities(aggregates: Sequence[Aggregate]) -> list[Quantity]:
+    """Return the speed, the factor over the first run, and the first measure of quality that any run has."""
+    first = aggregates[0]
+    quantities = [
+        Quantity(speed_unit(first).name, attrgetter("figures.samples_per_s")),
+        Quantity("factor", attrgetter("speed_up"), "{:.2f}x".format),
+    ]
+    qualities = [
+        Quantity("val. loss", attrgetter("figures.validation")),
+        Quantity("loss", attrgetter("loss")),
+        Quantity("progress", attrgetter("figures.progress")),
+    ]
+    if first.to_target is not None:
+        metric = first.to_target.target.metric
+        qualities.insert(0, Quantity(first.units.of_metric(metric).after(metric), _final_value, "{:.4g}".format))
+    known = [each for each in qualities if any(each.value(row) is not None for row in aggregates)]
+    return quantities + known[:1]
+
+
+def _final_value(row: Aggregate) -> float | None:
+    if row.to_target is None or not row.to_target.final_values:
+        return None
+    values = row.to_target.final_values
+    if any(map(math.isnan, values)):
+        return math.nan
+    return median(values) / row.units.of_metric(row.to_target.target.metric).size
+
+
+def _padded(cells: Sequence[str], justify: Callable[[str, int], str]) -> list[str]:
+    width = max(map(len, cells))
+    return [justify(cell, width) for cell in cells]
+
+
+def _latex(text: str) -> str:
+    """Return LaTeX that prints `text` literally, on one line."""
+    return "".join(LATEX.get(sign, sign) for sign in re.sub(r"\s+", " ", text))
+
+
+def _latex_row(cells: Sequence[str]) -> str:
+    return " & ".join(map(_latex, cells)) + " \\\\"
