@@ -168,9 +168,6 @@ def _global_batch_notes(settings: Settings, values: Mapping[str, Any]) -> Iterat
     if global_batch in (None, settings.global_batch):
         return
     meant_for = f"is meant for a global batch of {global_batch}"
-    if "learning_rate" in settings.from_preset and settings.scale_lr == "none":
-        rate = as_typed("learning_rate", values["learning_rate"])
-        yield f"{rate} {meant_for}, and is not rescaled; use --scale-lr linear or sqrt to rescale it"
     for name in ("max_steps", "warmup_steps"):
         if name in settings.from_preset and values[name]:
             yield f"{as_typed(name, values[name])} {meant_for}, and now covers a different number of samples"

@@ -75,6 +75,12 @@ class Decided(TypedDict, total=False):
     pooling: str
     shuffle: str
 
+    # Values of a recipe, adapted to this run.
+    scale_lr: str
+    lr_milestones: tuple[int, ...]
+    lr_pieces: str
+    model_ema_decay: float
+
     # Options that a job keeps although the script derives them from WORLD_SIZE, like `learning_rate`.
     weight_decay: float
     warmup_steps: int | None

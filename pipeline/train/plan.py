@@ -51,6 +51,7 @@ from pipeline.sync import make_synchroniser
 from pipeline.sync.config import ReplicaConfig
 from pipeline.train.checks.efficiency import efficiency_warning
 from pipeline.train.choices.outer_advice import warn_of_few_rounds
+from pipeline.train.choices.recipe_defaults import adapt_recipe
 from pipeline.train.choices.sgd_defaults import choose_sgd_defaults
 from pipeline.train.decisions import Decided, Decisions
 from pipeline.train.evaluation.callbacks import handles
@@ -415,6 +416,11 @@ def plan_run(
             decisions = decisions.add(epochs=epochs, steps_set_length=True)
             settings = decisions.settings
             step_schedule = replace(step_schedule, epochs=epochs)
+        if not settings.evaluate:
+            stored = {} if resume is None else resume.settings
+            epoch_samples = step_schedule.updates_per_epoch * global_batch
+            decisions = decisions.add(**adapt_recipe(decisions, epoch_samples=epoch_samples, stored=stored))
+            settings = decisions.settings
         if elastic and _runs_across_epochs(settings, step_schedule, schedule, stages=len(counts)):
             step_schedule = replace(step_schedule, syncs_at_epoch_end=False)
         if pipelines > 1:

@@ -19,8 +19,6 @@ from torch.testing import assert_close
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 import heturun
-from pipeline.core import rank_reads
-from pipeline.errors import UserError
 from tests.conftest import thorough
 from tests.helpers import heturun_jobs
 from tests.helpers.plugins.scenarios import is_first_rank, scenario
@@ -168,21 +166,27 @@ def test_shares_with_the_same_labels_get_a_warning():
         assert "the training stream begins with different inputs on rank 1" in Path("log-0").read_text()
 
 
-@scenario("2x2")
+SORTED_BY_CLASS = """
+import os, torch, heturun
+
+class Images(torch.utils.data.IterableDataset):
+    def __init__(self):
+        self.rows = range(int(os.environ["RANK"]), 1000, int(os.environ["WORLD_SIZE"]))
+
+    def __iter__(self):
+        return ((torch.full((5000,), index / 10), index // 500) for index in self.rows)
+
+heturun.fit(torch.nn.Linear(5000, 2), Images(), max_steps=1)
+"""
+
+
 @thorough
-def test_such_shares_are_refused_if_the_stream_itself_has_read_the_size():
-    class Images(IterableDataset):
-        def __init__(self):
-            self.rows = range(int(os.environ["RANK"]), 1000, int(os.environ["WORLD_SIZE"]))
-
-        def __iter__(self):
-            return ((torch.full((5000,), index / 10), index // 500) for index in self.rows)
-
-    rank_reads.note_reads()
-    model = nn.Sequential(nn.Linear(5000, 4), nn.Linear(4, 2))
-    with pytest.raises(UserError, match="different inputs on rank 1, and has read WORLD_SIZE"):
-        heturun.fit(model, Images(), batch_size=BATCH, max_steps=1, **SGD)
-    rank_reads._reads.clear()  # the scenarios share their processes
+@pytest.mark.forkable
+def test_such_shares_are_refused_if_the_stream_itself_has_read_the_size(tmp_path):
+    (tmp_path / "my.py").write_text(SORTED_BY_CLASS)
+    done = heturun_jobs.heturun("-w", "2", sys.executable, "my.py", "--placement", "1x2", cwd=tmp_path)
+    assert done.returncode == 2, done.stdout + done.stderr
+    assert "different inputs on rank 1, and has read WORLD_SIZE" in done.stderr
 
 
 @scenario("2x2")

@@ -201,7 +201,8 @@ class LearningRateConfig(OptimizerConfig):
     scale_lr: str = flag(
         "none",
         "multiply the learning rate by the number of batches per step, or by its square root; "
-        "for a preset's learning rate, that number is your global batch size divided by the preset's",
+        "for a preset's learning rate, that number is your global batch size divided by the preset's, and the "
+        "default is linear under SGD, else sqrt",
         choices=("none", "linear", "sqrt"),
     )
     warmup_epochs: float | None = flag(

@@ -2,7 +2,7 @@
 
 Each value comes from the first of these sources that has it:
 
-    1. the command line, its preset, or a value passed to `Settings`
+    1. the command line, a value passed to `Settings`, or a preset, unless a typed synchroniser has a lower default
     2. the checkpoint that is resumed, unless the run changes to a synchroniser with another default
     3. the synchroniser's defaults, under `--optimizer sgd`
     4. the default of the option; under `--optimizer muon`, torch's momentum for Muon
@@ -22,7 +22,7 @@ from pipeline.core.plugins import is_plugin
 from pipeline.settings import Settings
 from pipeline.sync.compression.registry import COMPRESSORS
 from pipeline.sync.config import CompressionConfig
-from pipeline.sync.registry import SYNCHRONISERS, chosen, momentum_order
+from pipeline.sync.registry import SYNC_FIELDS, SYNCHRONISERS, chosen, momentum_order
 from pipeline.train.decisions import Decided
 
 logger = get_logger(__name__, rank_zero_only=True)
@@ -53,7 +53,8 @@ def choose_sgd_defaults(
     final: dict[str, Any] = {}
     of_checkpoint = {}
     lowered = {}  # values lowered to the synchroniser's defaults
-    for name, option_default in _unset(settings).items():
+    too_high = _too_high_in_preset(settings, sync_defaults) if synchronised else {}
+    for name, option_default in (_unset(settings) | too_high).items():
         new_run_value = option_default
         if synchronised and name in sync_defaults:
             new_run_value = min(option_default, sync_defaults[name])
@@ -70,8 +71,10 @@ def choose_sgd_defaults(
             of_checkpoint[name] = value
         elif value != option_default:
             lowered[name] = value
-    if "learning_rate" in of_checkpoint and stored.get("rate_batch"):  # --scale-lr starts from the same batch
+    if "learning_rate" in of_checkpoint and stored.get("rate_batch"):  # the rate is scaled as before
         decided["rate_batch"] = stored["rate_batch"]
+        if settings.scale_lr == "none" and not settings.is_chosen("scale_lr"):
+            decided["scale_lr"] = stored["scale_lr"]
     if of_checkpoint:
         logger.info(
             f"keeping {_as_options(of_checkpoint)} from the checkpoint; set {_names(of_checkpoint)} to override"
@@ -81,20 +84,15 @@ def choose_sgd_defaults(
             f"using {_as_options(lowered)} by default for {_described(settings)}; set {_names(lowered)} to override"
             f"{_rate_advice(settings, lowered)}"
         )
-    if synchronised:
-        _warn_of_preset(settings, sync_defaults)
     return decided | cast(Decided, final)
 
 
-def _warn_of_preset(settings: Settings, sync_defaults: Mapping[str, float]) -> None:
-    """Warn if a preset's momentum or learning rate, which stay as they are, exceed the synchroniser's defaults."""
-    for name, default in sync_defaults.items():
-        value = getattr(settings, name)
-        if name in settings.from_preset and value > default:
-            logger.warning(
-                f"warning: the preset's {option(name)} {value:g} may be too high for {_described(settings)}, whose "
-                f"default is {default:g}; set {option(name)} to change it"
-            )
+def _too_high_in_preset(settings: Settings, sync_defaults: Mapping[str, float]) -> dict[str, float]:
+    """Return a preset's values that exceed the defaults of a synchroniser which the preset has not chosen."""
+    if SYNC_FIELDS.intersection(settings.from_preset):
+        return {}
+    of_preset = {name: getattr(settings, name) for name in sync_defaults if name in settings.from_preset}
+    return {name: value for name, value in of_preset.items() if value > sync_defaults[name]}
 
 
 def synchroniser_defaults(values: Mapping[str, Any], *, pipelines: int) -> dict[str, float]:

@@ -532,7 +532,8 @@ class FitLoop(Worker):
 
     def _begin(self) -> None:
         """Call `on_train_begin`, and run the validation that the resumed checkpoint lacks."""
-        describe_average(self.plan, info=self.log.info, warning=self.log.warning)
+        if self.settings.model_ema:
+            self.log.info(describe_average(self.plan))
         self.monitor.begin(self.batches)
         asked = TrainerControl(should_training_stop=self.monitor.ends_run)
         if self.checkpoints.unvalidated and self.step_schedule.validate_every:

@@ -11,7 +11,7 @@ from pipeline.core.attempt import current_attempt
 from pipeline.core.extra_arguments import TRIAL, is_switched_on
 from pipeline.report.duration import steps_line
 from pipeline.report.training_log import NullTrainingLog, TrainingLog
-from pipeline.train.lr.description import describe_rates, unreached_decay_warning, warmup_warning
+from pipeline.train.lr.description import describe_rates, warmup_warning
 from pipeline.train.lr.scheduler import LRScheduler
 from pipeline.train.lr.user_scheduler import UserLRScheduler
 from pipeline.train.plan import RunPlan
@@ -49,9 +49,9 @@ def log_schedule(log: Log, plan: RunPlan, scheduler: LRScheduler | UserLRSchedul
     is_timed_trial = is_switched_on(os.environ, TRIAL) and settings.max_steps is not None
     if not warns or is_timed_trial or settings.emulate is not None:
         return
-    for warning in (warmup_warning(settings, plan.steps), unreached_decay_warning(settings)):
-        if warning:
-            log.warning(warning)
+    warning = warmup_warning(settings, plan.steps)
+    if warning:
+        log.warning(warning)
 
 
 def log_export_command(log: Log, plan: RunPlan, *, best: str | None) -> None:

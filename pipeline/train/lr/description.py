@@ -1,4 +1,4 @@
-"""The start-up line that describes a run's learning-rate schedule, and the warnings about the schedule."""
+"""The start-up line that describes a run's learning-rate schedule, and the warning about its warm-up."""
 
 from __future__ import annotations
 
@@ -54,23 +54,6 @@ def warmup_warning(config: LearningRateConfig, steps: StepSchedule) -> str:
     if is_cut_short:
         remedy += " --steps-set-length"
     return f"warning: the warm-up of {plural(warmup, 'step')} covers most of the run's {length:,} steps; use {remedy}"
-
-
-def unreached_decay_warning(config: LearningRateConfig) -> str:
-    """Return a warning if a preset's schedule decays at epochs that a typed --epochs no longer reaches, else ""."""
-    if "epochs" in config.from_preset or config.steps_set_length:
-        return ""
-    if "lr_milestones" in config.from_preset and config.lr_milestones:
-        flag = "--lr-milestones"
-        is_unreached = config.lr_milestones[-1] >= config.epochs
-    elif "lr_pieces" in config.from_preset and config.lr_pieces:
-        flag = "--lr-pieces"
-        is_unreached = parse_lr_pieces(config.lr_pieces)[-1].end > config.epochs
-    else:
-        return ""
-    if not is_unreached:
-        return ""
-    return f"warning: the preset's {flag} extend beyond --epochs {config.epochs}; set {flag} to fit this run"
 
 
 def _length(steps: StepSchedule) -> int:

@@ -20,7 +20,7 @@ from pipeline.loading.epochs import StepSchedule
 from pipeline.replicas.elastic_collectives import skips_lost_shares
 from pipeline.report.live_batch import LiveBatch
 from pipeline.report.step_lines import TimeLeft
-from pipeline.train.lr.description import describe_rates, unreached_decay_warning, warmup_warning
+from pipeline.train.lr.description import describe_rates, warmup_warning
 from pipeline.train.lr.schedules import make_learning_rate
 from tests.helpers.log_capture import logged_lines
 from tests.helpers.scripts.tiny_task import run_here, tiny_settings
@@ -157,12 +157,6 @@ def test_a_warm_up_of_over_half_the_run_is_mended_by_the_flag_that_its_warning_n
         settings, steps, rate_at = schedule_of(f"{flags} {remedy}")
         assert not warmup_warning(settings, steps)
         assert max(map(rate_at, range(steps.total_updates))) == settings.learning_rate
-
-
-def test_a_presets_milestones_past_the_typed_epochs_get_a_warning():
-    Path("own.yml").write_text("epochs: 90\nlr-schedule: step\nlr-milestones: [30, 60]")
-    assert "--lr-milestones" in unreached_decay_warning(parse_resnet(["--preset", "own.yml", "--epochs", "40"]))
-    assert not unreached_decay_warning(parse_resnet(["--preset", "own.yml", "--epochs", "70"]))
 
 
 def test_a_resume_lists_what_matters_to_training_and_nothing_else():

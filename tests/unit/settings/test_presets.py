@@ -113,7 +113,6 @@ def test_an_optimiser_of_the_same_kind_keeps_the_presets_rate(optimizer):
     [
         (bert, "--optimizer adam", "--weight-decay 0.02 is meant for adamw"),
         (resnet, "--optimizer my.py:make", "--learning-rate 2.048 is meant for sgd"),
-        (resnet, "--global-batch 256", "--learning-rate 2.048 is meant for a global batch of 2048, and is not"),
         (bert, "--global-batch 256", "--max-steps 70000 is meant for a global batch of 4096"),
     ],
 )
@@ -135,7 +134,6 @@ def test_a_value_that_belongs_to_an_overridden_one_gets_a_line(preset, typed, no
 def test_a_presets_rate_is_scaled_from_its_global_batch_and_a_typed_one_from_one_batch(typed, pipelines, rate):
     settings = on(pipelines, resnet(typed)).settings
     assert with_scaled_lr(settings, pipelines=pipelines).learning_rate == pytest.approx(rate)
-    assert "is not rescaled" not in "".join(settings.preset_notes)
 
 
 def test_a_preset_that_scales_its_own_rate_gives_that_of_one_batch():

@@ -448,7 +448,8 @@ def test_models_that_cannot_be_partitioned_are_rejected(name, expected):
 
 
 def test_stages_may_share_a_constant_buffer():
-    assert not ties_of(model := model_of("shared_constant"), one_block_each(model))
+    model = model_of("shared_constant")
+    assert not ties_of(model, one_block_each(model))
 
 
 @pytest.mark.parametrize(

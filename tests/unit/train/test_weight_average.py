@@ -88,7 +88,6 @@ def test_a_checkpoint_also_gives_the_trained_weights_which_the_average_does_not_
     checkpoint = str(tmp_path / "checkpoints")
     run_here(tmp_path / "plain", task=BATCHNORM, export=str(plain))
     run_here(tmp_path / "averaged", task=BATCHNORM, checkpoint=checkpoint, model_ema=True, model_ema_steps=2)
-    assert "exported moving average of the weights will stay close to the early weights" in capsys.readouterr().out
     run_here(tmp_path / "evaluate", task=BATCHNORM, evaluate=True, resume=checkpoint, export=str(trained))
     assert "exporting the trained weights, not their moving average" in capsys.readouterr().out
     torch.testing.assert_close(load_file(trained), load_file(plain), atol=0, rtol=0)
