@@ -45,7 +45,12 @@ def main(argv: Sequence[str]) -> int:
     add("--profile", type=Path, metavar="FILE", help="output of heturun profile (default: COMMAND's --profile)")
     add("--replan", action="store_true", help="predict the layout that --replan would choose if slowdowns persist")
     add("--json", action="store_true", help="print the full prediction as JSON")
-    add("--plot", type=Path, metavar="FILE.png", help="plot each synchroniser's scaling to 1,024 pipelines instead")
+    add(
+        "--plot",
+        type=Path,
+        metavar="FILE.png",
+        help="instead, plot how the core synchronisers and COMMAND's own scale to 1,024 pipelines",
+    )
     add_trainer_option(parser)
     add("command", nargs=argparse.REMAINDER, metavar="COMMAND...", help="the training command, with its options")
     options = parser.parse_args(argv)

@@ -156,10 +156,9 @@ def _bar_charts(aggregates: Sequence[Aggregate]) -> dict[str, list[Bars]]:
     """Return the rows of each bar chart that have data, by name."""
     first = aggregates[0]
     units = first.units
-    speed = [
-        Bars("throughput", speed_unit(first), attrgetter("speeds"), attrgetter("speed_up")),
-        Bars("progress", speed_unit(first), partial(_figure, "progress")),
-    ]
+    speed = [Bars("throughput", speed_unit(first), attrgetter("speeds"), attrgetter("speed_up"))]
+    if all(aggregate.figures.progress for aggregate in aggregates if aggregate.speeds):
+        speed.append(Bars("progress", speed_unit(first), partial(_figure, "progress")))
     to_target = []
     if first.to_target is not None:
         target = first.to_target.target
@@ -270,7 +269,7 @@ def draw_sweep(
                 axes.set_xticks(list(places.values()), [f"{place:g}" for place in places.values()])
             if not bars.as_dots:
                 axes.set_ylim(bottom=0)
-            axes.set(xlabel=sweep_axis(aggregates), ylabel=bars.unit.after(bars.name))
+            axes.set(xlabel=sweep_axis(aggregates), ylabel=fill(bars.unit.after(bars.name), 24 if is_narrow else 48))
             axes.grid(alpha=0.2)
         _add_legend(figure, lines, columns=len(rows), is_narrow=is_narrow)
         return _saved(figure, file_format)

@@ -1,4 +1,4 @@
-"""Predict how each synchroniser's throughput scales with the number of pipelines, by simulating up to 1,024."""
+"""Predict how the synchronisers' throughput scales with the number of pipelines, by simulating up to 1,024."""
 
 from __future__ import annotations
 
@@ -18,6 +18,8 @@ from pipeline.sync.registry import SYNCHRONISERS
 MAX_PIPELINES = 1024
 STEPS = 10  # updates per pipeline: enough to fill the pipeline and to average a few times
 MAX_SIMULATION_S = 180.0  # a job that would probably take longer to simulate is left out
+INT8 = "allreduce with int8"
+CORE = ("allreduce", INT8, "preduce", "adpsgd", "local_sgd", "hetpipe")
 Predict = Callable[[Settings, Placement], float]  # -> samples per second
 
 
@@ -26,17 +28,18 @@ def scaling_curves(
     placement: Placement,
     predict: Predict,
     *,
-    names: Iterable[str] = SYNCHRONISERS,
+    names: Iterable[str] | None = None,
     most: int = MAX_PIPELINES,
     add_note: Callable[[str], None],
 ) -> dict[str, list[tuple[int, float]]]:
     """Return synchroniser -> [(pipelines, samples per second)], quadrupling the layout's pipelines up to `most`.
 
-    A synchroniser that conflicts with the other settings is left out, and `add_note` receives the reason.
+    `names` defaults to the core synchronisers and the command's own. One that conflicts with the other settings is
+    left out, and `add_note` receives the reason.
     """
     most -= most % settings.team
     curves: dict[str, list[tuple[int, float]]] = {}
-    for name in names:
+    for name in names or dict.fromkeys([*CORE, settings.synchroniser]):
         try:
             curve = _curve(with_sync(settings, name), placement, predict, most=most)
         except UserError as error:
@@ -55,6 +58,8 @@ def with_sync(settings: Settings, name: str) -> Settings:
         UserError: the synchroniser conflicts with the other settings.
     """
     options: dict[str, Any] = {"sync": name, "max_steps": STEPS}
+    if name == INT8:
+        options |= {"sync": "allreduce", "compressor": "int8"}
     if name in SYNCHRONISERS and SYNCHRONISERS[name].schedule:
         options["pipeline"] = SYNCHRONISERS[name].schedule
     return with_choice(settings, options)

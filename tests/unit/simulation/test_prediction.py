@@ -231,7 +231,7 @@ def test_preemption_without_an_elastic_synchroniser_is_rejected() -> None:
 def test_a_predicted_run_leaves_the_trace_that_a_real_one_does(
     sync: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    words = f"{EMULATED} 30 --placement 2x2 --sync {sync} --hetero slow:pipeline=1,factor=3 --trace {tmp_path}"
+    words = f"{EMULATED} 30 --placement 2x2 --microbatches 1 --sync {sync} --hetero slow:pipeline=1,factor=3 --trace {tmp_path}"
     assert main(["simulate", "--json", "--", "train_resnet.py", *words.split()]) == 0
     found = json.loads(capsys.readouterr().out)
     assert main(["trace", str(tmp_path)]) == 0
@@ -311,7 +311,7 @@ def test_a_command_is_predicted_by_a_profile_that_was_written_by_hand(
 ) -> None:
     link = LinkCost("w0", "w1", (1, 1_000_000), (0.001, 0.101))
     profile = write_profile(tmp_path, links=(link,))
-    options = "--placement 2x2 --pipeline 1f1b --batch-size 32 --max-steps 5"
+    options = "--placement 2x2 --pipeline 1f1b --microbatches 4 --batch-size 32 --max-steps 5"
     command = ["--", "python3", "train_resnet.py", *options.split()]
     assert main(["simulate", "--profile", str(profile), "--json", *command]) == 0
     found = json.loads(capsys.readouterr().out)
@@ -337,7 +337,8 @@ def test_update_and_recomputation_times_are_included(
     tmp_path: Path, words: str, workers: int, update_s: float, batch_ms: int
 ) -> None:
     profile = write_profile(tmp_path, update_s=update_s)
-    found = predicted(f"{words} --batch-size 32 --max-steps 5 --partition balanced", grid(workers, 1), profile=profile)
+    words += " --batch-size 32 --microbatches 4 --max-steps 5 --partition balanced"
+    found = predicted(words, grid(workers, 1), profile=profile)
     assert 32 / found.samples_per_s == pytest.approx(batch_ms / 1e3, rel=0.01)
 
 
@@ -514,6 +515,19 @@ def test_run_ahead_saves_events_without_changing_times(words: str) -> None:
     (fewer, times) = run_job(ahead=True)
     (events, expected) = run_job(ahead=False)
     assert times == pytest.approx(expected, rel=1e-9) and fewer < events
+
+
+def test_the_scaling_plot_has_the_core_synchronisers_and_the_commands_own() -> None:
+    settings = settings_of("train_resnet.py", ["--emulate", "10,20", "--sync", "d_psgd"])
+    tried = []
+
+    def speed(settings, placement):
+        tried.append((settings.synchroniser, settings.compressor))
+        return 1.0
+
+    scaling_curves(settings, grid(2, 2), speed, most=2, add_note=pytest.fail)
+    others = ["preduce", "adpsgd", "local_sgd", "hetpipe", "d_psgd"]
+    assert tried == [("allreduce", None), ("allreduce", "int8"), *((name, None) for name in others)]
 
 
 def test_scaling_curves_rise_with_the_number_of_pipelines(tmp_path: Path) -> None:
