@@ -81,7 +81,8 @@ def with_choice(settings: Settings, options: Mapping[str, Any]) -> Settings:
     typed = tuple(sorted({*settings.typed, *options}))
 
     def build(merged: Merged) -> Settings:
-        return replace(settings, typed=typed, **(defaults | merged.values | {"pipeline": merged.schedule}))
+        values: dict[str, Any] = defaults | merged.values | {"pipeline": merged.schedule}
+        return replace(settings, typed=typed, **values)
 
     return merge(layers, build)
 

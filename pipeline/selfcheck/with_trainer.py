@@ -148,7 +148,7 @@ def _unpadded_texts(count: int) -> Any:
     from datasets import Dataset
 
     texts = [row["input_ids"][row["attention_mask"].bool()].tolist() for row in token_rows(count)]
-    return Dataset.from_dict({"input_ids": texts})
+    return Dataset.from_dict({"input_ids": texts})  # type: ignore[attr-defined]
 
 
 def _tokenizer() -> Any:
