@@ -6,6 +6,7 @@ import math
 import random
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import NamedTuple
 
 import torch
@@ -16,9 +17,10 @@ from bench.efficiency_tasks import Samples, Task
 from examples import algorithms
 from examples.algorithms import Pass, Waiting, Worker
 from pipeline.core.all_reduce_codecs import BLOCK, ROW_BYTES
+from pipeline.stage.optim.rounding import round_into
 from pipeline.sync.compression import int8_rows
 
-PRESETS_IN_FLIGHT = (6, 4, 2, 1)  # four stages with --extra-in-flight 2
+IN_FLIGHT = {0: (4, 3, 2, 1), 2: (6, 4, 2, 1)}  # of four stages, by --extra-in-flight
 POWERSGD_RANK = 4
 
 
@@ -37,6 +39,7 @@ class Setting(NamedTuple):
     schedule: str = "dp"
     stages: int = 1
     accumulate: int = 1
+    extra_in_flight: int = 0
     predict_weights: int = 0
     sync: str = "allreduce"
     replicas: int = 1
@@ -48,7 +51,8 @@ class Setting(NamedTuple):
 class StackedModel(algorithms.Model):
     """A task's model, which differentiates many passes in one call.
 
-    For speed, a stage has two parameters: all its matrices and kernels, which decay, and all its vectors.
+    For speed, a stage has two parameters, unless the task needs their shapes: all its matrices and kernels, which
+    decay, and all its vectors.
 
     Args:
         joins: whether only the sum of an update's gradients matters. A trial step takes some of them, and must not
@@ -71,7 +75,10 @@ class StackedModel(algorithms.Model):
         for stage in initial:
             matrices = {name: tensor for name, tensor in stage.items() if tensor.dim() > 1}
             vectors = {name: tensor for name, tensor in stage.items() if tensor.dim() == 1}
-            self.stages.append([algorithms.flatten(list(kind.values())) for kind in (matrices, vectors)])
+            if task.needs_shapes:
+                self.stages.append([*matrices.values(), *vectors.values()])
+            else:
+                self.stages.append([algorithms.flatten(list(kind.values())) for kind in (matrices, vectors)])
             self.shapes.append({name: tensor.shape for name, tensor in (matrices | vectors).items()})
 
     def losses(self, weights: Sequence[Tensor], samples: Samples) -> Tensor:
@@ -103,7 +110,8 @@ class StackedModel(algorithms.Model):
     def _differentiate_stacked(self, groups: Sequence[Sequence[Pass]]) -> None:
         weights = []
         for stage in range(len(self.stages)):
-            weights.append(torch.stack([group[0].weights[stage] for group in groups]).requires_grad_())
+            stacked = torch.stack([group[0].weights[stage] for group in groups])
+            weights.append(stacked.to(self._task.weight_dtype).float().requires_grad_())
         rows = self._batches[torch.tensor([[each.batch for each in group] for group in groups])].flatten(1)
         samples = Samples(self._train.inputs[rows], self._train.labels[rows])
         gradients = torch.autograd.grad(self.losses(weights, samples).sum(), weights)
@@ -208,12 +216,30 @@ class Int8Averaging(algorithms.Int8Averaging):
         return list(worker.job.model.shapes[worker.stage].values())
 
 
+def optimizer_of(task: Task, parameters: Sequence[Tensor]) -> torch.optim.Optimizer:
+    """Return the optimiser of a stage of a `StackedModel`. As in a job, it rounds 16-bit weights stochastically."""
+    matrices = sum(parameter.dim() > 1 for parameter in parameters) if task.needs_shapes else 1
+    optimizer = task.optimizer(
+        [{"params": parameters[:matrices]}, {"params": parameters[matrices:], "weight_decay": 0.0}]
+    )
+
+    def round_weights(*_: object) -> None:
+        for parameter in parameters:
+            rounded = torch.empty_like(parameter, dtype=task.weight_dtype)
+            round_into(rounded, parameter, int(torch.randint(2**31, ())))
+            parameter.copy_(rounded)
+
+    if task.weight_dtype != torch.float32:
+        optimizer.register_step_post_hook(round_weights)
+    return optimizer
+
+
 def in_flight(setting: Setting) -> Sequence[int]:
     if setting.schedule == "dp":
         return (1,)
     if setting.schedule == "2bw":
         return (2,) * setting.stages
-    return PRESETS_IN_FLIGHT
+    return IN_FLIGHT[setting.extra_in_flight]
 
 
 def synchroniser(
@@ -251,7 +277,8 @@ def final_loss(
     train, val = data
     replicas = setting.replicas
     # These have the arithmetic of one replica with all their samples, but a trial step sees only its own pipeline's.
-    if setting.sync in ("allreduce", "powersgd") and not setting.predict_weights:
+    tries_steps = setting.predict_weights and setting.accumulate > 1
+    if setting.sync in ("allreduce", "powersgd") and not tries_steps:
         replicas = 1
     batches = updates * replicas * setting.accumulate
     samples = updates * task.global_batch
@@ -259,17 +286,18 @@ def final_loss(
     epochs = [torch.randperm(len(train.labels), generator=generator) for _ in range(0, samples, len(train.labels))]
     torch.manual_seed(seed)
     rows = torch.cat(epochs)[:samples].view(batches, -1)
-    model = StackedModel(task, setting.stages, train, rows, joins=not setting.predict_weights)
+    model = StackedModel(task, setting.stages, train, rows, joins=not tries_steps)
 
     def learning_rate(batch: int) -> float:
         update = batch // (replicas * setting.accumulate)
         return rate * task.rate_factor((update + 0.5) / updates)
 
     recipe = algorithms.Recipe(
-        optimizer=lambda pair: task.optimizer([{"params": pair[:1]}, {"params": pair[1:], "weight_decay": 0.0}]),
+        optimizer=partial(optimizer_of, task),
         learning_rate=learning_rate,
         in_flight=in_flight(setting),
         predicts_weights=bool(setting.predict_weights),
+        horizon=task.horizon,
         max_norm=task.max_norm,
     )
     slowdowns = [1] * (replicas - 1) + [setting.slowdown]

@@ -39,6 +39,9 @@ class Task(NamedTuple):
         optimizer: takes torch's parameter groups.
         rate_factor: of the peak rate, after this fraction of the run.
         first_rate: the rate at which tuning starts.
+        horizon: as in `algorithms.Recipe`.
+        needs_shapes: whether the optimiser needs each tensor as a parameter of its own.
+        weight_dtype: to which the weights are rounded; all arithmetic is in float32.
     """
 
     stages: Callable[[], list[dict[str, Tensor]]]
@@ -49,6 +52,9 @@ class Task(NamedTuple):
     max_norm: float | None
     global_batch: int
     first_rate: float
+    horizon: int = 8
+    needs_shapes: bool = False
+    weight_dtype: torch.dtype = torch.float32
 
 
 def uniform(*shape: int, fan_in: int) -> Tensor:

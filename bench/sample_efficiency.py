@@ -6,7 +6,8 @@
 
 A run's sample efficiency is the number of samples with which a complete synchronous run reaches its final validation
 loss, over its own samples. The runs are those of `examples/algorithms.py`, on one thread. The optimisers, the
-accumulation and the batches in flight are those of the two presets on 4 stages x 4 pipelines.
+accumulation and the batches in flight are those of the two presets on 4 stages x 4 pipelines, except in the rows of
+PipeDream without a preset.
 
 Repeating the command resumes it. To measure a setting again, delete its lines from runs.jsonl.
 """
@@ -21,6 +22,7 @@ import statistics
 import sys
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 
 import torch
@@ -33,15 +35,24 @@ from pipeline.cluster.malloc_tuning import keep_freed_memory
 from pipeline.core.all_reduce_codecs import CODECS
 
 UPDATES = {1: 2000, 4: 500}  # by the number of stages
+UPDATES_WITHOUT_PRESET = 1000
+RATE_FACTORS = (1, 1 / 2, 1 / 4, 1 / 8)  # of the synchronous rate; PipeDream without a preset tries at least these
 TUNING_UPDATES = 200
 TUNING_MARGIN = 0.005  # of the loss; a smaller lead is noise, and no reason to leave the synchronous rate
 SHORTER = (0.75, 0.5, 0.25, 0.125)  # lengths of the synchronous runs, relative to the run that is measured
 LONGER = (1.5, 2.0, 3.0)
 
 SYNCHRONOUS = Setting()
-PIPEDREAM = Setting("pipedream", stages=4, accumulate=8, replicas=4)
+PIPEDREAM = Setting("pipedream", stages=4, accumulate=8, extra_in_flight=2, replicas=4)
 PRESETS = PIPEDREAM._replace(predict_weights=1)
 HETPIPE = PRESETS._replace(schedule="hetpipe", sync="hetpipe", updates_per_round=2, staleness=1)
+TYPED = Setting("pipedream", stages=4, replicas=4)
+WITHOUT_PRESET = (
+    TYPED._replace(predict_weights=1),
+    TYPED,
+    TYPED._replace(predict_weights=1, sync="preduce", updates_per_round=1),
+    TYPED._replace(sync="preduce", updates_per_round=1),
+)
 WITH_THREE_SEEDS = (
     PRESETS,
     PRESETS._replace(sync="preduce", updates_per_round=1),
@@ -140,12 +151,13 @@ class Study:
             if run["model"] == name:
                 self._losses[Setting(**run["setting"]), run["updates"], run["rate"], run["seed"]] = run["loss"]
 
-    def row(self, setting: Setting, seeds: int) -> dict[str, object]:
-        """Return a setting's row of the table."""
-        updates = self._updates[setting.stages]
-        rate = self.rate(setting)
+    def row(self, setting: Setting, seeds: int, *, fixed_rate: float | None = None) -> dict[str, object]:
+        """Return a setting's row of the table. A fixed rate replaces the tuned ones, also in the synchronous runs."""
+        updates = UPDATES_WITHOUT_PRESET if setting in WITHOUT_PRESET else self._updates[setting.stages]
+        rate = fixed_rate or self.rate(setting)
+        synchronous_rate = fixed_rate or self.synchronous_rate(updates)
         losses = [self.loss(setting, updates, rate, seed) for seed in range(seeds)]
-        efficiencies = [self.efficiency(loss, updates, seed) for seed, loss in enumerate(losses)]
+        efficiencies = [self.efficiency(loss, updates, synchronous_rate, seed) for seed, loss in enumerate(losses)]
 
         row = {"model": self._name, **setting._asdict(), "seeds": seeds, "updates": updates}
         row |= {"learning_rate": f"{rate:g}", "loss": f"{statistics.median(losses):.4f}"}
@@ -154,8 +166,7 @@ class Study:
                 row[column] = f"{statistic(efficiencies):.2f}"
         return row
 
-    def efficiency(self, loss: float, updates: int, seed: int) -> float:
-        rate = self.synchronous_rate(updates)
+    def efficiency(self, loss: float, updates: int, rate: float, seed: int) -> float:
         return sample_efficiency(loss, lambda length: self.loss(SYNCHRONOUS, round(length * updates), rate, seed))
 
     def synchronous_rate(self, updates: int) -> float:
@@ -165,7 +176,14 @@ class Study:
         return tuned_rate(mean_loss, self._task.first_rate)
 
     def rate(self, setting: Setting) -> float:
-        """Return the synchronous rate, or its half or its double if that is clearly better in a short run."""
+        """Return the synchronous rate, or its half or its double if that is clearly better in a short run.
+
+        PipeDream without a preset may need a far lower rate, so it is tuned by complete runs.
+        """
+        if setting in WITHOUT_PRESET:
+            loss_at = partial(self.loss, setting, UPDATES_WITHOUT_PRESET)
+            rates = [factor * self.synchronous_rate(UPDATES_WITHOUT_PRESET) for factor in RATE_FACTORS]
+            return tuned_rate(loss_at, min(rates, key=loss_at))
         if setting.sync in CODECS:  # `heturun plan` proposes these without changing the rate
             return self.synchronous_rate(self._updates[setting.stages])
         if setting.sync == "preduce-int8":
@@ -196,7 +214,8 @@ def write_table(path: Path, rows: Iterable[dict[str, object]], columns: Sequence
 
 def measure(studies: Sequence[Study], table: Path) -> None:
     """Measure all settings on all models, and write the table again after each setting."""
-    plan = [(setting, 1) for setting in FIRST]
+    plan = [(setting, 3) for setting in WITHOUT_PRESET]
+    plan += [(setting, 1) for setting in FIRST]
     plan += [(setting, 3) for setting in WITH_THREE_SEEDS]
     plan += [(setting, 1) for setting in LAST]
     rows = {}

@@ -17,8 +17,8 @@ can come from `Cluster`, or from the event log of a real job, which then ends wi
 It differs from the papers in these ways:
 
     PipeDream        an update may accumulate batches, and clipping takes the other stages' norms from earlier updates
-    prediction       always looks one step ahead, by a trial step with the gradients that are back (as in SAPipe, Chen
-                     et al., 2022), or else by the last step, where Kosson et al. look as far as the delay
+    prediction       is a trial step with the gradients that are back (as in SAPipe, Chen et al., 2022), or else
+                     extrapolates the last two steps over the delay, where Kosson et al. (2021) extrapolate one
     HetPipe          the server averages the pipelines' updates, where the paper sums them. With prediction, the reply
                      to a push also has an estimate of the updates that the server still lacks
     partial reduce   members count equally, however stale, and a round may overlap training. Groups are a shuffle of the
@@ -93,12 +93,16 @@ class Recipe:
         learning_rate: of the update that ends with this batch.
         in_flight: by stage, the batches between forward and backward. PipeDream has (4, 3, 2, 1) on four stages. With
             one batch per update, (1, 1, 1, 1) has the arithmetic of GPipe and 1F1B, and (2, 2, 2, 2) that of 2BW.
+        horizon: a prediction without a trial step extrapolates the last two steps over the delay, but over at most
+            this many updates. heturun takes 1 / (1 - momentum); below a momentum of 0.8 it takes 0, which repeats the
+            last step once.
     """
 
     optimizer: Callable[[Sequence[Tensor]], Optimizer]
     learning_rate: Callable[[int], float]
     in_flight: Sequence[int]
     predicts_weights: bool = False
+    horizon: int = 0
     max_norm: float | None = None
 
 
@@ -125,7 +129,8 @@ class Worker:
         self.parameters = self.by_parameter(self.weights)
         self.optimizer = job.recipe.optimizer(self.parameters)
         self.stashed: dict[bool, Tensor] = {}  # what forwards use until the weights change: a copy, or a prediction
-        self.last_step = torch.zeros_like(self.weights)
+        self.steps = deque[Tensor](maxlen=2)  # the optimiser's last steps, without what a synchroniser has added
+        self.delay = 0  # the updates that precede that of the first batch to be predicted since the last update
         self.trial_weights = self.weights.clone()
         self.trial_parameters = self.by_parameter(self.trial_weights)
         self.trial_optimizer = job.recipe.optimizer(self.trial_parameters)
@@ -160,6 +165,8 @@ class Worker:
     def forward(self, update: int, batch: int, accumulated: Sequence[Pass]) -> Waiting[Pass]:
         """Stash the weights for a batch. If it starts before the previous update, predict that one's result."""
         predicts = self.job.recipe.predicts_weights and update > self.updates > 0
+        if predicts and not self.delay:
+            self.delay = update - self.updates
         if predicts not in self.stashed:
             self.stashed[predicts] = (yield from self.predict(accumulated)) if predicts else self.weights.clone()
         started = self.job.passes.setdefault(batch, Pass(self.pipeline, update, batch))
@@ -172,7 +179,7 @@ class Worker:
         recipe = self.job.recipe
         updates = self.job.updates[self.pipeline]
         if recipe.in_flight[self.stage] > len(updates[0]) or self.job.sync.changes_gradients:
-            return self.weights + self.last_step  # no gradient is ever back in time, or it says little about the step
+            return self.extrapolate()  # no gradient is ever back in time, or it says little about the step
         if not accumulated:  # an update with fewer batches than usual
             return self.weights.clone()
         gradient = yield from self.mean_gradient(accumulated)
@@ -188,6 +195,16 @@ class Worker:
         self.step(self.trial_optimizer, self.trial_parameters, gradient, updates[self.updates][-1])
         return self.trial_weights.clone()
 
+    def extrapolate(self) -> Tensor:
+        """Return the weights after `delay` more steps, each of which differs from its predecessor as the last did."""
+        if not self.steps:
+            return self.weights.clone()
+        ahead = min(self.delay, self.job.recipe.horizon)
+        if not ahead:
+            return self.weights + self.steps[-1]
+        change = self.steps[-1] - self.steps[0]
+        return self.weights + ahead * self.steps[-1] + ahead * (ahead + 1) / 2 * change
+
     def mean_gradient(self, passes: Sequence[Pass]) -> Waiting[Tensor]:
         yield lambda: bool(passes[-1].gradients)
         gradient = passes[0].gradients[self.stage] / len(passes)
@@ -202,11 +219,12 @@ class Worker:
 
         self.updates += 1
         self.stashed.clear()
+        self.delay = 0
         self.clip_factor = 1.0
         squared_norm = float(gradient.dot(gradient))
         if not math.isfinite(squared_norm):
             self.squared_norms.append(self.squared_norms[-1])
-            self.last_step.zero_()
+            self.steps.clear()
             return
         self.squared_norms.append(squared_norm)
         if self.job.recipe.max_norm is not None:
@@ -214,9 +232,9 @@ class Worker:
             self.clip_factor = min(1.0, self.job.recipe.max_norm / (norm + 1e-6))
             gradient = gradient * self.clip_factor
 
-        self.last_step.copy_(self.weights)
+        before = self.weights.clone()
         self.step(self.optimizer, self.parameters, gradient, passes[-1].batch)
-        torch.sub(self.weights, self.last_step, out=self.last_step)
+        self.steps.append(self.weights - before)
 
     def step(self, optimizer: Optimizer, parameters: Sequence[Tensor], gradient: Tensor, last_batch: int) -> None:
         for parameter, piece in zip(parameters, self.by_parameter(gradient), strict=True):
@@ -658,6 +676,7 @@ def train_digits(schedule: str, sync: str, *, slowdown: int) -> tuple[float, flo
         learning_rate=lambda index: 0.1 * (1 - index / len(batches)),
         in_flight=[1] * STAGES if schedule == "1F1B" else range(STAGES, 0, -1),
         predicts_weights=schedule == "PipeDream with prediction",
+        horizon=5,
     )
     slowdowns = [1] * PIPELINES
     if sync in WITHOUT_WAITING:  # waiting costs time, but leaves each pipeline its share of the batches

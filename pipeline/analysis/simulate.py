@@ -77,6 +77,7 @@ from pipeline.train.choices.global_batch import with_global_batch
 from pipeline.train.choices.layout_costs import allows_nccl, shares_counts, strategy_of
 from pipeline.train.choices.microbatches import script_counts
 from pipeline.train.choices.overlap import AS_GIVEN, decide_extrapolation, describe_rounds, predicted_rounds
+from pipeline.train.choices.prediction import DOES_NOT_FIT
 from pipeline.train.decisions import Decisions
 from pipeline.train.emulated import emulated_profile
 from pipeline.train.lr.large_batch import macrobatch_accumulation
@@ -389,6 +390,8 @@ def _start(
     if job.flushes_each_batch:
         print(f"warning: {FLUSHES_EACH_BATCH}", file=sys.stderr)
     settings, why_block = rounds_that_fit(settings, job, costs, placement, limits=limits)
+    if balanced_for.predict_weights and not settings.predict_weights:
+        print(DOES_NOT_FIT, file=sys.stderr)
     if why_block not in ("", AS_GIVEN) and placement.num_pipelines > 1:
         print(describe_rounds(why_block), file=sys.stderr)
     job, memories = with_rounds_of(settings, job, costs, placement)
@@ -660,14 +663,15 @@ def rounds_that_fit(
     settings: Settings, job: TimedJob, costs: StageCosts, placement: Placement, *, limits: Sequence[float]
 ) -> tuple[Settings, str]:
     """Return `predicted_rounds` for a job whose ranks have these memory limits, in bytes."""
-    return predicted_rounds(settings, lambda rounds: _load(worker_memories(rounds, job, costs, placement), limits))
+    return predicted_rounds(settings, lambda tried: _load(with_rounds_of(tried, job, costs, placement)[1], limits))
 
 
 def with_rounds_of(
     settings: Settings, job: TimedJob, costs: StageCosts, placement: Placement
 ) -> tuple[TimedJob, tuple[WorkerMemory, ...]]:
-    """Return the job with the synchroniser of these settings, and its `worker_memories`."""
-    return replace(job, sync=lambda: make_synchroniser(settings)), worker_memories(settings, job, costs, placement)
+    """Return the job with the synchroniser and the weight prediction of these settings, and its `worker_memories`."""
+    job = replace(job, sync=lambda: make_synchroniser(settings), predicts_weights=settings.predict_weights)
+    return job, worker_memories(settings, job, costs, placement)
 
 
 def _load(memories: Sequence[WorkerMemory], limits: Sequence[float]) -> float:

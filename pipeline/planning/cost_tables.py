@@ -46,7 +46,7 @@ from pipeline.planning.links import occupied_links
 from pipeline.planning.problem import Assignment, Problem, Strategy, free_links
 from pipeline.schedules.orders import SCHEDULES, Schedule
 from pipeline.schedules.pipeline_spec import PipelineSpec
-from pipeline.schedules.prediction import has_gradients_to_predict, prediction_cost
+from pipeline.schedules.prediction import has_gradients_to_predict, prediction_cost, records_two_steps
 from pipeline.schedules.program import MAX_KEPT_BY_LAYER, peak_versions, recomputed_stages, updates_of
 
 Floats = NDArray[np.float64]
@@ -152,7 +152,11 @@ class CostTables:
             scratch = self.problem.scratch.of_all * trained + self.problem.scratch.of_largest * self._largest
             update = sync.exchange * trained + waiting + scratch
             worst = np.maximum(self._gradients + np.maximum(backward, update), sync.stop * trained)
-            needs = self.weights + (versions - 1 + self.problem.moments) * trained + worst + messages
+            copies = versions - 1 + self.problem.moments
+            if self.strategy.predicts_weights:
+                spec = self._update_spec(stages)
+                copies += np.array([records_two_steps(worker, spec) for worker in range(stages)])[:, None, None]
+            needs = self.weights + copies * trained + worst + messages
             if sync.staged:
                 needs = needs + np.minimum(sync.staged * trained, STAGED_SHARE * needs)
             self._needs[key] = needs

@@ -78,6 +78,7 @@ class Strategy:
         uses_servers: the replicas push to parameter servers, and pull from them.
         in_waves: the replicas push and pull once for every wave of updates.
         extra_in_flight, in_flight, predicts_weights, waits_for_transfers: as in `PipelineSpec`.
+        predicts_one_step: a prediction without a trial step only repeats the last step, whatever the delay.
         nccl_duplex: on GPUs, each direction between two stages has its own communicator.
         shares_counts: replicas that average gradients first average their loss normalisers.
         fragments: the parts of the weights that are exchanged in turn.
@@ -114,6 +115,7 @@ class Strategy:
     extra_in_flight: int = 0
     in_flight: int = 0
     predicts_weights: bool = False
+    predicts_one_step: bool = False
     shares_counts: bool = False
     nccl_duplex: bool = False
     waits_for_transfers: bool = False

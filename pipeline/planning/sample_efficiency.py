@@ -37,7 +37,6 @@ CODEC_GAIN = 1.05  # progress that a nearly exact codec needs relative to the se
 NEARLY_EXACT = 0.97
 LOW_EFFICIENCY = 0.45  # start-up warns below this efficiency
 LEAST_EFFICIENCY = 1 / 8  # assumed for a row whose runs were worse than the shortest synchronous run
-MEASURED_EXTRA_IN_FLIGHT = 2
 ROUNDING = 0.5  # the rows' rounds and slowdowns are whole numbers, which cover all values that round to them
 # Outer optimisers are made for rare averages, so they are estimated as local SGD with at most this many local steps.
 STEPS_OF_OUTER_OPTIMISERS = 4
@@ -158,6 +157,9 @@ def estimate_efficiency(
     )
     if strategy.has_outer_optimiser and setting.round_updates > STEPS_OF_OUTER_OPTIMISERS:
         setting = setting._replace(round_updates=STEPS_OF_OUTER_OPTIMISERS)
+    if strategy.predicts_one_step and pipedream_window(0, strategy.spec(max(depths))) > accumulate:
+        # The rows without a trial step have the second-order rule.
+        return Efficiency(_estimate(setting._replace(predicts_weights=False)).value, is_measured=False)
     estimate = _estimate(setting)
     if strategy.codec and strategy.synchroniser != "allreduce" and spread.replica_hosts > 1:
         estimate = estimate._replace(needed_gain=estimate.needed_gain * CODEC_GAIN)
@@ -282,9 +284,7 @@ def _schedule_factor(rows: Measurements, setting: Setting) -> float:
     """Return the efficiency of one pipeline with the setting's delay."""
     by_delay = {0.0: 1.0}
     for row, efficiency in rows.items():
-        is_alike = row.synchroniser == "allreduce" and row.double_buffered == setting.double_buffered
-        # Predicted weights do not make up for a delay of several updates.
-        if is_alike and (row.predicts_weights == setting.predicts_weights or row.delay > 1):
+        if row.synchroniser == "allreduce" and row.has_schedule_of(setting):
             by_delay[log1p(row.delay)] = efficiency
     return _interpolated(by_delay, log1p(setting.delay))
 
@@ -306,13 +306,22 @@ def _synchroniser_factor(rows: Measurements, setting: Setting) -> float:
         return _factor_among(undelayed or delayed, setting)
 
     # Pipelines were measured with few replicas and round lengths. Beyond that range, single stages give the trend.
+    least_delay = min(row.delay for row in delayed)
+    staler = {row: factor for row, factor in delayed.items() if row.delay > least_delay}
+    delayed = {row: factor for row, factor in delayed.items() if row not in staler}
     rounds = [row.round_updates for row in delayed]
     nearest = setting._replace(
         replicas=min(setting.replicas, max(row.replicas for row in delayed)),
         round_updates=min(max(setting.round_updates, min(rounds)), max(rounds)),
     )
     trend = _factor_among(undelayed, setting) / _factor_among(undelayed, nearest)
-    return _factor_among(delayed, nearest) * trend
+
+    # A longer delay was measured with only one kind of round, whose change is assumed for all kinds.
+    by_delay = {log1p(least_delay): 1.0}
+    for row, factor in staler.items():
+        if row.has_schedule_of(setting):
+            by_delay[log1p(row.delay)] = factor / _factor_among(delayed, row)
+    return _factor_among(delayed, nearest) * trend * _interpolated(by_delay, log1p(setting.delay))
 
 
 def _factor_among(factors: Measurements, setting: Setting) -> float:
@@ -370,7 +379,7 @@ def parse_measurements(text: str) -> dict[str, Measurements]:
             1,
             row["sync"],
             shared=False,
-            extra_in_flight=MEASURED_EXTRA_IN_FLIGHT,
+            extra_in_flight=int(row["extra_in_flight"]),
             predicts_weights=row["predict_weights"] == "1",
             zero_staleness=row["staleness"] == "0",
         )

@@ -228,6 +228,7 @@ def _read_strategy(raw: Any) -> Strategy:
         extra_in_flight=strategy.optional_count("extra_in_flight") or 0,
         in_flight=min(strategy.optional_count("in_flight") or 0, MAX_IN_FLIGHT),
         predicts_weights="predicts_weights" in strategy and strategy["predicts_weights"] is True,
+        predicts_one_step="predicts_one_step" in strategy and strategy["predicts_one_step"] is True,
         shares_counts="shares_counts" in strategy and strategy["shares_counts"] is True,
         nccl_duplex="nccl_duplex" in strategy and strategy["nccl_duplex"] is True,
         waits_for_transfers="waits_for_transfers" in strategy and strategy["waits_for_transfers"] is True,

@@ -139,9 +139,9 @@ class ScheduleConfig(TrainingConfig):
     predict_weights: bool = flag(
         False,
         "under pipedream and hetpipe, use predicted weights for batches that start before the previous update is "
-        "applied; the prediction is a trial optimiser step on the gradients accumulated so far, and largely "
-        "compensates for one update of staleness, at the cost of up to two more copies of the weights; hetpipe also "
-        "estimates the updates that have not yet reached its servers",
+        "applied, at the cost of up to three more copies of the weights; hetpipe also estimates the updates that have "
+        "not yet reached its servers (default: on under pipedream without servers, if the optimiser has a momentum of "
+        "0.8 or more)",
         needs=(_PIPEDREAM,),
     )
     batchnorm: str = flag(

@@ -9,7 +9,8 @@ from pipeline.schedules.pipeline_spec import PipelineSpec
 # A trial step also copies the weights and both moments (6), takes the gradient's norm and a scaled copy (3), and checks
 # that the result is finite (5).
 TRIAL_STEP_COST = 21 / 7
-LAST_STEP_COST = 8 / 7
+# The last-step rule makes 5 to record a step, and 6 to extrapolate two.
+LAST_STEP_COST = 11 / 7
 
 
 def has_gradients_to_predict(worker: int, spec: PipelineSpec) -> bool:
@@ -20,6 +21,15 @@ def has_gradients_to_predict(worker: int, spec: PipelineSpec) -> bool:
     [False, True, True, False]
     """
     return spec.predicts_weights_on(worker) and pipedream_window(worker, spec) <= spec.accumulate
+
+
+def records_two_steps(worker: int, spec: PipelineSpec, *, may_try_step: bool = True) -> bool:
+    """Return whether a worker predicts by the last-step rule, whose second-order term takes a further weight copy.
+
+    Args:
+        may_try_step: whether the optimiser and the synchroniser allow a trial step.
+    """
+    return spec.predicts_weights_on(worker) and not (may_try_step and has_gradients_to_predict(worker, spec))
 
 
 def prediction_cost(worker: int, spec: PipelineSpec) -> float:

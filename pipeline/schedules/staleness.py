@@ -33,8 +33,19 @@ def tolerates_old_gradients(optimizer: OptimizerConfig) -> bool:
     return optimizer.optimizer == "sgd" and is_gentle
 
 
-def staleness_warning(schedule: ScheduleConfig, optimizer: OptimizerConfig, *, stages: int) -> str:
-    """Return a warning if gradients are more than one update old, else ""."""
+def staleness_warning(
+    schedule: ScheduleConfig,
+    optimizer: OptimizerConfig,
+    *,
+    stages: int,
+    efficiency: float | None = None,
+    advises_prediction: bool = False,
+) -> str:
+    """Return a warning if gradients are more than one update old, else "".
+
+    Args:
+        efficiency: the schedule's sample efficiency, if that is measured.
+    """
     age = gradient_age(schedule, stages=stages)
     if age <= MAX_AGE:
         return ""
@@ -46,13 +57,21 @@ def staleness_warning(schedule: ScheduleConfig, optimizer: OptimizerConfig, *, s
     remedies = [f"--accumulate {needed} or more"]
     if schedule.global_batch is not None:
         remedies = [f"a smaller --batch-size or a larger --global-batch, so that --accumulate is {needed} or more"]
+    if advises_prediction:
+        remedies.insert(0, "--predict-weights")
     if schedule.pipeline == "pipedream":
         remedies.append("--pipeline 1f1b")
     if optimizer.optimizer == "sgd" and not is_tolerant:
         remedies.append(f"--momentum {SAFE_MOMENTUM:g}")
+    effect = "it may need far more samples than synchronous training"
+    if efficiency is not None:
+        effect = (
+            f"its sample efficiency is about {efficiency:.2f} times that of synchronous training (an estimate from "
+            "small models)"
+        )
     return (
         f"warning: --pipeline {schedule.pipeline} with {stages} stages applies gradients up to {age} updates late, so "
-        f"it may need far more samples than synchronous training; use {', or '.join(remedies)}"
+        f"{effect}; use {', or '.join(remedies)}"
     )
 
 

@@ -41,7 +41,7 @@ STEPS = 12  # enough to fill a deep pipeline
 PREDICTED_UPDATES = 5
 ADAMW_RATE = 0.01
 ADAMW_EPS = 0.01  # near a gradient's magnitude, so that a step depends on the gradient's scale, not its rounding
-ELASTIC = "--pipeline pipedream --heartbeat-timeout 30"
+ELASTIC = "--pipeline pipedream --no-predict-weights --heartbeat-timeout 30"
 PARTIAL_REDUCE = f"{ELASTIC} --preduce --connect-within 3"
 PAUSES = "--hetero random:probability=1,seconds=0.02"  # no update waits for a background round, so pauses give it time
 BUSY_S = 0.1  # the device's work per batch, far longer than its launch and than a round
@@ -68,7 +68,7 @@ class ResidualNetwork(nn.Module):
 class PipeDream(Experiment):
     """Stage s of S takes its gradients at weights that are S - 1 - s updates old."""
 
-    flags = "--pipeline pipedream"
+    flags = "--pipeline pipedream --no-predict-weights"
     steps = STEPS
     width = WIDTH
     staleness_per_stage = 1

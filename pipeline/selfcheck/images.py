@@ -116,7 +116,7 @@ class ChannelsLastResNet(Experiment):
     All batches make one update, so no weights are stale.
     """
 
-    flags = "--pipeline pipedream --extra-in-flight 2 --amp fp16"
+    flags = "--pipeline pipedream --no-predict-weights --extra-in-flight 2 --amp fp16"
 
     @override
     def reference(self) -> Outcome:

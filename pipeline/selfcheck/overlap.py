@@ -59,7 +59,7 @@ def _loss(model: nn.Module, batch: Any) -> Any:
 class Overlap(PipeDream):
     """PipeDream with as many batches in flight as it can have, against its recurrence; then the measurement."""
 
-    flags = "--pipeline pipedream --extra-in-flight 1024"
+    flags = "--pipeline pipedream --no-predict-weights --extra-in-flight 1024"
     staleness_per_stage = 2
 
     @override

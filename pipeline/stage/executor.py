@@ -105,6 +105,7 @@ class Executor:
         self._guard = guard or nullcontext()
         self._look_ahead = look_ahead
         self._ordered = spec.ordered
+        self._ends_update = spec.ends_update
         self._before_exchange = before_exchange
         self._buffers = make_buffers(position, spec)
         self.flight_recorder = FlightRecorder(position, spec)
@@ -158,12 +159,18 @@ class Executor:
             Op.RECV_TIED_WEIGHT: self._recv_tied_weight,
         }
 
-    def run(self, program: Program, hand_back: HandBack | None = None) -> None:
+    def run(self, program: Program, hand_back: HandBack | None = None, *, spec: PipelineSpec | None = None) -> None:
         """Run a training program to its end. Work that `hand_back` skips sends empty messages, and makes no update.
+
+        Args:
+            spec: the program's, if its updates end at other batches than under the previous spec.
 
         Raises:
             PeerLost: a neighbour did not answer in time.
         """
+        if spec is not None:
+            self._ends_update = spec.ends_update
+        self.stage.forget_steps()
         if self._clock is not None:
             self._clock.begin()
         if self._pace is not None:
@@ -403,8 +410,10 @@ class Executor:
         self._apply_update = True
 
     def _predict_weights(self, action: Action) -> None:
-        """Predict the pending update, whose last batch is the one before the action's."""
-        self.stage.predict_weights(lambda: self._learning_rate(action.microbatch - 1))
+        """Predict the updates that the batches in flight end. A single one ends just before the action's batch."""
+        in_flight = [*self.stage.in_flight, *(microbatch for microbatch, _ in self._empty)]
+        delay = sum(map(self._ends_update, in_flight))
+        self.stage.predict_weights(lambda: self._learning_rate(action.microbatch - 1), delay=delay)
 
     def _learning_rate(self, microbatch: int) -> float:
         """Return the learning rate of the next update, which follows this micro-batch."""

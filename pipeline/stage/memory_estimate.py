@@ -25,6 +25,7 @@ from pipeline.models.memory_terms import NO_SCRATCH, BlockMemory, StepScratch, b
 from pipeline.models.profile_file import BlockCost, TiedSize
 from pipeline.schedules.orders import Schedule
 from pipeline.schedules.pipeline_spec import Partner, PipelineSpec, TieLink
+from pipeline.schedules.prediction import records_two_steps
 from pipeline.schedules.program import peak_versions, receive_buffers, recomputed_stages, updates_of
 
 
@@ -98,6 +99,7 @@ def estimate_memory(
     tied: Sequence[TiedSize] = (),
     input_bytes: int = 0,
     recompute: bool = False,
+    may_try_step: bool = True,
 ) -> WorkerMemory:
     """Return the peak memory of `worker`, on top of what its process needs without a model.
 
@@ -108,6 +110,7 @@ def estimate_memory(
         footprint: the synchroniser's memory.
         input_bytes: the size of one micro-batch at the first stage.
         recompute: layers are recomputed, and store only their inputs.
+        may_try_step: as for `records_two_steps`.
     """
     stages = _held(costs, counts, spec, worker, input_bytes, recompute=recompute)
     names = {name for stage in stages.values() for name in stage.names}
@@ -147,7 +150,7 @@ def estimate_memory(
         ahead += MAX_QUEUED_FORWARDS * _messages(stages, spec)  # sends that the host has queued ahead of its GPU
     memory = WorkerMemory(
         weights=weights + sum(tie.nbytes for tie in borrowed),
-        versions=(versions - 1) * trained,
+        versions=(versions - 1 + records_two_steps(worker, spec, may_try_step=may_try_step)) * trained,
         optimiser=round(moments * trained) + stepping,
         gradients=gradients,
         activations=activations,

@@ -49,7 +49,7 @@ from pipeline.stage.rng import GENERATOR_LOCK, SeededCaller, generators_of
 from pipeline.stage.split_backward import backward_inputs
 from pipeline.stage.state_dict import Home, averaged_homes, copied, find_homes, model_state, read_homes
 from pipeline.stage.tied_weights import LocalTies, Tie, borrow, run_hooks_of
-from pipeline.stage.weight_prediction import LastStep, TrialStep
+from pipeline.stage.weight_prediction import LastStep, TrialStep, prediction_horizon
 from pipeline.stage.weights import Version, Weights, parameter_refs
 from pipeline.transport.protocol import Tensors
 
@@ -478,16 +478,16 @@ class Stage:
         is_built_in = self.user_optimizer is None
         return self.options.trial_obstacle or optimizer_obstacle(self.optimizer, is_built_in=is_built_in)
 
-    def predict_weights(self, learning_rate: Callable[[], float]) -> None:
-        """Make forwards use a prediction of the pending update's result, until `drop_weights`.
+    def predict_weights(self, learning_rate: Callable[[], float], *, delay: int = 1) -> None:
+        """Make forwards use a prediction of the weights after `delay` more updates, until `drop_weights`.
 
-        If any backward has finished, the batches in flight must be the rest of that update. Only then is
-        `learning_rate` called. If the weights change before that update, the next forward predicts again.
+        For a trial step, the batches in flight must be the rest of the pending update. Only then is `learning_rate`
+        called. If the weights change before that update, the next forward predicts again.
         """
         if has_post_hook(self.optimizer):  # added since start-up; a prediction could overstep the hook's clamp
             return
         if self.last_step_reason is not None:
-            self._predict = self._last_step.predict
+            self._predict = partial(self._last_step.predict, min(delay, prediction_horizon(self.optimizer) or 1))
         elif self.options.predicts_weights and self._backwards:
             self._predict = partial(self._try_step, learning_rate(), batches=self._backwards + len(self.in_flight))
         self._renew_prediction()
@@ -508,6 +508,11 @@ class Stage:
         self.weights.drop()
         self._predict = None
         self._backwards = 0
+        is_second_order = self.options.predicts_weights and prediction_horizon(self.optimizer) > 0
+        self._last_step.before_update(keeps_step=is_second_order)
+
+    def forget_steps(self) -> None:
+        """Predict nothing from earlier steps, which neither a resumed run nor a replica that has rejoined knows."""
         self._last_step.forget()
 
     def gradient_squares(self) -> Tensor:

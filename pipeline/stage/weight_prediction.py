@@ -1,15 +1,16 @@
-"""Weight prediction for a delay of one update, under PipeDream and HetPipe.
+"""Weight prediction under PipeDream and HetPipe.
 
-A batch that starts before the previous update has been made computes with an estimate of that update's result. A stage
-has one of two rules:
+A batch that will be applied after d more updates computes with an estimate of their result. A stage has one of two
+rules:
 
-    trial step    predicted = step(w(t), mean of the pending update's gradients so far)
-    last step     predicted = w(t) + (w(t) - w(t - 1))
+    trial step    predicted = step(w, mean of the pending update's gradients so far)
+    last step     predicted = w + d s + d (d + 1) / 2 (s - s')        or w + s, if `prediction_horizon` is 0
 
 The trial step is like SAPipe's (Chen et al., NeurIPS 2022). It takes the pipeline's own gradients, and sends nothing.
-The last-step rule is from Kosson et al. (MLSys 2021); its difference is the optimiser's step alone, without what a
-synchroniser has added since. It is used where no gradient is ready in time, or where the step cannot be tried, as under
-a step hook. Steps are recorded only under that rule, so the first prediction after a hook is added mid-run is w(t).
+The last-step rule adds a second-order term to that of Kosson et al. (MLSys 2021). s is the optimiser's last step and s'
+the one before, both without what a synchroniser has added. The rule is used where no gradient is ready in time, or
+where the step cannot be tried, as under a step hook. Steps are recorded only under that rule, so the first prediction
+after a hook is added mid-run is w.
 Nothing is predicted while the optimiser has its own hook after the step, since both rules could overstep a clamp.
 
 Weights that two workers share are not predicted, so that they equal their copies.
@@ -29,9 +30,27 @@ from torch.optim import Optimizer
 from pipeline.stage.optim.trial_step import TrialParameter, trial_step
 from pipeline.stage.weights import Version, Weights
 
+MIN_MOMENTUM = 0.8
+
+
+def prediction_horizon(optimizer: Optimizer) -> int:
+    """Return the most updates over which this optimiser's last two steps may be extrapolated; 0 if they may not.
+
+    Momentum makes about 1 / (1 - momentum) steps resemble each other. On a quadratic loss, looking further ahead lowers
+    the largest stable learning rate, and so does any such extrapolation with a momentum below about 0.7.
+    """
+    momentum = min((_momentum_of(group) for group in optimizer.param_groups if group["params"]), default=0.0)
+    return round(1 / (1 - momentum)) if MIN_MOMENTUM <= momentum < 1 else 0
+
+
+def _momentum_of(group: Mapping[str, Any]) -> float:
+    """Return a parameter group's first beta or its momentum, under the keys that torch's schedulers use too."""
+    value = group["betas"][0] if group.get("betas") else group.get("momentum")
+    return float(value) if isinstance(value, float | Tensor) else 0.0
+
 
 class LastStep:
-    """Records the optimiser's last step, and repeats it.
+    """Records the optimiser's last two steps, and extrapolates them.
 
     Args:
         lent: the slots of tied parameters.
@@ -41,6 +60,7 @@ class LastStep:
         self._weights = weights
         self._lent = [weights.slots[slot] for slot in lent]
         self._step: dict[torch.dtype, Tensor] | None = None
+        self._earlier_step: dict[torch.dtype, Tensor] | None = None
 
     @contextmanager
     def recording(self) -> Iterator[None]:
@@ -54,17 +74,25 @@ class LastStep:
         self._step = step
 
     def forget(self) -> None:
-        """Free the step before an update, which may be skipped."""
+        """Free both steps."""
+        self._step = self._earlier_step = None
+
+    def before_update(self, *, keeps_step: bool) -> None:
+        """Make room for the next step. If its update is skipped, no step is recorded."""
+        self._earlier_step = self._step if keeps_step else None
         self._step = None
 
-    def predict(self) -> None:
-        """Make forwards use the predicted weights, or the present weights if no step is recorded."""
+    def predict(self, updates: int) -> None:
+        """Make forwards use the weights that are expected after these updates; the present ones without a step."""
         if self._step is None:
             self._weights.keep()
             return
         newest = self._weights.newest
         for dtype, flat in self._weights.keep_blank().flats.items():
-            torch.add(newest.flats[dtype], self._step[dtype], out=flat)
+            step = self._step[dtype]
+            if self._earlier_step is not None:  # the mean of the coming steps, each of which changes as the last did
+                step = torch.lerp(step, self._earlier_step[dtype], -(updates + 1) / 2, out=flat)
+            torch.add(newest.flats[dtype], step, alpha=updates, out=flat)
 
 
 class TrialStep:

@@ -75,7 +75,7 @@ class Job:
     clip_grad_norm: float | None = None
     overflows: tuple[int, ...] = ()
     in_flight: tuple[int, ...] | None = None  # by stage, if not PipeDream's default
-    predict_weights: bool = False
+    predict_weights: bool | None = False  # None leaves it to a default that is expected to predict
 
     @property
     def pipelines(self):
@@ -97,8 +97,8 @@ class Job:
             names.append("momentum")
         if self.in_flight:
             flags += f" --in-flight {self.in_flight[0]}"
-        if self.predict_weights:
-            flags += " --predict-weights"
+        if self.predict_weights is not None:
+            flags += " --predict-weights" if self.predict_weights else " --no-predict-weights"
         environment = {
             "HETURUN_EVENT_LOG": str(Path("events").resolve()),
             "HETURUN_ARGS": f"--placement {self.stages}x{self.pipelines}",
@@ -149,7 +149,8 @@ class Job:
             optimizer=self._optimizer_of,
             learning_rate=self._rate_after,
             in_flight=self.in_flight or range(self.stages, 0, -1),
-            predicts_weights=self.predict_weights,
+            predicts_weights=self.predict_weights is not False,
+            horizon=10 if self.optimizer != "sgd" or self.momentum == 0.9 else 0,
             max_norm=self.clip_grad_norm,
         )
         algorithms.train(model, recipe, updates or self.recorded_updates(), sync)

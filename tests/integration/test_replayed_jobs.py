@@ -53,7 +53,7 @@ def assert_follows(result, job, make_sync, updates=None):
     """Assert that the replay has the job's weights, and would not have them without any feature of its recipe."""
     assert largest_difference(result.weights, job.replay(make_sync(), updates)) < ROUNDING
     for feature in ("overflows", "clip_grad_norm", "in_flight", "predict_weights"):
-        if getattr(job, feature):
+        if getattr(job, feature) != getattr(Job, feature):
             without_feature = replace(job, **{feature: getattr(Job, feature)})
             assert largest_difference(result.weights, without_feature.replay(make_sync(), updates)) > 10 * ROUNDING
 
@@ -119,6 +119,27 @@ def test_a_stage_repeats_its_last_step_if_the_synchroniser_changes_the_gradients
     result = job.train("--sync ef_sgd --compressor int8")
     if result.is_main:
         assert_follows(result, job, algorithms.Int8)
+
+
+def unaccumulated(optimizer, **options):
+    """Return a job without a preset, in which an update that overflows is skipped."""
+    rates = {"sgd": {"momentum": 0.9, "learning_rate": 0.02}, "adamw": {"learning_rate": 0.005}}
+    return Job(optimizer=optimizer, overflows=(21,), predict_weights=None, **rates[optimizer], **options)
+
+
+@scenario("2x2")
+@pytest.mark.parametrize("optimizer", ["sgd", "adamw"])
+def test_by_default_four_stages_extrapolate_two_steps_over_their_delays(optimizer):
+    job = unaccumulated(optimizer, stages=4)
+    result = job.train("")
+    if result.is_main:
+        assert_follows(result, job, algorithms.AllReduce, [[[batch] for batch in range(job.batches)]])
+
+
+@scenario("2x2")
+@pytest.mark.parametrize("sync", ["preduce", "overlapped_preduce", "adpsgd"])
+def test_the_extrapolated_steps_lack_what_a_round_has_added(sync):
+    assert_averages_as_recorded(unaccumulated("sgd", in_flight=(3, 1)), AVERAGING[sync])
 
 
 @scenario("2x2")

@@ -30,8 +30,8 @@ DERIVES_SETTINGS = {
     "train/lr/schedules.py:with_scaled_lr": "an argument for the learning rate's schedule, which nobody keeps",
     "train/choices/speed_advice.py:predicted_gains": "candidates whose speed is only printed",
     "train/choices/overlap.py:with_overlap": "candidates whose time or memory is estimated",
-    "train/choices/overlap.py:predicted_rounds": "what start-up would decide, for `simulate` and `plan`",
-    "train/loop/worker.py:_changes_gradients": "asks what the synchroniser would do without teams, and keeps nothing",
+    "train/choices/prediction.py:with_prediction": "the same",
+    "train/prediction_rules.py:changes_gradients": "asks what the synchroniser would do without teams",
     "api/loop.py:_follow_loader": "a DataLoader's num_workers is a request of the user",
 }
 BATCH_OPTIONS = {

@@ -134,10 +134,13 @@ class FakeWeights:
     def keep_weights(self) -> None:
         return None
 
-    def predict_weights(self, learning_rate: object) -> None:
+    def predict_weights(self, learning_rate: object, *, delay: int) -> None:
         return None
 
     def drop_weights(self) -> None:
+        return None
+
+    def forget_steps(self) -> None:
         return None
 
     def complete_gradients(self) -> None:

@@ -16,7 +16,9 @@ from pipeline.planning.sample_efficiency import (
 from pipeline.schedules.config import STALE_SCHEDULES
 from pipeline.schedules.staleness import staleness_warning, tolerates_old_gradients
 from pipeline.settings import Settings
+from pipeline.sync.registry import SERVED
 from pipeline.train.choices.layout_costs import strategy_of
+from pipeline.train.prediction_rules import suits_second_order
 
 
 def efficiency_at_start(settings: Settings, depths: Sequence[int]) -> Efficiency:
@@ -35,13 +37,29 @@ def _known_bound(settings: Settings, depths: Sequence[int]) -> float:
     return efficiency_of_milder(setting_of(strategy, depths, accumulate=settings.accumulate))
 
 
+def _staleness_warning(settings: Settings, *, stages: int, could_predict: bool) -> str:
+    """Return the warning of old gradients, unless predicted weights are known to make up for much of their age."""
+    of_schedule = efficiency_at_start(settings, [stages])
+    if settings.predict_weights and of_schedule.is_measured and of_schedule.value >= LOW_EFFICIENCY:
+        return ""
+    is_turned_off = could_predict and settings.is_chosen("predict_weights") and settings.synchroniser not in SERVED
+    return staleness_warning(
+        settings,
+        settings,
+        stages=stages,
+        efficiency=of_schedule.value if of_schedule.is_measured and not tolerates_old_gradients(settings) else None,
+        advises_prediction=is_turned_off and suits_second_order(settings),
+    )
+
+
 def efficiency_warning(settings: Settings, *, stages: int, pipelines: int, may_predict: bool = True) -> str:
     """Return a warning if gradients are too stale or the sample efficiency is low, else "".
 
     Args:
         may_predict: False if start-up has turned --predict-weights off, so that the flag is no remedy.
     """
-    stale = staleness_warning(settings, settings, stages=stages)
+    could_predict = may_predict and settings.pipeline in STALE_SCHEDULES and not settings.predict_weights
+    stale = _staleness_warning(settings, stages=stages, could_predict=could_predict)
     if stale:
         return stale
     # The efficiency table was measured with optimisers of more momentum, which suffer more from PipeDream's delay.
@@ -65,7 +83,6 @@ def efficiency_warning(settings: Settings, *, stages: int, pipelines: int, may_p
         remedies.append("--sync allreduce")
         if settings.synchroniser == "hetpipe" and settings.staleness != 0:
             remedies.insert(0, "--staleness 0")
-        could_predict = may_predict and settings.pipeline in STALE_SCHEDULES and not settings.predict_weights
         if settings.synchroniser == "hetpipe" and could_predict:
             remedies.insert(0, "--predict-weights")
     finding = f"the sample efficiency is about {efficiency:.2f} times that of synchronous training"

@@ -31,6 +31,7 @@ from pipeline.sync.registry import (
 )
 from pipeline.train.checks.unequal import allows_unequal
 from pipeline.train.choices.measured_options import has_linear_updates, is_variant
+from pipeline.train.prediction_rules import suits_second_order
 
 VALUE_BYTES = {"none": 4, "fp16": 2, "bf16": 2, "int8": 1.016}  # per compressor; any other counts as int8
 
@@ -62,6 +63,7 @@ def strategy_of(settings: Settings) -> Strategy:
         extra_in_flight=settings.extra_in_flight,
         in_flight=settings.in_flight or 0,
         predicts_weights=settings.predict_weights,
+        predicts_one_step=settings.predict_weights and not suits_second_order(settings),
         nccl_duplex=uses_duplex(settings.nccl_duplex, os.environ),
         waits_for_transfers=settings.waits_for_transfers,
         shares_counts=shares_counts(settings),

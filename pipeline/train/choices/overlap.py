@@ -1,14 +1,14 @@
-"""Whether partial reduce overlaps its rounds, and whether stages predict their weights.
+"""Whether partial reduce overlaps its rounds.
 
-Both extrapolate, so they may leave a range that a step hook enforces. `decide_extrapolation` has the rules for a job,
-its start-up advice, `simulate` and `plan`.
+A late correction extrapolates, so it may leave a range that a step hook enforces. `decide_extrapolation` has the rules
+for a job, its start-up advice, `simulate` and `plan`.
 
 `Settings.overlap_sync` is False in a command that does not set it. The decided value is stored in its place.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -28,30 +28,26 @@ from pipeline.settings import Settings
 from pipeline.stage.optim.trial_step import ELEMENTWISE
 from pipeline.sync.registry import chosen
 from pipeline.train.choices.flushes import highest_load
+from pipeline.train.choices.prediction import HOOKED, Load, any_rank_has_post_hook, decide_prediction, with_prediction
 from pipeline.train.decisions import Decided
 from pipeline.train.profiling.memory_model import MemoryModel
 
 logger = get_logger(__name__, rank_zero_only=True)
 
-Load = Callable[[Settings], float]  # the share of its memory that the fullest device needs under these settings
 AS_GIVEN = "as given"
-HOOKED = "the optimiser has a post-step hook, which may clamp the weights"
 NEED_BLOCKING = ("reset", "quasi-global")  # values of --sync-momentum
 
 
 class Extrapolation(NamedTuple):
-    """A run's decisions on overlap and prediction.
+    """A run's decision on overlap.
 
     Attributes:
         why_block: why rounds of partial reduce would block; "" if they would overlap.
         may_advise_overlap: whether --overlap-sync would be accepted, and would undo no step hook.
-        prediction_line: the log line if `predict_weights` differs from the settings; else "".
     """
 
     why_block: str
     may_advise_overlap: bool
-    predict_weights: bool
-    prediction_line: str
 
 
 def decide_extrapolation(
@@ -63,7 +59,7 @@ def decide_extrapolation(
     has_post_hook: bool = False,
     optimizer: Optimizer | None = None,
 ) -> Extrapolation:
-    """Decide whether a run overlaps its rounds and predicts its weights.
+    """Decide whether a run overlaps its rounds.
 
     Args:
         stored: the settings of the run that is resumed; empty for a new run.
@@ -72,7 +68,6 @@ def decide_extrapolation(
         has_post_hook: the optimiser has a `register_step_post_hook` of its own.
         optimizer: the user's own object, if there is one.
     """
-    predict_weights, prediction_line = _prediction(settings, stored, has_post_hook=has_post_hook)
     why_block = _why_rounds_block(settings, stored, load, is_own_loop=is_own_loop, has_post_hook=has_post_hook)
     risks_state = settings.sync_momentum == "average" and not _floor_keeps_state_valid(settings, optimizer)
     if risks_state and not why_block and not _is_overlap_typed(settings):
@@ -80,24 +75,6 @@ def decide_extrapolation(
     return Extrapolation(
         why_block=why_block,
         may_advise_overlap=settings.sync_momentum not in NEED_BLOCKING and not has_post_hook and not risks_state,
-        predict_weights=predict_weights,
-        prediction_line=prediction_line,
-    )
-
-
-def _prediction(settings: Settings, stored: Mapping[str, Any], *, has_post_hook: bool) -> tuple[bool, str]:
-    predicts = settings.predict_weights
-    continues_hetpipe = settings.synchroniser == chosen(stored.get) == "hetpipe"
-    if continues_hetpipe and settings.pipeline in STALE_SCHEDULES and "predict_weights" not in settings.typed:
-        predicts = bool(stored.get("predict_weights"))  # the flag changes HetPipe's algorithm
-    if has_post_hook and (predicts or settings.predict_weights):
-        return False, f"--predict-weights: no stage predicts its weights, since {HOOKED}"
-    if predicts == settings.predict_weights:
-        return predicts, ""
-    kept, other = ("", "no-") if predicts else ("no-", "")
-    return (
-        predicts,
-        f"keeping --{kept}predict-weights from the checkpoint; pass --{other}predict-weights to change that",
     )
 
 
@@ -157,32 +134,6 @@ def describe_rounds(why_block: str) -> str:
     return "partial reduce: averaging rounds overlap training; with --no-overlap-sync, each update would wait for them"
 
 
-def _any_rank_has_post_hook(settings: Settings, memory: MemoryModel, collectives: Collectives | None) -> bool:
-    """Agree on the hook, since a script may register it on some ranks only. A late joiner gets the job's value."""
-    has_hook = memory.optimizer_has_post_hook(settings)
-    is_built_in = memory.task.optimizer is None and not is_plugin(settings.optimizer)
-    if collectives is None or is_built_in:
-        return has_hook
-    collectives.connect()
-    if not collectives.joined_late:
-        has_hook = any(collectives.gather_to_zero(has_hook) or [has_hook])
-    return bool(collectives.broadcast_from_zero(has_hook))
-
-
-def choose_prediction(
-    settings: Settings, memory: MemoryModel, collectives: Collectives | None, *, stored: Mapping[str, Any]
-) -> Decided:
-    """Return and log a changed `predict_weights`. All ranks call it; a dry run has no `collectives`."""
-    if not settings.predict_weights and not stored.get("predict_weights"):
-        return Decided()
-    has_post_hook = _any_rank_has_post_hook(settings, memory, collectives)
-    decided = decide_extrapolation(settings, stored, has_post_hook=has_post_hook)
-    if not decided.prediction_line:
-        return Decided()
-    logger.info(decided.prediction_line)
-    return Decided(predict_weights=decided.predict_weights)
-
-
 def choose_overlap(
     settings: Settings,
     memory: MemoryModel,
@@ -199,7 +150,7 @@ def choose_overlap(
         settings,
         stored,
         is_own_loop=memory.task.train is None,
-        has_post_hook=_any_rank_has_post_hook(settings, memory, collectives),
+        has_post_hook=any_rank_has_post_hook(settings, memory, collectives),
         optimizer=None if memory.task.optimizer is None else memory.task.optimizer.optimizer,
     )
     if memory.world.num_pipelines == 1:  # one pipeline has no rounds, but a resumed run with replicas keeps this choice
@@ -216,15 +167,16 @@ def choose_overlap(
 def predicted_rounds(settings: Settings, load: Load | None = None) -> tuple[Settings, str]:
     """Return the settings as start-up would leave them, and why the rounds of partial reduce block, if they do."""
     stored: Mapping[str, Any] = {}
-    if settings.resume_directory is not None and settings.synchroniser in ("preduce", "hetpipe"):
+    if settings.resume_directory is not None and (
+        settings.synchroniser == "preduce" or settings.pipeline in STALE_SCHEDULES
+    ):
         with suppress(UserError):  # the checkpoint may not exist yet, or be on another host
             _, stored = checkpoint_partition(settings.resume_directory)
-    decided = decide_extrapolation(settings, stored, load if settings.synchroniser == "preduce" else None)
-    if decided.predict_weights != settings.predict_weights:
-        settings = replace(settings, predict_weights=decided.predict_weights)
+    settings = with_prediction(settings, predicts=decide_prediction(settings, stored, load).predicts)
     if settings.synchroniser != "preduce":
         return settings, ""
-    return with_overlap(settings, overlaps=not decided.why_block), decided.why_block
+    why_block = decide_extrapolation(settings, stored, load).why_block
+    return with_overlap(settings, overlaps=not why_block), why_block
 
 
 def with_least_memory(settings: Settings) -> Settings:

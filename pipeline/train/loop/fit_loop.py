@@ -236,7 +236,7 @@ class FitLoop(Worker):
             self._supply_data(assignment)
         self._hand_back = self._make_hand_back(assignment)
         program = schedules.program(self.plan.schedule, self._spec, self.world.stage, assignment)
-        self.executor.run(program, self._hand_back)
+        self.executor.run(program, self._hand_back, spec=self._spec)
         self._finish_queued_work()
         if self._average is not None:
             self._average.before_mean()

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from pipeline.cluster.hardware.cpu_limits import host_memory
 from pipeline.cluster.world import World
@@ -45,13 +46,14 @@ from pipeline.stage.memory_estimate import WorkerMemory, estimate_memory
 from pipeline.stage.optim.memory import Build, Named, OptimizerMemory, built_in, groups_of, measure_optimizer
 from pipeline.stage.optim.plugin import PluginOptimizer
 from pipeline.stage.optim.state import max_momenta
-from pipeline.stage.optim.trial_step import has_post_hook
+from pipeline.stage.optim.trial_step import has_post_hook, optimizer_obstacle
 from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.sync.config import SyncConfig
 from pipeline.sync.factory import momentum_before_compression
 from pipeline.train.choices.layout_costs import strategy_of
 from pipeline.train.lr.schedules import make_optimizer_factory
 from pipeline.train.plan import AMP, Task
+from pipeline.train.prediction_rules import changes_gradients
 from pipeline.train.profiling.sync_memory import sync_footprint
 
 GENEROUS = OptimizerMemory(4.0, StepScratch(1.0, 2.0))  # assumed for an optimiser that has not been measured
@@ -241,18 +243,30 @@ class MemoryModel:
                 self._optimizer = measure_optimizer(groups, trained_bytes, self.world.device)
         return self._optimizer
 
-    def optimizer_has_post_hook(self, settings: Settings) -> bool:
-        """Return whether the run's optimiser has its own hook after the step; a plug-in is built on stand-ins."""
+    def own_optimizer(self, settings: Settings) -> Optimizer | None:
+        """Return the user's optimiser, or a plug-in's if it can be built on stand-ins; None for a built-in one."""
         if self.task.optimizer is not None:
-            return has_post_hook(self.task.optimizer.optimizer)
+            return self.task.optimizer.optimizer
         if not is_plugin(settings.optimizer):
-            return False
+            return None
         with GENERATOR_LOCK, kept_generators(self.world.device):
             stand_ins = []
             for name, parameter in _trained_parameters(self.task.model):
                 stand_ins.append((name, nn.Parameter(torch.zeros([1] * parameter.dim(), dtype=parameter.dtype))))
             optimizer = attempt(lambda: self._builder(settings)(stand_ins))
-        return not isinstance(optimizer, UserError) and has_post_hook(optimizer)
+        return None if isinstance(optimizer, UserError) else optimizer
+
+    def optimizer_has_post_hook(self, settings: Settings) -> bool:
+        """Return whether the run's optimiser has its own hook after the step."""
+        optimizer = self.own_optimizer(settings)
+        return optimizer is not None and has_post_hook(optimizer)
+
+    def _may_try_step(self, settings: Settings) -> bool:
+        """Return whether the optimiser and the synchroniser let a stage predict its weights by a trial step."""
+        optimizer = self.own_optimizer(settings)
+        if optimizer is not None and optimizer_obstacle(optimizer, is_built_in=False):
+            return False
+        return not changes_gradients(settings)
 
     def _builder(self, settings: Settings) -> Build:
         if is_plugin(settings.optimizer):
@@ -269,6 +283,7 @@ class MemoryModel:
     ) -> list[WorkerMemory]:
         """Estimate the memory of each worker of a pipeline; by default with the measured optimiser."""
         optimizer = optimizer or self.optimizer(settings)
+        may_try_step = spec.predicts_weights and self._may_try_step(settings)
         if len(counts) <= 1:  # a model that trains as one block is measured as several
             counts = [len(sizes.blocks)]
         return [
@@ -284,6 +299,7 @@ class MemoryModel:
                 tied=sizes.tied,
                 input_bytes=self._input_bytes(settings),
                 recompute=settings.recompute,
+                may_try_step=may_try_step,
             )
             for worker in range(spec.workers)
         ]
@@ -392,6 +408,7 @@ class MemoryModel:
             tied=tuple(sizes.tied),
             input_bytes=self._input_bytes(settings) * strategy.microbatches,
             recompute=settings.recompute,
+            accumulate=spec.accumulate,
         )
         needs = CostTables(problem, strategy).needs(
             spec.stages, replicas=self.world.num_pipelines, batches_per_flush=self.batches_per_flush(settings)

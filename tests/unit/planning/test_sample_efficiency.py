@@ -28,6 +28,7 @@ with (ROOT / "pipeline/planning/sample_efficiency.csv").open() as table:
     ROWS = list(csv.DictReader(table))
 PRESET = "--preset resnet50-imagenet"
 BASELINE_HETPIPE = f"{PRESET} --pipeline hetpipe --no-predict-weights"
+TYPED = {"schedule": "pipedream", "extra_in_flight": 0}
 
 
 def measured(**columns) -> float:
@@ -94,8 +95,8 @@ def test_the_lower_of_two_models_counts_and_at_most_one():
 @pytest.mark.parametrize(
     ("flags", "depths", "row"),
     [
-        (PRESET, [4] * 4, {"schedule": "pipedream", "predict_weights": 1, "sync": "allreduce"}),
-        (f"{PRESET} --preduce", [4] * 4, {"schedule": "pipedream", "sync": "preduce", "updates_per_round": 1}),
+        (PRESET, [4] * 4, {"accumulate": 8, "predict_weights": 1, "sync": "allreduce"}),
+        (f"{PRESET} --preduce", [4] * 4, {"accumulate": 8, "sync": "preduce", "updates_per_round": 1}),
         (f"{PRESET} --adpsgd", [4] * 4, {"schedule": "pipedream", "sync": "adpsgd"}),
         (f"{PRESET} --local-sgd", [4] * 4, {"schedule": "pipedream", "sync": "local_sgd", "updates_per_round": 4}),
         ("--pipeline dp --local-sgd --local-steps 16", [1] * 16, {"replicas": 16, "updates_per_round": 16}),
@@ -105,7 +106,9 @@ def test_the_lower_of_two_models_counts_and_at_most_one():
         (f"{BASELINE_HETPIPE} --staleness 0", [4] * 4, {"staleness": 0, "predict_weights": 0}),
         ("--pipeline dp --adpsgd", [1] * 16, {"sync": "adpsgd", "replicas": 16}),
         ("--pipeline 2bw", [4], {"schedule": "2bw"}),
-        ("--extra-in-flight 2", [4], {"schedule": "pipedream", "accumulate": 1}),
+        ("--extra-in-flight 2", [4], {"extra_in_flight": 2, "accumulate": 1}),
+        ("--predict-weights", [4] * 4, {**TYPED, "predict_weights": 1, "sync": "allreduce"}),
+        ("--pipeline pipedream --no-predict-weights", [4] * 4, {**TYPED, "predict_weights": 0, "sync": "allreduce"}),
     ],
 )
 def test_a_measured_setting_gets_its_row(flags, depths, row):
@@ -170,6 +173,11 @@ def test_nor_are_other_options_of_servers_or_larger_layouts(flags, depths):
     assert not efficiency_at_start(settings_with(f"{PRESET} {flags}", len(depths)), depths).is_measured
 
 
+@pytest.mark.parametrize("flags", ["--optimizer rmsprop", "--extra-in-flight 2"])
+def test_nor_is_a_prediction_without_momentum_or_over_a_longer_delay(flags):
+    assert not efficiency_at_start(settings_with(f"--predict-weights {flags}"), [4]).is_measured
+
+
 def test_two_local_steps_of_sgd_lie_between_exact_training_and_four():
     efficiency = efficiency_at_start(settings_with("--pipeline dp --local-sgd --local-steps 2"), [1] * 16)
     assert efficiency.is_measured
@@ -213,6 +221,15 @@ def test_start_up_warns_of_2bw_with_its_figure():
     assert f"about {measured(schedule='2bw'):.2f} times" in warning and warning.endswith("use --pipeline 1f1b")
 
 
+def test_start_up_warns_of_the_papers_pipedream_with_its_figure_and_not_of_the_predicting_one():
+    warning = efficiency_warning(settings_with("--pipeline pipedream --no-predict-weights"), stages=4, pipelines=1)
+    assert f"about {measured(**TYPED, predict_weights=0, sync='allreduce'):.2f} times" in warning
+    assert "up to 3 updates late" in warning and "use --predict-weights, or --accumulate 3" in warning
+    predicting = settings_with("--predict-weights")
+    assert efficiency_warning(predicting, stages=4, pipelines=1) == ""
+    assert "up to 7 updates late" in efficiency_warning(predicting, stages=8, pipelines=1)
+
+
 def test_start_up_names_the_flags_with_which_hetpipe_learns_more():
     warning = efficiency_warning(settings_with(BASELINE_HETPIPE, 4), stages=4, pipelines=4)
     assert f"about {measured(staleness=1, predict_weights=0):.2f} times" in warning
@@ -236,7 +253,7 @@ def simulated(tmp_path, profile, script, flags, placement, *, as_json):
 def test_simulate_prints_speed_efficiency_and_their_product(tmp_path):
     arguments = tmp_path, resnet50(), "train_resnet.py", PRESET, grid(4, 4)
     values = json.loads(simulated(*arguments, as_json=True))
-    expected = measured(schedule="pipedream", predict_weights=1, sync="allreduce")
+    expected = measured(accumulate=8, predict_weights=1, sync="allreduce")
     assert values["sample_efficiency"] == pytest.approx(expected)
     assert values["progress"] == pytest.approx(expected * values["samples_per_s"])
     report = simulated(*arguments, as_json=False)

@@ -171,6 +171,7 @@ def test_the_rule_follows_a_hook_that_comes_and_goes():
         stage.predict_weights(lambda: RATE)
         assert torch.equal(seen_by_forwards(stage), before)  # no step has been recorded
         update(stage, back=1)
+        stage.forget_steps()  # two steps would add the second-order term
         assert_repeats_last_step(stage)
         update(stage, back=1)
     assert_predicts(stage)
@@ -240,6 +241,14 @@ def test_both_rules_predict_beside_an_infinite_weight():
         return first_stage(model, make_optimizer("sgd", learning_rate=1.0, weight_decay=0.0), **options)
 
     assert_repeats_last_step(masked_stage(trial_obstacle="no gradient is back"))
+    stage = masked_stage(trial_obstacle="no gradient is back")
+    versions = []
+    for _ in range(3):
+        update(stage)
+        versions.append(seen_by_forwards(stage))
+    earlier, last = torch.stack(versions).diff(dim=0).nan_to_num()
+    stage.predict_weights(lambda: RATE, delay=3)
+    torch.testing.assert_close(seen_by_forwards(stage), versions[-1] + 9 * last - 6 * earlier)
     predicted, result = prediction_and_result(masked_stage())
     torch.testing.assert_close(predicted, result, equal_nan=True)
 

@@ -47,9 +47,10 @@ def clamp_gradients(optimizer, *_):
 class PlainPipeline:
     """A pipeline's own model and optimiser. `windows` has the batches in flight at each layer."""
 
-    def __init__(self, model, windows, *, accumulate, tied, hook, predicts):
+    def __init__(self, model, windows, *, accumulate, tied, hook, predicts, momentum, rate):
         self.model = model
-        self.optimizer = torch.optim.SGD(model.parameters(), lr=RATE, momentum=0.5)
+        self.optimizer = torch.optim.SGD(model.parameters(), lr=rate, momentum=momentum)
+        self.horizon = {0.5: 0, 0.8: 5, 0.9: 10}[momentum]
         self.windows = windows
         self.accumulate = accumulate
         self.tied = tied
@@ -69,6 +70,13 @@ class PlainPipeline:
             if self.predicts and 0 < known < batch // self.accumulate and not (self.tied and name == "0.0.weight"):
                 if window <= self.accumulate and self.hook is None:
                     weight = self.trials[window][name].clone()
+                elif self.horizon:
+                    step = self.steps[known - 1][name]
+                    change = step - self.steps[max(0, known - 2)][name]
+                    delay = max(1, (window - 1) // self.accumulate)  # of the first batch after the last update
+                    for _ in range(min(delay, self.horizon)):
+                        step = step + change
+                        weight += step
                 else:
                     weight += self.steps[known - 1][name]
             weights[name] = weight.requires_grad_()
@@ -89,12 +97,19 @@ class PlainPipeline:
         self.steps.append({name: value - self.versions[-1][name] for name, value in self.model.state_dict().items()})
 
 
-def plain_loop(model, points, *, accumulate, tied=False, windows=(IN_FLIGHT,), hook=None, predicts=True):
+def plain_loop(
+    model, points, *, accumulate, tied=False, windows=(IN_FLIGHT,), hook=None, predicts=True, momentum=0.5, rate=RATE
+):
     """Train for two epochs, with drained pipelines between them; return their mean weights after each update."""
-    pipelines = [
-        PlainPipeline(copy.deepcopy(model), own, accumulate=accumulate, tied=tied, hook=hook, predicts=predicts)
-        for own in windows
-    ]
+    recipe = {
+        "accumulate": accumulate,
+        "tied": tied,
+        "hook": hook,
+        "predicts": predicts,
+        "momentum": momentum,
+        "rate": rate,
+    }
+    pipelines = [PlainPipeline(copy.deepcopy(model), own, **recipe) for own in windows]
     history = [model.state_dict()]
     for _ in range(2):
         for pipeline in pipelines:
@@ -145,6 +160,37 @@ def test_three_stages_follow_the_recurrence(tmp_path, accumulate, tied, recomput
     first_rank = json.loads((tmp_path / "out/summary.json").read_text())["ranks"][0]
     estimate = peak_versions(updates_of(SCHEDULES["pipedream"], spec, 0, range(BATCHES)), predicts=True)
     assert estimate == first_rank["versions"] + 1  # with the last step, or the copies of a trial step
+
+
+@pytest.mark.parametrize(
+    ("momentum", "windows", "accumulate", "tied"),
+    [(0.9, IN_FLIGHT, 1, True), (0.9, (7, 4, 1), 2, False), (0.9, (7, 4, 1), 3, False), (0.8, (7, 4, 1), 1, False)],
+    ids=["tied", "accumulated", "short_last_update", "beyond_the_horizon"],
+)
+def test_with_momentum_two_steps_are_extrapolated_over_the_delay(tmp_path, momentum, windows, accumulate, tied):
+    torch.manual_seed(0)
+    model = nn.Sequential(*(nn.Sequential(nn.Linear(12, 12), nn.Tanh()) for _ in windows))
+    if tied:
+        model[2][0].weight = model[0][0].weight
+    points = Points.make(BATCHES, 1)
+    schedule = SCHEDULE | {
+        "extra_in_flight": 0,
+        "in_flight": windows[0],
+        "accumulate": accumulate,
+        "partition": "1,1,1",
+    }
+    recipe = RECIPE | {"momentum": momentum, "learning_rate": 0.02, "batch_size": 1}
+    settings = tiny_settings(tmp_path, export=str(tmp_path / "weights.safetensors"), **schedule, **recipe)
+    layered = three_layers(model, tied=tied)
+    task = Task(model=layered, criterion=Classification(), train=points, val=points, order=sequential_order)
+    train_in_threads(settings, task, stages=3)
+
+    history = plain_loop(
+        model, points, accumulate=accumulate, tied=tied, windows=[windows], momentum=momentum, rate=0.02
+    )
+    exported = load_file(settings.export)
+    for name, _ in model.named_parameters():
+        torch.testing.assert_close(exported[name], history[-1][name], atol=2e-5, rtol=0)
 
 
 def test_a_trial_step_does_not_depend_on_its_pipelines_share_of_the_batch(tmp_path):

@@ -136,15 +136,6 @@ def test_averaged_state_that_a_late_correction_could_spoil_blocks_unless_overlap
     assert not (blocks and decided.may_advise_overlap)
 
 
-@pytest.mark.parametrize(("flags", "predicted"), [("--predict-weights", False), ("", True)])
-def test_a_hook_after_the_step_ends_the_prediction_of_a_resumed_hetpipe_job(flags, predicted):
-    stored = Settings(pipeline="hetpipe", predict_weights=predicted).to_values()
-    settings = parse_resnet(["--pipeline", "hetpipe", *flags.split()])
-    assert decide_extrapolation(settings, stored).predict_weights
-    hooked = decide_extrapolation(settings, stored, has_post_hook=True)
-    assert not hooked.predict_weights and "hook" in hooked.prediction_line
-
-
 @pytest.mark.parametrize(("sync", "differs"), [("preduce", False), ("hetpipe", True)])
 def test_the_flag_may_be_typed_for_a_stopped_job_of_partial_reduce(sync, differs):
     job, own = ({"options": {"--sync": sync, "--overlap-sync": value}} for value in (False, True))
