@@ -111,6 +111,10 @@ class LayeredModel:
         """
         return closing(_scratch_blocks(self, device, prebuilt=self.is_prebuilt))
 
+    def explaining_failure(self) -> AbstractContextManager[None]:
+        """Context of a measurement that a partition needs; it may replace an error by one that names the cause."""
+        return nullcontext()
+
     def repeated_block(self, index: int) -> int | None:
         """Return an earlier block that is known to cost the same as block `index`, or None."""
         return None

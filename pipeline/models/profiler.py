@@ -138,7 +138,7 @@ def profile_blocks(
             sizes, forward_s=forward_s, backward_s=backward_s, update_s=update_s, launch_s=launch_s or None
         )
 
-    with kept_generators(device), model.scratch(device) as blocks:
+    with kept_generators(device), model.explaining_failure(), model.scratch(device) as blocks:
         sample = _sample(model, batch, device)
         if channels_last:
             sample = tuple(map(_in_channels_last, sample))

@@ -3,7 +3,7 @@
 Both run two training forwards in a row, and one in evaluation mode, with the same dropout masks. The losses and the
 results of all units must agree. No backward runs, since that would need all activations at once. Instead the paths
 from the loss to each parameter are counted in the two autograd graphs: with equal values, a gradient can differ only
-if a path is lost or added.
+if a path is lost or added. Nor may the graphs of the two forwards share a node, unless the whole model's do.
 """
 
 from __future__ import annotations
@@ -41,9 +41,10 @@ HALF_TOLERANCE = 5e-2
 NOISE = 10  # this multiple of the difference between two runs of the whole model is tolerated, up to HALF_TOLERANCE
 FOLD = 251  # values compared per result; a prime, so that a row, which may sum to 0, is spread over them
 PRIME = 2**61 - 1  # modulus of the path counts
+TRIED_CUTS = 8  # most cuts that are checked in search of one that works
 REMEDY = (
-    "make its layers pass values only as arguments and results, and draw random numbers with torch; "
-    "or use a --partition that keeps these layers together"
+    "make its layers pass tensors only as arguments and results, not through a store of their own, and draw random "
+    "numbers with torch"
 )
 ALTERNATIVE = "the model as a list of blocks"
 
@@ -56,12 +57,14 @@ class Outcome:
         results: (a unit's path, the number of its call) -> place in its result -> folded values, in order of the calls.
         calls: how often each unit was called.
         paths: the number of paths from the loss to each parameter.
+        crosses_forwards: whether the loss depends on a result of the other forward.
     """
 
     results: dict[tuple[str, int], dict[int, Tensor]] = field(default_factory=dict)
     calls: Counter[str] = field(default_factory=Counter)
     loss: Tensor = field(init=False)
     paths: dict[str, int] = field(default_factory=dict)
+    crosses_forwards: bool = False
 
 
 def check_cut(recipe: Recipe, starts: Sequence[int], *, original: nn.Module | None = None) -> UserError | None:
@@ -77,12 +80,35 @@ def check_cut(recipe: Recipe, starts: Sequence[int], *, original: nn.Module | No
         UserError: the stages fail in training mode.
     """
     compare = partial(_compare, recipe, starts, original)
-    compare(training=True)
+    try:
+        compare(training=True)
+    except CannotCut as error:
+        if error.general_remedy != REMEDY or len(starts) == 1:
+            raise
+        raise cannot_cut(error.problem, working_partition(recipe)) from error
     if recipe.plan.evaluation_error is None:
         return None
     if recipe.plan.evaluation_error:
         return UserError(recipe.plan.evaluation_error)
     return attempt(lambda: compare(training=False))
+
+
+def working_partition(recipe: Recipe) -> str | None:
+    """Return the most even --partition into two stages that passes the check in training mode, if one is found."""
+    blocks = len(recipe.plan.starts)
+    cuts = sorted(range(1, blocks), key=lambda cut: abs(2 * cut - blocks))
+    for cut in cuts[:TRIED_CUTS]:
+        if attempt(partial(_compare, recipe, [0, cut], None, training=True)) is None:
+            return f"{cut},{blocks - cut}"
+    return None
+
+
+def cannot_cut(problem: str, partition: str | None) -> CannotCut:
+    """Return the error for layers that depend on each other in a hidden way, given their `working_partition`."""
+    layout = "one stage"
+    if partition is not None:
+        layout = f"a --partition that keeps these layers together, such as {partition} on two stages"
+    return CannotCut(problem, f"{REMEDY}; or use {layout}", ALTERNATIVE)
 
 
 def _compare(recipe: Recipe, starts: Sequence[int], original: nn.Module | None, *, training: bool) -> None:
@@ -144,6 +170,10 @@ def _run(recipe: Recipe, model: nn.Module, starts: Sequence[int], *, training: b
                 tensors[number] = _forward(trial, segment, tensors[number], partial(_reseed, trial, number))
                 states[number] = random.getstate(), np.random.get_state()
         names = {id(parameter): name for name, parameter in model.named_parameters()}
+        # All stages run in this process, so a tensor that bypasses a cut in a global store still arrives. But the
+        # store then holds the last forward's tensor for both forwards.
+        graphs = [{node for node in _nodes(loss) if not hasattr(node, "variable")} for loss, *_ in tensors]
+        outcomes[0].crosses_forwards = training and not graphs[0].isdisjoint(graphs[1])
         for outcome, (loss, *_) in zip(outcomes, tensors, strict=True):
             outcome.loss = loss.detach().float()
             outcome.paths.update({names[key]: count for key, count in _paths(loss).items() if key in names})
@@ -183,16 +213,22 @@ def fold(tensor: Tensor) -> Tensor:
     return folded.nan_to_num(0.0, 0.0, 0.0)
 
 
-def _paths(loss: Tensor) -> dict[int, int]:
-    """Return id(leaf) -> the number of paths to it in the graph of `loss`; a custom Function multiplies them."""
+def _nodes(loss: Tensor) -> list[Any]:
+    """Return the nodes of the graph of `loss`, its own first."""
     nodes = [] if loss.grad_fn is None else [loss.grad_fn]
-    waiting = Counter[Any]()
+    seen = set(nodes)
     for node in nodes:
         for child, _ in node.next_functions:
-            if child is not None:
-                if not waiting[child]:
-                    nodes.append(child)
-                waiting[child] += 1
+            if child is not None and child not in seen:
+                seen.add(child)
+                nodes.append(child)
+    return nodes
+
+
+def _paths(loss: Tensor) -> dict[int, int]:
+    """Return id(leaf) -> the number of paths to it in the graph of `loss`; a custom Function multiplies them."""
+    nodes = _nodes(loss)
+    waiting = Counter(child for node in nodes for child, _ in node.next_functions)
     counts = Counter(nodes[:1])
     ready = nodes[:1]
     path_counts = Counter[int]()
@@ -254,6 +290,8 @@ def _difference(expected: Sequence[Outcome], actual: Sequence[Outcome], toleranc
         for name in {**one.paths, **other.paths}:
             if one.paths.get(name) != other.paths.get(name):
                 return f"the gradient of {name} differs{when}"
+        if other.crosses_forwards and not one.crosses_forwards:
+            return "a layer gets a tensor of another forward pass"
     return None
 
 

@@ -24,8 +24,9 @@ from pipeline.models.modes import enter_training_mode, saved_modes
 from pipeline.models.quantised import prepare_for_training, warn_if_mostly_unquantised
 from pipeline.models.replay.batch import BatchFormat, Loss, check_loss, default_loss, loss_and_metrics
 from pipeline.models.replay.blocks import Recipe
-from pipeline.models.replay.check import check_copy_is_private, check_cut
+from pipeline.models.replay.check import cannot_cut, check_copy_is_private, check_cut, working_partition
 from pipeline.models.replay.chunked_head import ChunkedHead, whole_logit_bytes
+from pipeline.models.replay.errors import CannotCut
 from pipeline.models.replay.meta import Stored, check_has_values, fill_buffers, first_on_meta
 from pipeline.models.replay.plan import Plan
 from pipeline.models.replay.planner import empty_plan, make_plan, single_block
@@ -102,6 +103,21 @@ class CutModel(LayeredModel):
         with explained(what, remedy, "pass the model as a list of blocks"), self.recipe.scratch(device) as blocks:
             yield blocks
 
+    @contextmanager
+    @override
+    def explaining_failure(self) -> Iterator[None]:
+        try:
+            yield
+        except CannotCut as error:
+            if not self.recipe.checks or len(self.blocks) == 1:
+                raise
+            partition = working_partition(self.recipe)
+            if partition is None:  # skipping the measurement would not help
+                problem = f"{self.name} cannot be cut: {error.problem.replace(self.name, 'it', 1)}"
+                raise cannot_cut(problem, partition) from error
+            remedy = f"skip the measurement with a --partition that works, such as {partition} on two stages"
+            raise CannotCut(error.problem, remedy, "pass the model as a list of blocks") from error
+
     def check(self, starts: Sequence[int]) -> str:
         """Compare the stages that begin with these blocks with the whole model; see `check_cut`."""
         return str(check_cut(self.recipe, starts) or "")
@@ -113,11 +129,22 @@ class CutModel(LayeredModel):
     @override
     def why_not_more_blocks(self) -> str:
         plan = self.recipe.plan
-        if not plan.joined:
-            return ""
         paths = list(plan.positions)
-        (start, stop, reason) = plan.joined[0]
-        return f" ({paths[start]} to {paths[stop]} cannot be split apart, because {reason})"
+        if plan.joined:
+            (start, stop, reason) = plan.joined[0]
+            return f" ({paths[start]} to {paths[stop]} cannot be split apart, because {reason})"
+        sizes = {name: parameter.numel() for name, parameter in self.recipe.template.named_parameters()}
+        in_units = tuple(f"{path}." for path in paths)
+        plain = [name for name in sizes if not name.startswith(in_units)]
+        if 2 * sum(sizes[name] for name in plain) > sum(sizes.values()):
+            return (
+                f" (stages begin only at submodules that the forward pass calls, but most weights, such as "
+                f"{max(plain, key=sizes.__getitem__)}, are used as plain parameters; to split it, make each layer an "
+                "nn.Module and call it)"
+            )
+        if len(paths) == 1:
+            return f" (its only layer with weights is {paths[0]}; to split it, build it from several modules)"
+        return ""
 
 
 def cut(

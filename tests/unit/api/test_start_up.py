@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import gc
 import os
+import threading
 import weakref
 from functools import partial
 from itertools import count
@@ -229,6 +230,72 @@ def test_a_failure_in_stages_is_one_line_with_its_place():
         UserError, match=r"^Net cannot be cut: when run in stages, it fails .*IndexError.*test_start_up.py:\d+\); "
     ):
         heturun.cut(Net(Appending, body), (X, Y))
+
+
+class Store(threading.local):
+    """Holds a skip connection outside the model, as fairscale's and torchgpipe's `@skippable` layers do."""
+
+    tensor = None
+
+
+STORE = Store()
+
+
+class Stashing(Layer):
+    def forward(self, x):
+        STORE.tensor = x
+        return super().forward(x)
+
+
+class Reading(Layer):
+    def forward(self, x):
+        return super().forward(x) + STORE.tensor
+
+
+class Popping(Layer):
+    def forward(self, x):
+        return super().forward(x) + vars(STORE).pop("tensor")
+
+
+def with_skip(user, *, whole):
+    """Return four layers with a skip from the first to the last, or else to the third."""
+    torch.manual_seed(0)
+    return nn.Sequential(Stashing(), *([Layer(), Layer(), user()] if whole else [Layer(), user(), Layer()]))
+
+
+@pytest.mark.parametrize("user", [Popping, Reading])
+@pytest.mark.parametrize(("whole", "remedy"), [(True, "or use one stage"), (False, "such as 3,1 on two stages")])
+def test_a_skip_through_a_store_is_refused_at_once_with_a_layout_that_works(user, whole, remedy):
+    layered = cut(with_skip(user, whole=whole), (X[:2], Y[:2]), options=IN_PLACE)
+    with pytest.raises(UserError, match=remedy) as caught:
+        profile(layered)
+        layered.check([0, 2])
+    assert ("--partition" in str(caught.value)) != whole
+    with pytest.raises(UserError, match=f"cannot be cut: .*a store of their own.*{remedy}"):
+        layered.check([0, 2])
+    assert layered.check([0] if whole else [0, 3]) == ""
+
+
+class Matrices(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.matrices = nn.ParameterList(torch.eye(6) for _ in range(3))
+
+    def forward(self, x):
+        return torch.linalg.multi_dot([x, *self.matrices])
+
+
+@pytest.mark.parametrize(
+    ("model", "reason"),
+    [
+        (Matrices(), r"such as matrices\.0, are used as plain parameters; to split it, make each layer an nn\.Module"),
+        (nn.Sequential(nn.Tanh(), nn.Linear(6, 6)), "its only layer with weights is 1"),
+    ],
+    ids=["plain parameters", "one layer"],
+)
+def test_a_single_block_is_refused_with_the_reason(model, reason, monkeypatch):
+    with pytest.raises(UserError, match=f"a single block, .*{reason}.*; use one stage"):
+        fit_in_threads(model, 2, monkeypatch)
 
 
 def only_for_training(net, x):
