@@ -23,7 +23,7 @@ from pipeline.errors import UserError
 from pipeline.export.final_weights import Weights, collect_weights, put_weights, stage_weights
 from pipeline.export.model_files import ModelFiles
 from pipeline.frontend.cut import is_on_meta
-from pipeline.frontend.earlier_jobs import end_earlier_jobs
+from pipeline.frontend.earlier_jobs import abandon, end_earlier_jobs
 from pipeline.frontend.generation import Generation
 from pipeline.frontend.initial_weights import share_initial_weights
 from pipeline.frontend.job import join_job, report_uncaught_errors
@@ -138,7 +138,7 @@ def _join_and_fit(
     optimizer_name = optimizer if isinstance(optimizer, str) else None
     resolved = resolve_options({**options, "optimizer": optimizer_name}, argv, of_loader=loaded.options)
     has_workers = options.get("workers") is not None or "workers" in resolved.flags
-    of_task = {**of_task, "loader": loaded.loader, "has_workers": has_workers}
+    of_task = {**of_task, "loader": loaded.loader, "sampler": loaded.sampler, "has_workers": has_workers}
     data = loaded.data
     collate = loaded.collate or collate
     files = ModelFiles(module_of(model), processing_class)
@@ -239,6 +239,7 @@ def _run(
             decisions = decisions.add(init=None, init_partial=False)
         train(decisions, task, world, hooks=hooks)
     except BaseException:
+        abandon(world)  # the script may catch the error, and start another job
         hooks.keep_progress()
         raise
     if hooks.module is not None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -20,7 +21,7 @@ from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.frontend.cut import trial_conditions
 from pipeline.frontend.generation import labelled_prompt
-from pipeline.loading.batch_source import BatchSource
+from pipeline.loading.batch_source import BatchSource, Order
 from pipeline.loading.collate import Collate, Collator
 from pipeline.loading.counting import Count
 from pipeline.loading.loader import KeptFeeds
@@ -94,7 +95,8 @@ class LoopInputs:
         collate = loaded.collate or collate or self._collate
         self._name_ignored_options(loaded.loader, collate, "batches")
         options = self._options().following(loaded.loader)
-        loop_data = self._open(loaded.data, collate, "batches", "", options)
+        order = None if loaded.sampler is None else Order(loaded.sampler, self._job.settings.batch_size)
+        loop_data = self._open(loaded.data, collate, "batches", "", options, order)
         return replace(loop_data, options=options.for_data(loaded.data, seed=self._job.settings.seed, split=TRAIN))
 
     def open(self, data: Any, collate: Collate | None, action: str, name: str = "") -> LoopData:
@@ -112,17 +114,27 @@ class LoopInputs:
             self._named_options.update(ignored)
             warn_of_ignored_options(ignored, f"the data of pipe.{action}")
 
-    def _open(self, data: Any, collate: Collate | None, action: str, name: str, options: LoaderOptions) -> LoopData:
+    def _open(
+        self,
+        data: Any,
+        collate: Collate | None,
+        action: str,
+        name: str,
+        options: LoaderOptions,
+        order: Order | None = None,
+    ) -> LoopData:
         key = action + name
         self.check_has_loss(action)
         if key not in self._data or not self._data[key].is_for(data, collate):
             try:
-                self._data[key] = self._open_new(data, collate, action, options)
+                self._data[key] = self._open_new(data, collate, action, options, order)
             finally:
                 end_startup_processes()
         return self._data[key]
 
-    def _open_new(self, data: Any, collate: Collate | None, action: str, options: LoaderOptions) -> LoopData:
+    def _open_new(
+        self, data: Any, collate: Collate | None, action: str, options: LoaderOptions, order: Order | None
+    ) -> LoopData:
         trains = action == "batches"
         self._job.files.note_collator(collate)
         model_with_loss = self._job.model if self._loss is None else None
@@ -135,10 +147,14 @@ class LoopInputs:
         if not len(source):
             raise UserError(f"pipe.{action} was given no samples; pass a non-empty data set")
         draws = source.digest_of_draws() if trains else None
+        if source.stacks and source.loader_order is not None:
+            order = source.loader_order
+            with suppress(UserError):  # micro-batches of one sample need not stack
+                source.probe(order)
         if not self._job.is_started and action == "predict":
             self.start_for_prediction(first_batch(source))
         if not self._job.is_started:
-            self._start(self._prepare(data, collate, options))
+            self._start(self._prepare(data, collate, options, order))
         self._passes.make_way_for(action)
         self._job.agree(_WITH_NEW_DATA[action])
         split = replace(self._split_of(source, action), draws=draws)
@@ -186,7 +202,7 @@ class LoopInputs:
 
     # --- starting the job
 
-    def _prepare(self, data: Any, collate: Collate | None, options: LoaderOptions) -> UserData:
+    def _prepare(self, data: Any, collate: Collate | None, options: LoaderOptions, order: Order | None) -> UserData:
         self._job.prepare_for_trials()
         return prepare_data(
             self._job.model,
@@ -198,6 +214,7 @@ class LoopInputs:
             label_names=self.evaluation.label_names,
             seed=self._job.settings.seed,
             microbatch_size=self._job.settings.batch_size,
+            order=order,
             example=self._example,
             conditions=self._conditions,
             options=options,

@@ -15,6 +15,7 @@ from pipeline.api.evaluation import named_sets, output_split, validation_split
 from pipeline.cluster.world import World
 from pipeline.errors import UserError
 from pipeline.frontend.cut import cut_for_run, prepare_for_trials, trial_conditions
+from pipeline.loading.batch_source import Order
 from pipeline.loading.collate import Collate
 from pipeline.loading.counting import Count
 from pipeline.loading.loader_options import LoaderOptions
@@ -50,6 +51,7 @@ def make_task(
     example: Any = None,
     check: bool = True,
     loader: DataLoader[Any] | None = None,
+    sampler: Iterable[int] | None = None,
     has_workers: bool = False,
 ) -> Task:
     """Cut the model unless it has blocks already, and pair it with its data. The arguments are those of `fit`.
@@ -103,6 +105,7 @@ def make_task(
         is_final=True,
         seed=settings.seed,
         microbatch_size=math.ceil(settings.batch_size / settings.num_microbatches),
+        order=None if sampler is None else Order(sampler, settings.batch_size),
         example=model.recipe.batches if isinstance(model, CutModel) else example,
         conditions=trial_conditions(settings, world),
         options=options,

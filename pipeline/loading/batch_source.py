@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, NamedTuple
 
 from pipeline.core.stateless_rng import draw
+from pipeline.errors import UserError
 from pipeline.loading.collate import Collator, copy_of_sample
 from pipeline.loading.copies import digest_of_draws
 from pipeline.loading.loader_options import IN_PROCESS, LoaderOptions
@@ -20,8 +21,18 @@ from pipeline.loading.seeding import TRAIN, VALIDATION, seeded_for_sample
 from pipeline.loading.startup_process import CannotSend, StartupProcess
 from pipeline.loading.streams import StreamReader
 from pipeline.loading.user_data import open_samples, startup_options
+from pipeline.loading.user_sampler import preview
 
 Keys = Sequence[tuple[int, int]]  # (epoch, index) of each sample
+PROBED_BUCKETS = 32
+PROBED_PER_BUCKET = 4  # samples
+
+
+class Order(NamedTuple):
+    """The order in which the user reads a data set: the sampler's indices, in batches of `batch_size`."""
+
+    sampler: Iterable[int]
+    batch_size: int
 
 
 class _Collated(NamedTuple):
@@ -39,6 +50,8 @@ class BatchSource:
         stream: whether the samples must be read in order.
         options: the loader processes' options, including those of `data` if it is a DataLoader.
         startup: the process that reads and collates outside a feed; for a stream, it only collates.
+        buckets: batches of the user's order, if `probe` has found that other samples cannot share a batch.
+        bucket_size: the batch size of that order.
 
     Raises:
         UserError: `data` is not a data set.
@@ -66,6 +79,9 @@ class BatchSource:
         self.options = options.for_data(data, seed=seed, split=split)
         has_collate_fn = self._collator.has_function and self.options.persistent is not None
         self._samples = SampleReader(self._data, seed, split, has_collate_fn=has_collate_fn)
+        self._loader_batch_size = loaded.options.get("batch_size")
+        self.buckets: list[list[int]] = []
+        self.bucket_size: int | None = None
         self._pads = True
         self._is_in_tuples = False
         self._original = self  # the start-up's process has a copy of this source, but not of its twins
@@ -80,6 +96,11 @@ class BatchSource:
         return self._data
 
     @property
+    def stacks(self) -> bool:
+        """Whether the samples are stacked, and not passed to a user's `collate`."""
+        return not self._collator.has_function
+
+    @property
     def is_collated_stream(self) -> bool:
         """Whether the data are a stream with a user's `collate`, which is work for loader processes."""
         return self.stream and self._collator.has_function
@@ -88,12 +109,6 @@ class BatchSource:
     def text_columns(self) -> Sequence[str]:
         """The text columns left out so far, from this source's batches or those of a source made by `like`."""
         return self._collator.text_columns
-
-    def without_padding(self) -> BatchSource:
-        """Return this source, but refusing to put samples of different lengths in one batch."""
-        twin = copy.copy(self)
-        twin._pads = False
-        return twin
 
     def like(self, data: Any, name: str) -> BatchSource:
         """Return a source of other data to evaluate, collated in the same way; errors call the data `name`."""
@@ -162,6 +177,43 @@ class BatchSource:
         if self.stream:
             return self._data.read(*key)
         return self._samples.one(key)
+
+    @property
+    def loader_order(self) -> Order | None:
+        """The order of the DataLoader that was given as data to evaluate; its samples are in that order already."""
+        if self._loader_batch_size is None or self.stream:
+            return None
+        return Order(range(len(self)), self._loader_batch_size)
+
+    def probe(self, order: Order | None, *, pads: bool = True) -> None:
+        """Check that the samples can be collated. If only those in one batch of `order` can, set the `buckets`.
+
+        Args:
+            pads: whether samples of different lengths may be padded.
+
+        Raises:
+            UserError: the samples cannot be stacked. A user's `collate` raises its own errors.
+        """
+        source = copy.copy(self)
+        source._pads = pads
+        keys = self.probed_keys() if self.stacks else [(0, 0), (0, 1 % len(self))]
+        try:
+            source.batch(keys)
+        except Exception as error:
+            if order is None or order.batch_size == 1 or (self.stacks and not isinstance(error, UserError)):
+                raise
+        else:
+            return
+        if self.stacks:
+            for key in keys:  # raises if a sample is itself the problem
+                source.batch([key])
+        indices = preview(order.sampler, self._data)
+        step = order.batch_size * math.ceil(len(indices) / order.batch_size / PROBED_BUCKETS)
+        buckets = [indices[first : first + order.batch_size] for first in range(0, len(indices), step)]
+        for bucket in buckets:
+            source.batch([(0, index) for index in bucket[:PROBED_PER_BUCKET]])
+        self.buckets = buckets
+        self.bucket_size = order.batch_size
 
     def singles(self) -> Iterator[Any]:
         """Yield batches of one sample from all over the data set, and of its last sample; nothing for a stream."""

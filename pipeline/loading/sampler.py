@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from functools import cached_property, lru_cache
 from typing import Any, NamedTuple, Protocol
 
@@ -451,6 +451,7 @@ class ValidationSampler:
     Attributes:
         microbatches, min_samples: a batch is split evenly, into parts no larger than the `microbatches` parts of a
             whole batch, unless a part would then have fewer than `min_samples` samples.
+        keeps_batches: every pipeline begins at a multiple of `batch_size`, so the batches are those of one loader.
     """
 
     size: int
@@ -459,6 +460,7 @@ class ValidationSampler:
     pipeline: int = 0
     microbatches: int = 1
     min_samples: int = 1
+    keeps_batches: bool = False
 
     def __post_init__(self) -> None:
         _check_positive(batch_size=self.batch_size, microbatches=self.microbatches)
@@ -486,8 +488,16 @@ class ValidationSampler:
         return max(1, min(math.ceil(length / largest), length // self.min_samples))
 
     def _range(self) -> tuple[int, int]:
-        start = self.size * self.pipeline // self.pipelines
-        return start, self.size * (self.pipeline + 1) // self.pipelines
+        unit = self.batch_size if self.keeps_batches else 1
+        units = math.ceil(self.size / unit)
+        start = unit * (units * self.pipeline // self.pipelines)
+        stop = unit * (units * (self.pipeline + 1) // self.pipelines)
+        return start, min(stop, self.size)
+
+    def in_batches_of(self, size: int) -> ValidationSampler:
+        """Return the sampler that keeps a loader's batches of this size apart, and has no larger micro-batches."""
+        microbatches = math.ceil(size / math.ceil(self.batch_size / self.microbatches))
+        return replace(self, batch_size=size, microbatches=microbatches, keeps_batches=True)
 
 
 def batch_too_small(batch_size: int, microbatches: int, min_samples: int) -> UserError:

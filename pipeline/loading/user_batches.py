@@ -19,11 +19,12 @@ import cloudpickle
 import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
+from torch.utils.data import SequentialSampler
 from typing_extensions import override
 
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
-from pipeline.loading.batch_source import BatchSource, Keys
+from pipeline.loading.batch_source import BatchSource, Keys, Order
 from pipeline.loading.collate import Collate, Collator
 from pipeline.loading.columns import text_labels_remedy
 from pipeline.loading.counting import Count, checked_count, choose_count, log_if_guessed
@@ -114,6 +115,7 @@ class UserData:
             is_collated_stream=source.is_collated_stream,
             loader_options=None if source.stream else source.options,
             startup=None if source.stream else source.startup,
+            bucket_size=source.bucket_size,
             draws=self.draws if source is self.train else None,
         )
 
@@ -131,6 +133,7 @@ def prepare_data(
     is_final: bool = False,
     seed: int = 0,
     microbatch_size: int = EXAMPLE_SAMPLES,
+    order: Order | None = None,
     example: Any = None,
     conditions: Conditions = ON_CPU,
     options: LoaderOptions = IN_PROCESS,
@@ -141,6 +144,7 @@ def prepare_data(
         held_out: the data sets to evaluate, by their names in error messages; None stands for no data set.
         is_final: as for `Collator`.
         microbatch_size: the most samples in a micro-batch. Single samples need not have one shape.
+        order: the user's order of `data`. Only the samples of one of its batches must have one shape.
         example: a batch to use in place of the first samples, or the `BatchFormat` of a model that is cut already.
         conditions: how to run the trial forward that shows which labels the model counts.
         options: the loader options of `data`. A held-out set has as many processes, unless its DataLoader has its own.
@@ -163,15 +167,17 @@ def prepare_data(
     draws = train.digest_of_draws() if is_final else None  # a `Pipeline` takes the digest of each new data set
     samples = EXAMPLE_SAMPLES
     if collate is None:
+        pads = microbatch_size > 1  # else unequal samples stay single, which needs no padding
         try:
-            for source in (train, *others.values()):
-                if microbatch_size == 1:  # unequal samples then stay single, which needs no padding
-                    source = source.without_padding()
-                source.batch(source.probed_keys())
+            train.probe(order, pads=pads)
+            for source in others.values():
+                source.probe(source.loader_order, pads=pads)
         except UserError:
             if microbatch_size > 1:
                 raise
             samples = 1
+    elif order is not None and not isinstance(order.sampler, SequentialSampler):
+        train.probe(order)  # the first samples may never share a batch
     is_batch = example is not None and not isinstance(example, BatchFormat)
     example = collator.finish(example) if is_batch else example
     count = choose_count(
@@ -237,6 +243,10 @@ def prepare_own_batches(
 
 def _early_keys(source: BatchSource, samples: int) -> Iterator[Keys]:
     """Yield the keys of batches from all over a data set, or from the start of a stream."""
+    if source.buckets:
+        for bucket in source.buckets:
+            yield [(0, bucket[place % len(bucket)]) for place in range(samples)]
+        return
     step = samples if source.stream else max(samples, len(source) // EXAMPLE_TRIES)
     for first in range(0, EXAMPLE_TRIES * step, step):
         yield [(0, index % len(source)) for index in range(first, first + samples)]

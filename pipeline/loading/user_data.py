@@ -167,7 +167,7 @@ def open_samples(data: Any, *, name: str, seed: int, split: int) -> Loaded:
     samples = _as_dataset(loaded.data, name)
     if is_stream(samples):
         samples = StreamReader(samples, seed) if split == TRAIN else validation_samples(samples, seed)
-    return Loaded(samples, loaded.collate)
+    return Loaded(samples, loaded.collate, options=loaded.options)
 
 
 def without_loader(data: Any, *, name: str, seed: int) -> Loaded:
@@ -179,10 +179,10 @@ def without_loader(data: Any, *, name: str, seed: int) -> Loaded:
     loaded = unwrap_loader(data, name=name)
     sampler = loaded.sampler
     if sampler is None or (type(sampler) in (SequentialSampler, RandomSampler) and len(sampler) == len(loaded.data)):
-        return Loaded(loaded.data, loaded.collate)
+        return Loaded(loaded.data, loaded.collate, options=loaded.options)
     with seeded_for_loading(seed):
         indices = [int(index) for index in getattr(sampler, "indices", sampler)]
-    return Loaded(Subset(loaded.data, indices), loaded.collate)
+    return Loaded(Subset(loaded.data, indices), loaded.collate, options=loaded.options)
 
 
 def _as_dataset(data: Any, name: str) -> Any:

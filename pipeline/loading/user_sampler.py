@@ -7,9 +7,11 @@ One rank draws the orders and sends them to the others, and a checkpoint keeps t
 from __future__ import annotations
 
 import base64
+import copy
 import math
 import zlib
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -152,6 +154,14 @@ class SamplerOrder:
             if are_disjoint and by_chance < _CHANCE:
                 return f"{self._name} yields different samples on each rank, so it shards the data by rank; {UNSHARDED}"
         return None
+
+
+def preview(sampler: Any, data: Any) -> list[int]:
+    """Return an order that a sampler over `data` can draw. A copy draws it, since a sampler may have state."""
+    with suppress(TypeError, copy.Error):
+        sampler = copy.deepcopy(sampler, {id(data): data})
+    with seeded_for_loading(0):
+        return [int(index) for index in sampler]
 
 
 def _encoded(orders: list[Tensor]) -> str:
