@@ -35,6 +35,7 @@ from torch import Tensor
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from pipeline.cluster.hardware.devices import configure_cuda
+from pipeline.core.config.training import ComputeConfig
 from pipeline.core.trace import Recorder
 from pipeline.loading.loader import InputSupply, TargetSupply
 from pipeline.models import build_blocks, build_whole, tie
@@ -306,7 +307,7 @@ def worker(arguments: argparse.Namespace) -> None:
     device = torch.device("cuda", 0) if arguments.device == "cuda" else torch.device("cpu")
     if device.type == "cuda":
         torch.cuda.set_device(device)
-        configure_cuda(tf32="on", cudnn_benchmark="on")  # as in training
+        configure_cuda(ComputeConfig(tf32="on", cudnn_benchmark="on"))  # as in training
     dist.init_process_group("gloo", store=dist.FileStore(arguments.store, 2), rank=rank, world_size=2)
     (name,) = arguments.models
     case = (TINY if arguments.tiny else CASES)[name]

@@ -283,15 +283,6 @@ def only_rank_zero_warns() -> AbstractContextManager[None]:
     return nullcontext() if rank == "0" else muted()
 
 
-def preferring_accumulate(given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options of one source without --global-batch, and warn, if --accumulate is among them too."""
-    options = dict(given)
-    if "accumulate" in options and "global_batch" in options:
-        global_batch = options.pop("global_batch")
-        logger.warning(f"warning: --accumulate {options['accumulate']} overrides --global-batch {global_batch}")
-    return options
-
-
 def values_of_run(merged: Merged) -> dict[str, Any]:
     """Return merged options as this process uses them: with a trial's own paths, and all paths expanded."""
     values = with_own_state(merged.values, os.environ)
@@ -304,7 +295,7 @@ def _parse(argv: Sequence[str], parser: OneLineParser, *, task: str) -> Settings
     def typed_in(words: Sequence[str]) -> Layer:
         not_typed = object()
         parsed = vars(parser.parse_args(words, Namespace(**dict.fromkeys(defaults, not_typed))))
-        return Layer(preferring_accumulate({field: value for field, value in parsed.items() if value is not not_typed}))
+        return Layer({field: value for field, value in parsed.items() if value is not not_typed})
 
     def build(merged: Merged) -> Settings:
         values = defaults | values_of_run(merged)

@@ -157,6 +157,7 @@ FIT_DEFAULTS: Mapping[str, Any] = {
     "batch_size": 8,
     "every_sample": True,
     "device": "auto",
+    "cudnn_benchmark": "auto",
 }
 
 

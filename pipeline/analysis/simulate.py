@@ -30,7 +30,7 @@ from pipeline.analysis.stage_costs import (
     profiled_costs,
     stage_seconds,
 )
-from pipeline.cli import GivenOptionsParser, parse_bert, parse_resnet, preferring_accumulate
+from pipeline.cli import GivenOptionsParser, parse_bert, parse_resnet
 from pipeline.core.config.base import FIT
 from pipeline.core.config.training import PlacementConfig
 from pipeline.core.io.formatting import human_bytes, human_number, plural
@@ -318,10 +318,10 @@ def settings_of(script: str | Path | TrainingScript, argv: Sequence[str], *, pro
         recorded = None if measured.data is None else measured.data.batch_size  # older profiles do not record it
         parts = options.get("microbatches") or DEFAULT_MICROBATCHES
         options["batch_size"] = recorded or measured.conditions.batch * parts
-    settings = fit_settings(preferring_accumulate(options))
+    settings = fit_settings(options)
     if call.is_own_loop and decide_extrapolation(settings, {}, is_own_loop=True).why_block:
         # Later decisions see only the settings, and not the script.
-        return fit_settings(preferring_accumulate({**options, "overlap_sync": False}))
+        return fit_settings({**options, "overlap_sync": False})
     return settings
 
 

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
-from pipeline.cli import GivenOptionsParser, only_rank_zero_warns, preferring_accumulate, values_of_run
+from pipeline.cli import GivenOptionsParser, only_rank_zero_warns, values_of_run
 from pipeline.core.extra_arguments import ADDED_ARGS, USER_ARGS, arguments_in
 from pipeline.core.log import set_log_level
 from pipeline.core.options.flags import OFF_IS_A_CHOICE, Flag, negation, option
@@ -88,7 +88,7 @@ def resolve_options(
             parser.given(arguments, note=_note_on(arguments)),
             parser.given(arguments_in(os.environ, ADDED_ARGS)),
         ]
-        options = merge([Layer(preferring_accumulate(source)) for source in sources], _options_of)
+        options = merge([Layer(source) for source in sources], _options_of)
     set_log_level(options.settings.log_level)
     return options
 

@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import cache, wraps
 from typing import Any, TypeVar
 
-import torch
 import transformers
 
 from pipeline.cluster.world import World
@@ -290,13 +289,6 @@ def _pipeline_batch_sizes(args: Any, pipelines: int) -> int | tuple[int, ...]:
     return size // pipelines
 
 
-def _cudnn_benchmark() -> str | None:
-    """Return an unchanged program's own cudnn.benchmark, since a search for each new input shape may be slow."""
-    if not is_trainer_program():
-        return None
-    return "on" if torch.backends.cudnn.benchmark else "off"
-
-
 def options_of(args: Any, world: World | None = None) -> Mapping[str, Any]:
     """Return the options of `heturun.Pipeline` that `TrainingArguments` stand for.
 
@@ -316,7 +308,6 @@ def options_of(args: Any, world: World | None = None) -> Mapping[str, Any]:
         "clip_grad_norm": args.max_grad_norm if args.max_grad_norm > 0 else 1e30,  # the norm is logged in any case
         "device": "cpu" if args.use_cpu else None,
         "tf32": args.tf32,
-        "cudnn_benchmark": _cudnn_benchmark(),
         "compile": args.torch_compile,
         "timeout": None if args.ddp_timeout == transformers.TrainingArguments.ddp_timeout else args.ddp_timeout,
     }

@@ -23,6 +23,7 @@ from pipeline.cluster.exit_handler import control_channel, report_failures
 from pipeline.cluster.hardware.devices import configure_cuda
 from pipeline.cluster.interfaces import choose_address, networks
 from pipeline.cluster.rendezvous import LauncherConnection
+from pipeline.core.config.training import ComputeConfig
 from pipeline.core.extra_arguments import ADDED_ARGS, STARTED_FOR, USER_ARGS
 from pipeline.core.registry import load
 from pipeline.errors import first_line
@@ -131,7 +132,7 @@ class CheckWorker:
 
     def _reference(self, name: str, experiment: Experiment) -> Outcome | None:
         """Return the expected outcome, or None if an optional library does not work here even without heturun."""
-        configure_cuda(tf32="off", cudnn_benchmark="off")
+        configure_cuda(ComputeConfig(tf32="off", cudnn_benchmark="off"))
         try:
             return experiment.reference()
         except Exception as error:

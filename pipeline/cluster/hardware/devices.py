@@ -24,6 +24,8 @@ import torch
 from pipeline.cluster.hardware import nvidia
 from pipeline.cluster.hardware.gpus import count_gpus, count_rocm_gpus
 from pipeline.cluster.rank_info import RankInfo
+from pipeline.core.config.base import FIT
+from pipeline.core.config.training import ComputeConfig
 from pipeline.core.io.formatting import plural
 from pipeline.errors import UserError, one_line
 from pipeline.placement import Placement, shape_gpu_index
@@ -209,19 +211,21 @@ def _reported(me: RankInfo, *, info: str = "", warning: str = "") -> DeviceChoic
     return DeviceChoice(info=info, warning=warning) if me.local_rank == 0 else DeviceChoice()
 
 
-def configure_cuda(*, tf32: str, cudnn_benchmark: str) -> None:
+def configure_cuda(config: ComputeConfig) -> None:
     """Set torch's process-wide switches from `--tf32` and `--cudnn-benchmark`.
 
     A program that has asked torch for deterministic algorithms gets no benchmarking, whose choices vary between runs.
     """
     matmul = torch.backends.cuda.matmul
     cudnn = cast(Any, torch.backends.cudnn)
+    tf32 = config.tf32
     if tf32 != "auto":
         # torch has old and new switches, and raises where they disagree. The new ones inherit unless they are set.
         matmul.allow_tf32 = tf32 == "on"
         cudnn.allow_tf32 = tf32 != "off"
         cudnn.conv.fp32_precision = cudnn.rnn.fp32_precision = "ieee" if tf32 == "off" else "tf32"
-    elif matmul.fp32_precision == "none":  # the script has not chosen; cuDNN's default is TF32
+    elif config.task != FIT and matmul.fp32_precision == "none":  # the script has not chosen; cuDNN's default is TF32
         matmul.allow_tf32 = True
-    deterministic = torch.backends.cudnn.deterministic or torch.are_deterministic_algorithms_enabled()
-    torch.backends.cudnn.benchmark = cudnn_benchmark == "on" and not deterministic
+    if config.cudnn_benchmark != "auto":
+        deterministic = cudnn.deterministic or torch.are_deterministic_algorithms_enabled()
+        cudnn.benchmark = config.cudnn_benchmark == "on" and not deterministic

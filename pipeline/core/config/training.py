@@ -116,7 +116,7 @@ class TrainingConfig(Config):
     )
     global_batch: int | None = flag(
         None,
-        "samples per optimiser step over all pipelines; sets --accumulate, unless you set it yourself",
+        "samples per optimiser step over all pipelines; sets --accumulate, and --batch-size where it must",
         ge=1,
         replaces=("accumulate", "macrobatch_size"),
     )
@@ -282,14 +282,15 @@ class ComputeConfig(Config):
     )
     tf32: str = flag(
         "auto",
-        "TensorFloat-32 for float32 matrix products and convolutions on GPUs; auto: on, unless the script has set "
-        "torch's TF32 flags; cudnn: only in cuDNN, as is torch's default",
+        "TensorFloat-32 for float32 matrix products and convolutions on GPUs; auto: as the program has set "
+        "torch's TF32 flags, but on by default in the bundled scripts; cudnn: only in cuDNN, as is torch's default",
         choices=("auto", "on", "cudnn", "off"),
     )
     cudnn_benchmark: str = flag(
         "on",
-        "let cuDNN benchmark its convolution algorithms; off: use the same algorithms in every run",
-        choices=("on", "off"),
+        "let cuDNN benchmark its convolution algorithms; off: use the same algorithms in every run; auto (the default, "
+        "except in the bundled scripts): as the program has set it",
+        choices=("auto", "on", "off"),
     )
     recompute: bool = flag(False, "activation checkpointing: keep only each layer's inputs, and recompute the rest")
     chunked_loss: str = flag(

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pipeline.core.io.formatting import plural
 from pipeline.core.log import STDOUT, get_logger
+from pipeline.errors import UserError
+from pipeline.planning.global_batch import TOLERANCE
 from pipeline.settings import Settings
 from pipeline.train.decisions import Decided, Decisions
 from pipeline.train.lr.large_batch import batches_per_update, macrobatch_accumulation
@@ -12,12 +14,18 @@ logger = get_logger(__name__, rank_zero_only=True)
 
 
 def fitted_batch_size(settings: Settings, *, pipelines: int) -> Decided:
-    """Lower a preset's --batch-size if one batch of every pipeline exceeds --global-batch. A typed size stays."""
-    if settings.global_batch is None or "batch_size" not in settings.from_preset or settings.batch_sizes:
+    """Return the batch size that --global-batch needs, if it needs another one. A typed size stays.
+
+    That is the case if one batch of every pipeline is too much, or if --accumulate is typed too.
+    """
+    if settings.global_batch is None or "batch_size" in settings.typed or settings.batch_sizes:
         return Decided()
-    if settings.global_batch_size(pipelines) <= settings.global_batch:
+    batches = settings.counted_pipelines(pipelines)
+    if "accumulate" in settings.typed:
+        batches *= settings.accumulate
+    elif settings.global_batch_size(pipelines) <= settings.global_batch:
         return Decided()
-    return Decided(batch_size=max(1, settings.global_batch // settings.counted_pipelines(pipelines)))
+    return Decided(batch_size=max(1, settings.global_batch // batches))
 
 
 def with_global_batch(decisions: Decisions, *, pipelines: int) -> Decisions:
@@ -29,23 +37,38 @@ def with_global_batch(decisions: Decisions, *, pipelines: int) -> Decisions:
     return decisions.add(accumulate=batches_per_update(decisions.settings, pipelines=pipelines))
 
 
-def log_global_batch(decisions: Decisions, *, pipelines: int) -> None:
-    """Log the global batch of a run with --preset or --global-batch, and warn if it is not the requested size."""
+def check_global_batch(decisions: Decisions, *, pipelines: int, may_refuse: bool) -> None:
+    """Log the global batch of a run with --preset or --global-batch, and warn if it is not the requested size.
+
+    Args:
+        may_refuse: False for a run that has begun with these options.
+
+    Raises:
+        UserError: a typed --global-batch is below one batch of every pipeline, or contradicts a typed --accumulate.
+    """
     asked = decisions.asked
     settings = decisions.settings
     if asked.global_batch is None and asked.preset is None:
         return
     samples = settings.global_batch_size(pipelines) * settings.accumulate
-    line = (
-        f"global batch {samples}: --batch-size {settings.batch_size_text} on "
-        f"{plural(settings.counted_pipelines(pipelines), 'pipeline')}, with --accumulate {settings.accumulate}"
+    division = (
+        f"--batch-size {settings.batch_size_text} on {plural(settings.counted_pipelines(pipelines), 'pipeline')}, "
+        f"with --accumulate {settings.accumulate}"
     )
+    if may_refuse and asked.global_batch is not None and "global_batch" in asked.typed:
+        problem = f"--global-batch {asked.global_batch} cannot be met: {division}, makes {samples}"
+        if "accumulate" in asked.typed and samples != asked.global_batch:
+            raise UserError(f"{problem}; remove --accumulate or --global-batch")
+        if settings.global_batch_size(pipelines) > (1 + TOLERANCE) * asked.global_batch:  # as in `heturun plan`
+            remedy = "fewer pipelines" if settings.batch_size == 1 else "a smaller --batch-size"
+            raise UserError(f"{problem}; use {remedy}, or a larger --global-batch")
+    line = f"global batch {samples}: {division}"
     if "batch_size" in asked.from_preset and settings.batch_size != asked.batch_size:
         line += f"; the preset has --batch-size {asked.batch_size}"
     logger.info(line)
     if asked.global_batch not in (None, samples):
         logger.warning(
             f"warning: --global-batch {asked.global_batch} is rounded to {samples}, a whole number of batches for "
-            "each pipeline; the learning rate is unchanged; another --batch-size may give a closer match",
+            "each pipeline; another --batch-size may give a closer match",
             extra=STDOUT,
         )

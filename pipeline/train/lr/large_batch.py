@@ -65,7 +65,7 @@ def multipliers(settings: LearningRateConfig, *, batches_per_epoch: int) -> Call
 
 def batches_per_update(settings: OptimizerConfig, *, pipelines: int) -> int:
     """Return the batches per pipeline and update: --accumulate, or what --global-batch or --macrobatch-size need."""
-    if settings.global_batch is not None and settings.accumulate == 1:
+    if settings.global_batch is not None and settings.accumulate == 1 and "accumulate" not in settings.typed:
         return max(1, round(settings.global_batch / settings.global_batch_size(pipelines)))
     if not settings.macrobatch_size:
         return settings.accumulate

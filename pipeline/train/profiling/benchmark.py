@@ -73,6 +73,6 @@ def measure_newcomer(settings: Settings, modules: Sequence[nn.Module], *, worker
     dtype = compute_dtype(modules, settings.amp)
     if not gpus:
         return [[benchmark(CPU, dtype), free_memory(CPU) / workers]] * workers
-    configure_cuda(tf32=settings.tf32, cudnn_benchmark=settings.cudnn_benchmark)  # as in the job's workers
+    configure_cuda(settings)  # as in the job's workers
     devices = [torch.device("cuda", index) for index in range(workers)]
     return [[benchmark(device, dtype), free_memory(device)] for device in devices]

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 import subprocess
+from types import SimpleNamespace
 
 import pytest
 import torch
 from torch import nn
 
 from heturun.doctor.training.report import Report
+from pipeline.cluster.hardware.devices import configure_cuda
 from pipeline.core.gpu_setup_errors import starting_nccl
 from pipeline.errors import UserError
 from pipeline.frontend.generation import Generation
@@ -63,19 +65,15 @@ def test_nccl_that_cannot_start_gets_its_remedy_and_a_lost_peer_does_not():
         raise RuntimeError("ncclRemoteError: a remote process has exited")
 
 
-@pytest.mark.parametrize(
-    ("of_script", "flags", "expected"), [(False, "", "off"), (True, "", "on"), (False, "--cudnn-benchmark on", "on")]
-)
-def test_cudnns_benchmark_follows_an_unchanged_script(tmp_path, monkeypatch, of_script, flags, expected):
-    pytest.importorskip("accelerate")
-    transformers = pytest.importorskip("transformers", minversion="5.15")
-    from pipeline.hf_trainer import checks
-
-    monkeypatch.setattr(checks, "is_trainer_program", lambda: True)
+@pytest.mark.parametrize("of_script", [False, True])
+@pytest.mark.parametrize("flags", ["", "--cudnn-benchmark on"])
+def test_the_switches_stay_as_the_program_has_set_them_unless_a_flag_is_typed(monkeypatch, of_script, flags):
     monkeypatch.setattr(torch.backends.cudnn, "benchmark", of_script)
-    monkeypatch.setenv("HETURUN_ARGS", flags)
-    args = transformers.TrainingArguments(str(tmp_path), use_cpu=True)
-    assert resolve_options(checks.options_of(args), []).settings.cudnn_benchmark == expected
+    matmul = SimpleNamespace(fp32_precision="none", allow_tf32=False)  # the real switches would outlast the test
+    monkeypatch.setattr(torch.backends.cuda, "matmul", matmul)
+    configure_cuda(resolve_options({}, flags.split()).settings)
+    assert torch.backends.cudnn.benchmark == (of_script or bool(flags))
+    assert not matmul.allow_tf32
 
 
 @pytest.mark.parametrize(("given", "expected"), [(None, "auto"), (True, "on"), (False, "off")])

@@ -13,6 +13,7 @@ from pipeline.cluster.hardware.devices import choose_device, configure_cuda
 from pipeline.cluster.hardware.gpus import TorchBuild
 from pipeline.cluster.rank_info import RankInfo
 from pipeline.cluster.world import World
+from pipeline.core.config.training import ComputeConfig
 from pipeline.errors import UserError
 from pipeline.placement import Placement, cpu, gpu, grid
 from tests.conftest import ROOT
@@ -198,7 +199,7 @@ def test_the_precision_options_set_the_switches_of_torch(monkeypatch, tf32, benc
     cudnn.deterministic = deterministic
     monkeypatch.setattr(torch.backends.cuda, "matmul", matmul)
     monkeypatch.setattr(torch.backends, "cudnn", cudnn)
-    configure_cuda(tf32=tf32, cudnn_benchmark=benchmark)
+    configure_cuda(ComputeConfig(tf32=tf32, cudnn_benchmark=benchmark))
     assert (matmul.allow_tf32, cudnn.allow_tf32, cudnn.benchmark) == expected
 
 

@@ -11,10 +11,11 @@ from heturun.commands.run import planned
 from heturun.launch.script_options import ScriptOptions
 from pipeline.cli import parse_bert, parse_resnet
 from pipeline.core.actions import Op
+from pipeline.errors import UserError
 from pipeline.preset_defaults import describe_preset
 from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.staleness import gradient_age, staleness_warning
-from pipeline.train.choices.global_batch import log_global_batch, with_global_batch
+from pipeline.train.choices.global_batch import check_global_batch, with_global_batch
 from pipeline.train.decisions import Decisions
 from pipeline.train.lr.schedules import with_scaled_lr
 from tests.conftest import ROOT
@@ -162,16 +163,39 @@ def test_a_typed_flag_is_never_dropped(capsys):
         ("--batch-size 256", 16, 256, 1, 4096),
         ("--batch-size 96,32", 2, 96, 16, None),
         ("--accumulate 3", 4, 64, 3, None),
-        ("--accumulate 1 --global-batch 512", 4, 64, 1, None),
+        ("--accumulate 1 --global-batch 512", 4, 128, 1, None),
+        ("--accumulate 2 --global-batch 512 --batch-size 64", 4, 64, 2, None),
     ],
 )
 def test_the_accumulation_follows_from_the_global_batch(flags, pipelines, batch_size, accumulate, rounded):
     decisions = on(pipelines, resnet(flags))
     assert (decisions.settings.batch_size, decisions.settings.accumulate) == (batch_size, accumulate)
     with logged_lines() as lines:
-        log_global_batch(decisions, pipelines=pipelines)
+        check_global_batch(decisions, pipelines=pipelines, may_refuse=True)
     assert f"--accumulate {accumulate}" in lines[0]
     assert [f"rounded to {rounded}," in line for line in lines[1:]] == [True] * bool(rounded)
+
+
+@pytest.mark.parametrize(
+    ("flags", "remedy"),
+    [
+        ("--global-batch 16 --batch-size 32", "a smaller --batch-size"),
+        ("--global-batch 2", "fewer pipelines"),
+        ("--global-batch 512 --batch-size 64 --accumulate 1", "remove --accumulate or --global-batch"),
+    ],
+)
+def test_a_typed_global_batch_that_cannot_be_met_is_refused_unless_the_run_has_begun(flags, remedy):
+    decisions = on(4, resnet(flags))
+    with pytest.raises(UserError, match=f"cannot be met: .*{remedy}"):
+        check_global_batch(decisions, pipelines=4, may_refuse=True)
+    check_global_batch(decisions, pipelines=4, may_refuse=False)
+
+
+def test_fit_meets_a_small_global_batch_unless_its_batch_size_is_typed():
+    data = (torch.randn(12, 3), torch.arange(12) % 2)
+    assert heturun.fit(torch.nn.Linear(3, 2), data, global_batch=4).steps == 3
+    with pytest.raises(UserError, match="--global-batch 4 cannot be met"):
+        heturun.fit(torch.nn.Linear(3, 2), data, global_batch=4, batch_size=8)
 
 
 def test_a_global_batch_trains_as_a_plain_loop_with_that_batch():
