@@ -10,7 +10,8 @@ after an attempt
   an obstacle kept a job that has trained      RELAUNCH for as long as `recovery.py` says; LEAVE_OUT a host that alone
   from its first step                          has met it, unless the job needs that host
   it was drained, or lost a worker or host     RELAUNCH, but only a few times in a row without a new save
-  a new host or a new layout did not start     EXPEL the host, or REVERT to the layout that trained
+  a new host or a new layout did not start     EXPEL the host, or REVERT to the layout that trained; from then until the
+                                               next step, no layout is blamed for an obstacle
   a host no longer has the job's model or data EXPEL it if it has joined by itself, else END
   a device failed, or a joined host alone      RELAUNCH, or LEAVE_OUT for as long as `recovery.py` says, unless its
                                                error has occurred elsewhere
@@ -192,6 +193,7 @@ class ReplanState:
         optional: the number of recent relaunches that the job did not need.
         proven: the hosts that have trained.
         fruitless: why the attempts since the last save have ended.
+        has_reverted: whether the job has gone back to the layout that trained, and has made no step since.
         history: the state of the `recovery` policy, without its rules.
     """
 
@@ -207,6 +209,7 @@ class ReplanState:
     optional: int = 0
     proven: frozenset[str] = frozenset()
     fruitless: tuple[Cause, ...] = ()
+    has_reverted: bool = False
     history: Recovery = field(default_factory=Recovery)
 
     @property
@@ -436,6 +439,8 @@ class ReplanState:
         state = replace(self, paused_at=now if self.paused_at is None else self.paused_at)
         if ending.cause is not Cause.DRAINED:
             state = replace(state, transfer_s=0.0)
+        if ending.saved or ending.has_stepped or self.training_since < inf:
+            state = replace(state, has_reverted=False)
         recovery = state.recovery.without_timeouts() if ending.saved else state.recovery
         state = replace(state, history=recovery.counting_timeout(ending.fault, now))
         if state.recovery.keeps_timing_out:
@@ -475,7 +480,7 @@ class ReplanState:
         last = state.recovery.of(JOB).fault
         recurs = bool(ending.error) and last is not None and last.error == ending.error
         if failed_to_start and ending.new_layout and (ending.may_pass or not recurs):  # else the layout is not at fault
-            return state, Decision(Step.REVERT)
+            return replace(state, has_reverted=bool(ending.trained_hosts)), Decision(Step.REVERT)
         state = state._failed(JOB, ending, now)
         record = state.recovery.of(JOB)
         if record.is_final:
@@ -490,7 +495,7 @@ class ReplanState:
             return True
         if ending.is_borrowed and ending.host not in self.proven:
             return False
-        if not ending.new_layout or ending.cause is Cause.WORKER_LOST:
+        if not ending.new_layout or self.has_reverted or ending.cause is Cause.WORKER_LOST:
             return True
         if ending.out_of_memory and ending.cause is Cause.USAGE_ERROR:  # the start-up check would fail again
             return False

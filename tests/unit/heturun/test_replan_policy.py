@@ -216,6 +216,27 @@ def test_a_new_host_or_layout_that_does_not_start_does_not_end_the_job() -> None
     assert state.launched(AB).ended(Ending(Cause.USAGE_ERROR, "a"), 12.0)[1].step is Step.END
 
 
+def test_after_a_revert_every_obstacle_is_waited_for_until_the_announced_time_is_over() -> None:
+    outage = Ending(Cause.SCRIPT_FAILED, "a", new_layout=True, error="down", may_pass=True, trained_hosts=AB)
+    state, decision = training().launched(AB).ended(outage, 0.0)
+    assert decision.step is Step.REVERT
+    now = 0.0
+    while True:
+        state, decision = state.launched(AB).ended(outage, now)
+        if decision.step is Step.END:
+            break
+        assert decision.step is Step.RELAUNCH and decision.delay_s > 0
+        now += decision.delay_s
+    assert now == state.rules.wait_s
+
+
+def test_a_job_that_has_trained_since_its_revert_may_revert_again() -> None:
+    outage = Ending(Cause.SCRIPT_FAILED, "a", new_layout=True, error="down", may_pass=True, trained_hosts=AB)
+    state, _ = training().launched(AB).ended(outage, 0.0)
+    state, _ = state.launched(AB).training(AB, 5.0).ended(Ending(Cause.DRAINED, saved=True), 9.0)
+    assert state.launched(AB).ended(outage, 12.0)[1].step is Step.REVERT
+
+
 FULL = Ending(Cause.SCRIPT_FAILED, "b", is_borrowed=True, is_alone=True, error="full", out_of_memory=True)
 BUG = FULL._replace(error="KeyError", out_of_memory=False)
 KILLED = BUG._replace(cause=Cause.WORKER_LOST, error="")
