@@ -115,9 +115,31 @@ class Journal:
         self._recent: deque[Entry] = deque(maxlen=RECENT_ENTRIES)
         self._about_parts: list[Entry] = []  # this launcher's entries about failed or restarted parts
         self._from_output: deque[Entry] = deque(maxlen=OUTPUT_LINES_PER_HOUR)
+        self._command = command
         self._secrets = secrets_in(_words(command))
         self._read(self.file.earlier_lines(), _masked(command))
         self.add(Topic.COMMAND, _masked(command))
+
+    def move_to(self, checkpoints: Path, *, may_adopt: bool) -> None:
+        """Continue the journal of a directory that a worker has named, unless the file is chosen already.
+
+        Nothing is written there until `file.start()`.
+
+        Raises:
+            UserError: as `check_no_twin`, unless this launcher `may_adopt` another's job.
+        """
+        successor = self.file.successor(checkpoints)
+        if successor is None:
+            return
+        file, own_lines = successor
+        if not may_adopt:
+            check_no_twin(file, checkpoints, self._command)
+        earlier_lines = list(file.earlier_lines())  # may wait for another host's lock
+        with self._lock:
+            self.file = file
+            self._read(earlier_lines, _masked(self._command))
+            for line in own_lines:
+                file.append(line)
 
     def _read(self, lines: Iterable[str], command: str) -> None:
         last_command = ""

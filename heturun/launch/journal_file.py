@@ -7,7 +7,8 @@ The file is stored in the first of these directories that the job has:
 3. under --max-restarts or --replan, --out.
 
 Any program may have a --checkpoint option, so the launcher never creates that directory. It writes there only if a
-journal is there already, or once the workers have claimed the directory for their checkpoints.
+journal is there already, or once the workers have claimed the directory for their checkpoints. Under --replan, a worker
+may name the directory only after the start (`Journal.move_to`).
 
 A launcher locks its journal, and touches it every few seconds: over NFSv3, a dead host keeps its locks until it boots.
 """
@@ -43,6 +44,7 @@ class JournalFile:
 
     Attributes:
         path: the journal's path; None until its directory is chosen.
+        output_dir: a Trainer's directory, which gets no journal while it is empty: its script may check that it is.
         warn: called once if the file cannot be written, and at the end to say where the unwritten lines are.
         step: how far the job has trained.
     """
@@ -52,6 +54,7 @@ class JournalFile:
         self._log_dir = log_dir
         self._out = out
         self.path: Path | None = None
+        self.output_dir: Path | None = None
         self.warn: Callable[[str], None] | None = None
         self.step = 0
         self._stored_step = 0
@@ -63,6 +66,18 @@ class JournalFile:
         self._waiting: deque[str] = deque(maxlen=MAX_WAITING_LINES)
         self._descriptor: int | None = None  # holds the file lock, which shows that this launcher is alive
         self._thread = threading.Thread(target=self._run, name="journal", daemon=True)
+
+    def postpone(self) -> None:
+        """Do not choose --log-dir before the job trains, since it may yet get a checkpoint directory."""
+        self._is_due = False
+
+    def successor(self, checkpoints: Path) -> tuple[JournalFile, deque[str]] | None:
+        """Return a file for another checkpoint directory, and the lines so far; None if this one has its directory."""
+        if self.path is not None or self._is_due:
+            return None
+        file = JournalFile(checkpoints, self._log_dir, self._out)
+        file.warn = self.warn
+        return file, self._waiting
 
     def take_over(self) -> bool:
         """Continue the journal in the checkpoint directory; return False if it is missing or locked by another job."""
@@ -234,7 +249,7 @@ class JournalFile:
         directory = self._log_dir or self._out
         if self._owns_checkpoints and self._checkpoints is not None and self._checkpoints.is_dir():
             directory = self._checkpoints
-        if directory is None:
+        if directory is None or _would_fill(directory, self.output_dir):
             return
         directory.mkdir(parents=True, exist_ok=True)
         path = directory / NAME
@@ -246,6 +261,18 @@ class JournalFile:
             path = directory / f"journal-{copy}.txt"
             path.touch()
         self.path = path
+
+
+def _would_fill(directory: Path, output_dir: Path | None) -> bool:
+    if output_dir is None or not directory.resolve().is_relative_to(output_dir):
+        return False
+    return not has_files(output_dir)
+
+
+def has_files(directory: Path) -> bool:
+    with suppress(OSError):  # the directory does not exist
+        return any(directory.iterdir())
+    return False
 
 
 def has_live_launcher(checkpoints: Path) -> bool:

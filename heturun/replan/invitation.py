@@ -54,16 +54,16 @@ def read_address(path: Path, *, option: str, remedy: str) -> Endpoint | None:
     return Endpoint(invitation["address"], int(listen[1]))
 
 
-def write_invitation(path: Path, key: bytes, endpoint: Endpoint) -> None:
-    """Write an invitation with mode 0600, unless the file has that endpoint already."""
-    if path.exists() and read_address(path, option="--invite", remedy="use another path") == endpoint:
+def write_invitation(path: Path, key: bytes, endpoint: Endpoint, *, is_new: bool = False) -> None:
+    """Write an invitation as `write_secret` does, unless the file has that endpoint already."""
+    if not is_new and path.exists() and read_address(path, option="--invite", remedy="use another path") == endpoint:
         return
     lines = (
         "# Keep this as secret as a password. To use it: heturun join FILE -- COMMAND",
         f"heturun-invite/{endpoint.address}/{key.hex()}",
         f"listen/{endpoint.port}",
     )
-    write_secret(path, "\n".join(lines), option="--invite")
+    write_secret(path, "\n".join(lines), option="--invite", is_new=is_new)
 
 
 def choose_endpoint(path: Path, *, listen: int | None, public_address: str | None) -> Endpoint:

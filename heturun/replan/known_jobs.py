@@ -39,6 +39,8 @@ def known_jobs(command: Command, directory: Directory, claims: Iterable[Claim], 
         identity = (directory.link.key_digest, directory.link.run)
         merged[identity] = _with_link(merged.get(identity), directory.link)
         linked_step = merged[identity].job.step
+        if command.is_trainer and not directory.link.key_file:  # 0.11.0 found a Trainer's job only by its key
+            merged[identity] = merged[identity]._replace(job=replace(merged[identity].job, is_linked=True))
 
     jobs = []
     for claim in merged.values():

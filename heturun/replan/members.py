@@ -7,8 +7,8 @@ worker, the job's first host skips the last check, since that host's command def
 
 Every member stores the job (`StoredJob`), and once the job has saved, a copy is stored next to the key file. A launcher
 that finds such a job under its key continues it with a far higher attempt number, so the hosts obey the new launcher
-even if the old one has kept running. There is no election. A job without a key file may be found through its
---checkpoint directory, but only once it has stopped. `start_rule.py` decides which job is continued.
+even if the old one was only frozen or cut off. There is no election. A job without a key file may be found through its
+directory. `start_rule.py` decides which job is continued, perhaps only after a provisional start (`naming.py`).
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ from heturun.launch.supervisor.control_server import ControlServer
 from heturun.launch.supervisor.recovery import HEALTHY_S, UNREACHABLE
 from heturun.replan import admission
 from heturun.replan.admission import Member, in_parallel
+from heturun.replan.earlier_launcher import WHICH_JOB
 from heturun.replan.host import requests, state, stored_job
 from heturun.replan.host.agents import EXIT_S
 from heturun.replan.host.assignment import Assignment, JobShape, name
@@ -46,6 +47,7 @@ from heturun.replan.key_record import KeyRecord
 from heturun.replan.networks import REACH_S, DirectNetwork, Network, RelayNetwork
 from heturun.replan.saved_work import SavedWork, StartRefused
 from heturun.replan.services import HostedAgent, ServiceStarter, host_config, own_node, why_late
+from heturun.replan.start_rule import Start
 from pipeline.checkpointing.job_link import newest_checkpoint
 from pipeline.cluster.launcher_client import IDENTITY
 from pipeline.cluster.secure import channel as wire
@@ -53,6 +55,7 @@ from pipeline.cluster.secure.pending_connections import PendingConnections
 from pipeline.cluster.version_check import VersionChecker, version_info
 from pipeline.core.deadlines import DEADLINES
 from pipeline.core.io.formatting import plural
+from pipeline.core.named_directory import NamedDirectory
 from pipeline.errors import UserError
 
 ADOPTION_STEP = 10_000  # an adopting launcher adds 1 to 2 times this, so two launchers use different attempt numbers
@@ -74,12 +77,13 @@ class Members:
         listen: the port at which hosts may join.
         invited_at: the address that is written into the key file, which then is an invitation.
         relay: all connections between hosts pass through the `listen` port.
-        silent: why hosts that have just been asked for their records have not answered.
-        has_trained: the command has trained under an earlier launcher, so a silent host is not a usage error.
+        silent: why hosts have just failed to answer, so that nobody waits for them again. `decide` adds to it.
+        is_ending: returns whether the launcher has been signalled.
         identity: the private key for ssh.
         timeout_s: time for the services of the cluster's hosts to start.
 
     Attributes:
+        is_provisional: the job has begun as a new one, and `settle` has yet to confirm that.
         network: how the launcher and the members reach each other.
         relay_host: the launcher's host under --relay, else None.
         on_change: called on any thread when a host is admitted, is lost or wants to leave, or `superseded` is set.
@@ -101,10 +105,11 @@ class Members:
         identity: Path | None,
         timeout_s: float,
         note: Callable[[str], object],
-        has_trained: bool = False,
+        is_provisional: bool = False,
+        is_ending: Callable[[], bool] = lambda: False,
         relay: bool = False,
         invited_at: str | None = None,
-        silent: Mapping[str, str] | None = None,
+        silent: dict[str, str] | None = None,
     ) -> None:
         self._plan = plan
         self.saved_work = saved_work
@@ -127,7 +132,9 @@ class Members:
         else:
             self.network = DirectNetwork(self._key)
         self._afresh = saved_work.command.afresh
-        self._has_trained = has_trained
+        self.is_provisional = is_provisional
+        self._is_ending = is_ending
+        self._silent = {} if silent is None else silent
         try:
             listener = wire.listen(local_only=self._local_only, port=listen or 0)
         except OSError as error:
@@ -153,7 +160,8 @@ class Members:
         self._connected: set[Member] = set()  # includes hosts that are not admitted yet
         self._job: StoredJob | None = None  # None until it is known whether an earlier job is continued
         self._earlier: StoredJob | None = None  # the earlier job's record, as it was found
-        self._failures = dict(silent or {})  # why the service of a cluster's host has ended
+        self._failures = dict(self._silent)  # why the service of a cluster's host has ended
+        self._late: list[str] = []  # the cluster's hosts that have not answered at the start
         self._pauses: dict[str, float | None] = {}  # delay before a released host restarts; None: never
         self._has_begun = False
         self._closed = False
@@ -180,6 +188,13 @@ class Members:
 
     def _open(self) -> None:
         saved_work = self.saved_work
+        if self.is_provisional:
+            self._begin_new()
+            self._start_services(None)
+            own_failure = self._why_absent().get(self._own.host)
+            if own_failure is not None:
+                raise UserError(own_failure)
+            return
         root = None
         if self._hosts_may_bring_job:
             self._until(lambda: bool(self._stored()), REDIAL_S)
@@ -194,14 +209,15 @@ class Members:
             is_free = any(saved.has_this_host_name and not saved.is_in_use() for saved in on_disk)
             root = self._take_over_own_host(is_free=is_free)
         self._write_key_file()
-        failures = self._start_services(root)
+        self._start_services(root)
         if awaits_services:
             saved_work.reconsider(self._stored())
             self._follow_decision()
-        is_new = saved_work.start.job is None
-        may_lack_hosts = self._has_trained or not is_new
-        for host, failure in failures.items():
-            if not may_lack_hosts or host == self._own.host:
+        self._finish_opening()
+
+    def _finish_opening(self) -> None:
+        for host, failure in self._why_absent().items():
+            if self.lacks_hosts or host == self._own.host:
                 raise UserError(failure)
             self._note(f"{failure.partition('; ')[0]}; continuing without it")
         if self._afresh:
@@ -209,7 +225,52 @@ class Members:
             if abandoned is not None:
                 self._record.remove(abandoned)
         self._is_open = True
-        self._announce(is_new=is_new)
+        self._announce(is_new=self.saved_work.start.job is None)
+
+    @property
+    def lacks_hosts(self) -> bool:
+        """Whether a host of the cluster has not answered, which is a usage error for a job that has never trained."""
+        if self._is_open or self.saved_work.has_trained or self.saved_work.start.job is not None:
+            return False
+        return bool(self._why_absent())
+
+    def _why_absent(self) -> dict[str, str]:
+        absent = [host for host in self._late if host not in self._members]
+        return {host: self._failures.get(host) or why_late(host, self._timeout_s) for host in absent}
+
+    def decide(self, named: NamedDirectory) -> Start:
+        """Decide what the command continues, now that a worker has named its directory. May wait for hosts."""
+        saved_work = self.saved_work
+        self._silent.update(self._why_absent())
+        saved_work.rename(named)
+        saved_work.find()
+        if self._hosts_may_bring_job:
+            left_s = self._listening_since + REDIAL_S - time.monotonic()
+            self._until(lambda: bool(self._stored()), left_s)
+        if saved_work.key is not None:
+            saved_work.reconsider(self._stored())
+        return saved_work.start
+
+    def settle(self) -> None:
+        """Keep the new job that has begun, unless `decide` has found a refusal or hosts are lacking: `UserError`."""
+        self.saved_work.accept()
+        with self._changed:
+            assert self._job is not None
+            self._job = self.saved_work.as_new(self._job)
+            self._update()
+        if self.is_provisional:
+            self._write_key_file()
+            self._finish_opening()
+            self.is_provisional = False
+            self._update()
+
+    def follow(self, named: NamedDirectory) -> None:
+        """Move the job to the directory that its running attempt has named, if that is another one."""
+        if self.saved_work.follow(named):
+            with self._changed:
+                assert self._job is not None
+                self._job = self.saved_work.placed(self._job)
+                self._update(has_link=False)
 
     @property
     def _hosts_may_bring_job(self) -> bool:
@@ -217,19 +278,23 @@ class Members:
         return self.saved_work.key is not None and not self._afresh and not self.saved_work.start.is_by_key
 
     def _write_key_file(self) -> None:
+        is_new = self.saved_work.key is None
         if self._key_file is not None and self._invited_at is not None:
-            write_invitation(self._key_file, self._key, Endpoint(self._invited_at, self._port))
-        elif self._key_file is not None and self.saved_work.key is None:
-            write_key(self._key_file, self._key)
+            write_invitation(self._key_file, self._key, Endpoint(self._invited_at, self._port), is_new=is_new)
+        elif self._key_file is not None and is_new:
+            write_key(self._key_file, self._key, is_new=True)
+
+    def _begin_new(self) -> None:
+        with self._changed:
+            self._job = self.saved_work.new_job(secrets.token_hex(8))
+            self._update()
 
     def _follow_decision(self) -> None:
         """Begin or continue the job that `start_rule.py` has chosen; raise `StartRefused` if it has refused."""
         self.saved_work.accept()
         start = self.saved_work.start
         if start.job is None:
-            with self._changed:
-                self._job = self.saved_work.new_job(secrets.token_hex(8))
-                self._update()
+            self._begin_new()
         elif start.is_by_key:
             self._adopt(start.job)
         else:
@@ -238,13 +303,22 @@ class Members:
     def _continue(self, job: StoredJob) -> None:
         """Continue a job that has stopped, and so has no services to call.
 
-        The job publishes a new identity. Only a planned layout and a repeated roll-back need the earlier identity.
+        The job publishes a new identity. Only a planned layout, a repeated roll-back and a Trainer without a
+        checkpoint need the earlier identity.
         """
+        must_match = self.saved_work.start.must_match
+        if must_match and job.version != self._version["edition"]:  # the workers compare only within one version
+            try:
+                self._compare(job)
+            except CommandDiffers as error:
+                self.saved_work.find(difference=str(error).partition("; ")[0])
+                self._follow_decision()
+                return
         self._earlier = job
         self.is_resumed = True
         self.starts_over = not self.saved_work.keeps_plan
         has_planned_layout = not self.starts_over and not (job.description or {}).get("has_users_layout")
-        if has_planned_layout or self.saved_work.command.rolls_back:
+        if has_planned_layout or must_match or self.saved_work.command.rolls_back:
             job = _for_version(job, self._version["edition"])
         else:
             job = replace(job, reference=None, version="")
@@ -268,15 +342,14 @@ class Members:
         if earlier is not None:
             self._update(**{field: getattr(earlier, field) for field in SET_BY_COMMAND})
 
-    def _start_services(self, own_root: str | None) -> dict[str, str]:
-        """Start the services of the cluster's hosts; return the reason for each host that has not answered."""
+    def _start_services(self, own_root: str | None) -> None:
+        """Start the services of the cluster's hosts, and wait until each has answered or failed."""
         missing = self._missing()
         for node in self._nodes.values():
             root = own_root if node is self._own else None
             threading.Thread(target=self._keep_running, args=(node, root), daemon=True).start()
         self._until(lambda: all(host in self._members or host in self._failures for host in missing), self._timeout_s)
-        absent = [host for host in missing if host not in self._members]
-        return {host: self._failures.get(host) or why_late(host, self._timeout_s) for host in absent}
+        self._late = [host for host in missing if host not in self._members]
 
     def _announce(self, *, is_new: bool) -> None:
         """Say which job this is, whether it starts at step 0, and how hosts join it."""
@@ -290,14 +363,14 @@ class Members:
             checkpoint = newest_checkpoint(Path(command.origin or command.directory))
         if checkpoint is not None and not self._job.saved:
             self._note(f"job {job_name} continues from a checkpoint")
-        elif is_new and self._has_trained:
+        elif is_new and self.saved_work.has_trained:
             self._note(f"job {job_name} continues from the last checkpoint, if there is one")
         elif not self._job.saved:
             reason = "is new" if is_new else "has no snapshot"
             self._note(f"job {job_name} {reason}: it starts at step 0, unless the script loads a checkpoint")
         unfinished = [saved for saved in state.saved_states() if saved.snapshot is not None]
-        if self._job.is_linked:  # snapshots with the same key are deleted when this job has finished
-            unfinished = [saved for saved in unfinished if saved.digest != self._digest]
+        if self._job.is_linked:  # these snapshots are deleted when this job has finished
+            unfinished = [saved for saved in unfinished if saved.digest not in (self._digest, *self._job.abandoned)]
         others = {saved.name for saved in unfinished} - {job_name}
         if is_new and others:
             self._note(
@@ -334,12 +407,9 @@ class Members:
         """Continue the key file's job: compare it with the command, and call its members."""
         self._earlier = job
         job = _for_version(job, self._version["edition"])
-        if job.reference is not None and any(node.workers for node in self._nodes.values()):
-            shape = {**job.reference["shape"], "switches": []}  # this launcher's switches must match the job's
-            config = replace(host_config(self._plan, self._own), workers=0)
-            self._note("comparing this command with that of the unfinished job")
+        if any(node.workers for node in self._nodes.values()):
             try:
-                probe(config, {**job.reference, "shape": shape}, relay=self.network.is_relayed)
+                self._compare(job)
             except UserError as error:
                 if self.saved_work.command.rolls_back and isinstance(error, CommandDiffers):
                     self._earlier = None
@@ -362,6 +432,16 @@ class Members:
             self._wait_for_members(job)
         else:
             self._call_members(job)
+
+    def _compare(self, job: StoredJob) -> None:
+        """Run the command alone, to compare it with a job that has published its identity; raises as `probe`."""
+        reference = _for_version(job, self._version["edition"]).reference
+        if reference is None:
+            return
+        shape = {**reference["shape"], "switches": []}  # this launcher's switches must match the job's
+        config = replace(host_config(self._plan, self._own), workers=0)
+        self._note("comparing this command with that of the unfinished job")
+        probe(config, {**reference, "shape": shape}, relay=self.network.is_relayed)
 
     def _why_not_continued(self, job: StoredJob, error: UserError) -> str:
         step = f" at step {job.step}" if job.step else ""
@@ -442,7 +522,7 @@ class Members:
         self._pending.close()
         if self.finished and self._job is not None:
             self._record.remove(self._job)
-            self.saved_work.unlink()
+            self.saved_work.unlink(self._job)
         elif self._is_open and self._job is not None and not self.superseded:
             self.saved_work.link(self._job, self._digest, waits=True)
         text = (
@@ -476,10 +556,12 @@ class Members:
         own_host = self._members.get(self._own.host)
         if self.finished or self.superseded or own_host is None:
             return []
-        if self._job is not None and self._job.is_linked and self.saved_work.is_written:
+        command = self.saved_work.command
+        if self._job is not None and self._job.is_linked and (self.saved_work.is_written or command.is_trainer):
+            resume = "resume_from_checkpoint=True if it has a checkpoint" if command.is_trainer else "--resume"
             if self._afresh:
-                return ["heturun: to continue, run the job again without --start-afresh, and with --resume"]
-            return [] if self.saved_work.command.resumes else ["heturun: to continue, run the job again with --resume"]
+                return [f"heturun: to continue, run the job again without --start-afresh, and with {resume}"]
+            return [] if command.resumes else [f"heturun: to continue, run the job again with {resume}"]
         directory = Path(own_host.directory)
         key_file = self._key_file or state.preserve_key(self._key, directory)
         saved_where = "the snapshots remain on the hosts"
@@ -733,6 +815,9 @@ class Members:
             peer = channel.peer_address
             if hello is None:
                 return
+            if hello.get("type") == WHICH_JOB:
+                channel.send({"run": "" if self._job is None else self._job.run, "is_ending": self._is_ending()})
+                return
             try:
                 problem = self._serve_host(hello, channel)
             except (KeyError, TypeError, ValueError) as error:
@@ -776,8 +861,9 @@ class Members:
     def _admit(self, member: Member, hostname: str) -> str | None:
         if member.starter == self._name:
             return self._add(member, hostname)
-        self._until(lambda: self._job is not None, None)
-        assert self._job is not None
+        self._until(lambda: self._closed or (self._job is not None and not self.is_provisional), None)
+        if self._closed or self._job is None:
+            raise ConnectionError("the job has ended")
         if member.returns_to(self._job):
             return self._add(member, hostname)
         other_job = admission.why_other_job(member, self._job, self._digest)

@@ -1,86 +1,62 @@
-"""Ask a worker for the job's directory, and whether the job resumes, if the command does not show both.
+"""Learn the job's directory from a worker, and only then decide whether the command continues an earlier job.
 
-The command runs once on the launcher's host, as rank 0 of the user's layout, and contacts no other rank. It answers and
-exits where it would join the job (`pipeline/core/named_directory.py`). `start_rule.py` decides only after that.
+    start as a new job ──► a worker names the directory, and all wait ──► `start_rule.py` ──► a new job: they go on
+                                                                                └──► an earlier job: `StartAgain`
+
+So a new job runs its script once. Until the decision the job is *provisional*: it has only the cluster's hosts that
+answer, admits no others, and changes nothing that an earlier job has left. Flags that name the directory spare a
+continued job that first start. The workers' side is `pipeline/core/named_directory.py`.
 """
 
 from __future__ import annotations
 
 import json
-import os
-import re
-import signal
-import subprocess
-import sys
-import tempfile
-import time
-from collections.abc import Callable
-from contextlib import suppress
-from dataclasses import replace
-from pathlib import Path
+from concurrent.futures import Future
 
-from heturun.agent.main import GRACE_S
-from heturun.launch.backends.launchers import TAIL_LINES, tied
-from heturun.launch.cluster_config import Node
+from heturun.launch.events import JobEvent, Published
 from heturun.launch.process_plan import ProcessPlan, shown
-from heturun.replan.host.assignment import JobShape
-from heturun.replan.host.probe import lone_worker_environment
-from heturun.replan.host.state import saved_states
-from heturun.replan.host.stored_job import record_beside
-from heturun.replan.saved_work import StartRefused, options_of
-from heturun.replan.services import host_config, own_node
-from pipeline.core.attempt import VARIABLE, Attempt
-from pipeline.core.config.base import FIT
-from pipeline.core.extra_arguments import NAMES_DIRECTORY, TRIAL, is_switched_on
-from pipeline.core.io.tmp_cleaners import spared_by_cleaners
-from pipeline.core.named_directory import NamedDirectory
-from pipeline.placement import Placement
+from heturun.launch.supervisor.job import Job
+from heturun.replan.members import Members
+from heturun.replan.saved_work import options_of
+from heturun.replan.services import own_node
+from heturun.replan.start_rule import Start
+from heturun.replan.waiting import Waiter, in_background
+from pipeline.cluster.launcher_client import FIRST_STEP
+from pipeline.core.extra_arguments import TRIAL, is_switched_on
+from pipeline.core.named_directory import MAY_BEGIN, NAMED, NAMING_RANK, NamedDirectory
 
 ENTRY_POINTS = "heturun.fit, heturun.Trainer or a built-in script"
-POLL_S = 0.05
-REMIND_S = 120.0  # interval between two notes about a script that is slow to start
 FLAGS = frozenset({"--checkpoint", "--resume"})
-SETS_DIRECTORY = re.compile(r"""\b(checkpoint|resume)\s*=|["']--(checkpoint|resume)\b""")
 
 
-def ask_for_directory(
-    plan: ProcessPlan, note: Callable[[str], object], *, afresh: bool, key_file: Path | None = None
-) -> NamedDirectory | None:
-    """Return what a worker names; None if the command's text decides, as it must if this host has no worker.
+class StartAgain(Exception):
+    """The launcher must decide once more what the command continues, with what its workers have shown.
 
-    Raises:
-        StartRefused: the command has failed, and continuing without its directory might pass over saved work; or
-            it does not use heturun.
+    Attributes:
+        named: the directory, if a worker has named it.
+        difference: how the script differs from that of the job which it was about to continue.
     """
-    own = own_node(plan)
-    if not own.workers or is_switched_on(plan.env, TRIAL) or shows_directory(plan):
-        return None
-    note("starting the script once, to learn its checkpoint directory")
-    with tempfile.TemporaryDirectory(prefix="heturun.naming.") as directory, spared_by_cleaners(directory):
-        answer = Path(directory, "answer.json")
-        log = Path(directory, "output")
-        status = _run(plan, {**_environment(plan, own), NAMES_DIRECTORY: str(answer)}, answer, log, note)
-        with suppress(OSError, ValueError):  # the command has not answered
-            return NamedDirectory(*json.loads(answer.read_text()))
-        output = _last_lines(log)
-    if status == 0 and plan.training_script is None:  # it has done all its work, and must not do it again
-        sys.stderr.writelines(f"{line}\n" for line in output)
-        raise StartRefused(why_not_replanned(plan))
-    if status == 0:  # the workers will end without training too
-        return None
 
-    failure = f"the script exited with status {status} before heturun could determine its checkpoint directory"
-    has_local_job = any(state.job and state.job.directory and state.job.saved for state in saved_states())
-    # A command without a directory would continue the key file's job, which may be another experiment's.
-    has_keyed_job = key_file is not None and record_beside(key_file).exists()
-    if not afresh and (has_local_job or has_keyed_job):
-        sys.stderr.writelines(f"{line}\n" for line in output)
-        raise StartRefused(
-            f"{failure}, so heturun cannot tell whether to resume an unfinished job; "
-            "fix the error above, or pass --start-afresh to ignore existing snapshots"
-        )
-    note(f"warning: {failure}, so resuming this job needs a key file")  # the workers report the error, or restart
-    return None
+    def __init__(self, named: NamedDirectory | None, difference: str = "") -> None:
+        super().__init__(named, difference)
+        self.named = named
+        self.difference = difference
+
+
+def needs_naming(plan: ProcessPlan) -> bool:
+    """Return whether a command starts as a provisional job: this host has a worker, and the flags leave a doubt."""
+    if not _has_namer(plan):
+        return False
+    script = plan.training_script
+    options = options_of(plan)
+    if options is None:
+        return script is not None and script.uses_trainer
+    own_flags = set() if script is None else script.own_flags()  # such flags need not mean what heturun's do
+    return not options.flags.keys() - own_flags >= FLAGS
+
+
+def _has_namer(plan: ProcessPlan) -> bool:
+    return bool(own_node(plan).workers) and not is_switched_on(plan.env, TRIAL)
 
 
 def why_not_replanned(plan: ProcessPlan) -> str:
@@ -91,77 +67,83 @@ def why_not_replanned(plan: ProcessPlan) -> str:
     )
 
 
-def shows_directory(plan: ProcessPlan) -> bool:
-    """Return whether a command shows --checkpoint and --resume, or its script leaves both to heturun's flags."""
-    script = plan.training_script
-    options = options_of(plan)
-    if options is None:
-        return script is None or not script.uses_trainer
-    shows_both = options.flags.keys() >= FLAGS
-    if script is None:
-        return shows_both
-    source = _source(plan)
-    if FIT not in script.tasks:
-        return shows_both or not SETS_DIRECTORY.search(source)
-    if "Trainer" in source or FLAGS & script.own_flags():  # such flags need not mean what heturun's do
-        return False
-    call = script.api_call()
-    if shows_both and call.reads_command_line:
-        return True
-    return not call.has_own_flags and not {"checkpoint", "resume", "**"} & {*call.unknown}
+class Naming:
+    """Asks a worker of each attempt for the directory. The first answer may change the start, and later ones the link.
 
+    Args:
+        first: the plan that the user's options give.
+    """
 
-def _source(plan: ProcessPlan) -> str:
-    script = plan.training_script
-    if script is not None:
-        with suppress(OSError):  # under --trainer, this host may lack the source
-            return script.path.read_text(errors="replace")
-    return ""
+    def __init__(self, first: ProcessPlan, members: Members) -> None:
+        self._first = first
+        self._members = members
+        self._job: Job | None = None
+        self._has_named = False  # whether any attempt has named the directory
+        self._named: NamedDirectory | None = None  # the running attempt's answer
+        self._deciding: Future[Start] | None = None
 
+    @property
+    def _is_open(self) -> bool:
+        """Whether an answer may still lead to an earlier job."""
+        saved_work = self._members.saved_work
+        return not self._has_named and saved_work.named is None and saved_work.start.job is None
 
-def _environment(plan: ProcessPlan, own: Node) -> dict[str, str]:
-    """Return the variables of rank 0 in the first attempt, since the directory's name may depend on WORLD_SIZE."""
-    attempt = Attempt(number=0, job=0, resumes=False)
-    shape = JobShape.of(replace(plan, env={**plan.env, VARIABLE: attempt.to_json()}))
-    workers = shape.placement.workers()
-    device = next((workers[process.rank].device for process in plan.on(own.host)), None)
-    config = host_config(plan, own)
-    if "MASTER_PORT" in {**os.environ, **config.env} or "init_process_group" in _source(plan):
-        # The script's own process group would wait for the other ranks.
-        attempt = replace(attempt, first_pipelines=shape.placement.num_pipelines)
-        shape = replace(shape, placement=Placement("1x1", ((workers[0].device,),)), layout=attempt)
-        config = replace(config, workers=1)
-    return lone_worker_environment(config, shape, device)
+    def begin(self, job: Job) -> None:
+        """Tell an attempt which rank names the directory. The cluster's hosts share a command, but not their disks."""
+        self._job = job
+        self._named = None
+        if not _has_namer(self._first):
+            return
+        ranks = [process.rank for process in job.plan.on(own_node(self._first).host)]
+        if not ranks and not self._members.is_provisional:
+            return
+        job.control.publish(NAMING_RANK, str(min(ranks, default=0)))
+        if not self._is_open:
+            self._let_begin()
 
+    def observe(self, event: JobEvent) -> None:
+        if not isinstance(event, Published):
+            return
+        saved_work = self._members.saved_work
+        if event.key == NAMED and self._named is None:
+            named = self._named = NamedDirectory(*json.loads(event.value))
+            if self._is_open and (self._members.is_provisional or not saved_work.is_as(named)):
+                self._deciding = in_background(lambda: self._members.decide(named))
+            else:
+                self._let_begin()
+            self._has_named = True
+        elif event.key == FIRST_STEP and self._named is not None:  # the workers have accepted the directory
+            self._members.follow(self._named)
+            self._named = None
 
-def _run(plan: ProcessPlan, env: dict[str, str], answer: Path, log: Path, note: Callable[[str], object]) -> int:
-    """Run the command until it has answered or ended, and return its status. As for a worker, there is no deadline."""
-    with log.open("wb") as output:
-        process = subprocess.Popen(
-            tied(plan.command),
-            cwd=plan.directory,
-            env=env,
-            stdin=subprocess.DEVNULL,
-            stdout=output,
-            stderr=output,
-            start_new_session=True,
-        )
-    try:
-        remind_at = time.monotonic() + REMIND_S
-        while process.poll() is None and not answer.exists():
-            time.sleep(POLL_S)
-            if time.monotonic() >= remind_at:
-                remind_at += REMIND_S
-                last_line = "".join(_last_lines(log)[-1:]) or "no output"
-                note(f"still waiting for the script to start {ENTRY_POINTS}; last output: {last_line}")
-        with suppress(subprocess.TimeoutExpired):  # its threads may keep it alive
-            process.wait(GRACE_S)
-    finally:
-        with suppress(ProcessLookupError):  # the command has left no process behind
-            os.killpg(process.pid, signal.SIGKILL)
-    return process.wait()
+    @property
+    def is_deciding(self) -> bool:
+        return self._deciding is not None
 
+    def finds_new_job(self) -> bool | None:
+        """Return whether the workers may go on, once the decision is made; else None."""
+        if self._deciding is None or not self._deciding.done():
+            return None
+        if self._deciding.exception() is not None:
+            return False
+        start = self._deciding.result()
+        return start.job is None and not start.refusal and not self._members.lacks_hosts
 
-def _last_lines(log: Path) -> list[str]:
-    lines = log.read_text(errors="replace").splitlines()
-    return [line for line in lines if line.strip()][-TAIL_LINES:]
+    def settle(self, waiter: Waiter) -> None:
+        """Carry out the decision. Unless `finds_new_job`, call it only after the attempt has ended.
+
+        Raises:
+            StartAgain: the command continues an earlier job.
+            UserError: the command is refused.
+        """
+        assert self._deciding is not None
+        start = waiter.wait_for(self._deciding, "asking the hosts for earlier jobs")
+        self._deciding = None
+        if start.job is not None:
+            raise StartAgain(self._members.saved_work.named)
+        self._members.settle()
+        self._let_begin()
+
+    def _let_begin(self) -> None:
+        assert self._job is not None
+        self._job.control.publish(MAY_BEGIN, "1")

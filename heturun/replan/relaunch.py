@@ -6,7 +6,8 @@
      └───────────────────────────────────────────────────────────────────────────┘
 
 The first attempt has the user's layout. If the launcher's hosts lack the workers or the memory for that, one worker
-only measures the model, and the first layout is planned like any other.
+only measures the model, and the first layout is planned like any other. `naming.py` says how the first attempt may
+still lead to an earlier job.
 
 This module acts between two attempts, and `review.py` while one runs.
 """
@@ -48,7 +49,7 @@ from heturun.replan.host_pool import HostPool
 from heturun.replan.host_views import describe_share, send_status
 from heturun.replan.member_links import MemberLinks
 from heturun.replan.members import Members
-from heturun.replan.naming import ENTRY_POINTS, ask_for_directory, why_not_replanned
+from heturun.replan.naming import ENTRY_POINTS, Naming, StartAgain, needs_naming, why_not_replanned
 from heturun.replan.policy import (
     Decision,
     HostWait,
@@ -73,15 +74,12 @@ from pipeline.cluster.launcher_client import EARLIER_IDENTITY, IDENTITY
 from pipeline.core.attempt import VARIABLE, Attempt
 from pipeline.core.config.output import DEFAULT_GRACE_S, GRACE_VARIABLE
 from pipeline.core.limits import MAX_TIMEOUT_S
+from pipeline.core.named_directory import NamedDirectory
 from pipeline.core.resume_rule import CHECKPOINT_DIRECTORY, LAST_SAVE, Save
 from pipeline.errors import UserError
 from pipeline.placement import Device
 
 UNKNOWN_PROGRAM_S = 120.0  # time until a note says that the program has used none of `ENTRY_POINTS`
-
-
-class EarlierJobDiffers(Exception):
-    """The script differs from a continued job's script, so that job's planned layout or roll-back does not apply."""
 
 
 class Pause(NamedTuple):
@@ -134,6 +132,7 @@ class Relauncher:
         grace_s = float(first.env.get(GRACE_VARIABLE) or DEFAULT_GRACE_S)
         self._waiter = Waiter(members, keeper, self._saves, console.note, grace_s=grace_s)
         self._state = ReplanState(rules=rules, paused_at=time.monotonic())
+        self._naming = Naming(first, members)
         self._trials = SpeedTrials()
         self._links = MemberLinks(members)
         self._delivery = ExportDelivery(members, console.note)
@@ -185,9 +184,7 @@ class Relauncher:
         is_resumed = self._members.is_resumed or self._members.starts_over
         if record is None or is_resumed:
             self._console.note(*self._first.notes)
-            if self._first.options.resumes and self._console.journal.continues:
-                self._state = self._state.continuing()
-                self._saves.last_checkpoint = self._console.journal.kept_checkpoint(self._first.directory)
+            self._recall_training()
         if record is None:
             return
         try:
@@ -206,6 +203,22 @@ class Relauncher:
         if self._members.has_saved:
             self._state = self._state.continuing()
         self._pause = Pause("this launcher continues the job")
+
+    def _recall_training(self) -> None:
+        """Treat the job as one that has trained, if the journal shows that its command has."""
+        if not self._members.saved_work.has_trained:
+            return
+        self._state = self._state.continuing()
+        if self._review is not None:
+            self._review.state = self._review.state.continuing()
+        self._saves.last_checkpoint = self._console.journal.kept_checkpoint(self._first.directory)
+
+    def _settle(self) -> None:
+        """Go on as a new job, now that a worker has named the directory; raises as `Naming.settle`."""
+        self._naming.settle(self._waiter)
+        self._console.journal.file.start()
+        self._recall_training()
+        self._remember()
 
     def _continue(self, record: Mapping[str, Any]) -> None:
         """Start with the user's layout or, if the same command had already replaced that, with a planned layout."""
@@ -298,7 +311,8 @@ class Relauncher:
         with_workers = [member.name for member in hosts if member.node.workers]
         if not with_workers:
             return None
-        if self._plans_first and self._replanner.workload is None:
+        lacks_hosts = self._members.is_provisional and not self._hosts.can_run(self._users_launch)
+        if (self._plans_first or lacks_hosts) and self._replanner.workload is None:
             return Launch.measuring(with_workers[0])
         self._guessed = self._replanner.workload is None
         if self._guessed and self._hosts.can_run(self._users_launch):  # the layout's missing hosts are back
@@ -444,6 +458,7 @@ class Relauncher:
         )
         self._findings.offer(self._job.control.publish)
         self._delivery.begin(self._job)
+        self._naming.begin(self._job)
         if self._members.identity is not None:
             self._job.control.publish(EARLIER_IDENTITY, self._members.identity)
             self._uses_heturun = True
@@ -458,6 +473,8 @@ class Relauncher:
         if job.signalled is not None:
             signalled = self._waiter.stop_on(end if isinstance(end, Signalled) else job.signalled)
             return job.conclude(signalled, summary=self._summary())
+        if self._naming.is_deciding:
+            self._settle()
         self._saves.record_snapshot()
         self._doing = "planning"
         if end is None:
@@ -500,7 +517,8 @@ class Relauncher:
             verdict, fault = failure
             if fault.cause is Cause.HOST_DIFFERS:
                 difference, _, _ = (verdict.message or "").partition("; ")
-                raise EarlierJobDiffers(difference)
+                self._members.restore()
+                raise StartAgain(self._members.saved_work.named, difference)
         if failure is not None and is_starting and self._members.has_changed:
             verdict, fault = failure
             if fault.cause is Cause.USAGE_ERROR:  # not a passing obstacle, such as a disk that is not mounted
@@ -552,7 +570,9 @@ class Relauncher:
             if cause is Cause.USAGE_ERROR and self._members.may_grow:
                 return Pause(reason, rejected=True)
         if decision.step in (Step.RELAUNCH, Step.LEAVE_OUT):  # the host to leave out may have gone
-            return Pause(reason, review.proposal if cause is Cause.DRAINED else None)
+            if cause is Cause.DRAINED:
+                return Pause(reason, review.proposal)
+            return Pause(reason, self._trained if self._state.has_reverted else None)
         if failure is None:
             raise JobEnds(1, f"gave up, since {decision.reason}: {reason}")
         if decision.reason:
@@ -609,8 +629,11 @@ class Relauncher:
                 self._remember()
         elif isinstance(event, Published) and event.key == CHECKPOINT_DIRECTORY:
             self._attempt = replace(self._attempt, resumes=True)
+            if self._members.saved_work.named is not None:
+                self._console.journal.file.use_checkpoints()
         elif isinstance(event, Published) and event.key == IDENTITY:
             self._uses_heturun = True
+        self._naming.observe(event)
         self._delivery.observe(event)
         has_new_finding = self._findings.observe(event)
         if has_new_finding or before != (self._replanner.workload, self._attempt):
@@ -621,6 +644,11 @@ class Relauncher:
         assert self._job is not None and self._review is not None
         if self._members.superseded:
             return Decision(Step.STOP, SUPERSEDED)
+        is_new = self._naming.finds_new_job()
+        if is_new is False:
+            return Decision(Step.STOP, "the first start has been called off")
+        if is_new:
+            self._settle()
         if not self._uses_heturun and now >= self._warn_at:
             self._warn_at = inf
             self._console.note(f"--replan saves nothing until the program trains through {ENTRY_POINTS}")
@@ -685,6 +713,16 @@ def _recording_refusal(journal: Journal) -> Iterator[None]:
         raise
 
 
+def _open_journal(plan: ProcessPlan, options: Namespace, *, is_provisional: bool) -> Journal:
+    """Return the job's journal. That of a provisional job has no file until a worker has named the directory."""
+    if is_provisional:
+        plan = replace(plan, options=replace(plan.options, checkpoint=None))
+    journal = open_journal(plan, log_dir=options.log_dir, is_unattended=True, may_adopt=options.key_file is not None)
+    if is_provisional:
+        journal.file.postpone()
+    return journal
+
+
 def relaunch_job(plan: ProcessPlan, options: Namespace, *, guessed: bool) -> int:
     """Run the job of `plan` with --replan and the other `options` of the launcher; return its exit status."""
     faults = fault_policy(options.min_replicas, 0, options.timeout)  # a relaunch takes the place of a restart
@@ -695,14 +733,28 @@ def relaunch_job(plan: ProcessPlan, options: Namespace, *, guessed: bool) -> int
         "max_restarts": options.max_restarts,
     }
     rules = ReplanRules()._replace(**{name: value for name, value in overrides.items() if value is not None})
-    journal = open_journal(plan, log_dir=options.log_dir, is_unattended=True, may_adopt=options.key_file is not None)
+    is_provisional = needs_naming(plan)
+    journal = _open_journal(plan, options, is_provisional=is_provisional)
     console = Console((), options.log_dir, journal)
     survey = HostSurvey(plan, identity=options.identity, timeout_s=faults.start_s)
 
-    def run(signals: Signals, saved_work: SavedWork, difference: str = "") -> int:
-        start = saved_work.find(difference=difference)
-        if difference and start.job is not None:
-            console.note(f"the job starts again with the command's own layout, since {difference}")
+    def run(signals: Signals, named: NamedDirectory | None, difference: str) -> int:
+        saved_work = SavedWork(
+            plan,
+            journal,
+            console.note,
+            named=named,
+            difference=difference,
+            afresh=options.start_afresh,
+            key_file=options.key_file,
+            key_option="--key-file" if options.invite is None else "--invite",
+            ask_hosts=survey.ask,
+        )
+        awaits_name = is_provisional and named is None
+        if not awaits_name:
+            start = saved_work.find()
+            if difference and start.job is not None:
+                console.note(f"the job starts again with the command's own layout, since {difference}")
         members = Members(
             plan,
             saved_work,
@@ -711,7 +763,8 @@ def relaunch_job(plan: ProcessPlan, options: Namespace, *, guessed: bool) -> int
             identity=options.identity,
             timeout_s=faults.start_s,
             note=console.note,
-            has_trained=plan.options.resumes and journal.continues,
+            is_provisional=awaits_name,
+            is_ending=lambda: signals.has_arrived,
             invited_at=options.public_address,
             silent=survey.silent,
         )
@@ -726,19 +779,13 @@ def relaunch_job(plan: ProcessPlan, options: Namespace, *, guessed: bool) -> int
             )
             return relauncher.run()
 
+    named = None
+    difference = ""
     with handling_signals() as signals:
-        saved_work = SavedWork(
-            plan,
-            journal,
-            console.note,
-            named=ask_for_directory(plan, console.note, afresh=options.start_afresh, key_file=options.key_file),
-            afresh=options.start_afresh,
-            key_file=options.key_file,
-            key_option="--key-file" if options.invite is None else "--invite",
-            ask_hosts=survey.ask,
-        )
-        try:
-            return run(signals, saved_work)
-        except EarlierJobDiffers as error:
-            difference = str(error)
-        return run(signals, saved_work, difference)
+        while True:
+            try:
+                return run(signals, named, difference)
+            except StartAgain as again:
+                named = again.named
+                difference = again.difference or difference
+            signals.send_to(None)

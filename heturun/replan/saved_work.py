@@ -21,9 +21,10 @@ from pathlib import Path
 from typing import Any
 
 from heturun.launch.journal import Journal
-from heturun.launch.journal_file import has_live_launcher
+from heturun.launch.journal_file import has_files, has_live_launcher
 from heturun.launch.process_plan import ProcessPlan
 from heturun.launch.script_options import ScriptOptions, uses_api
+from heturun.replan.earlier_launcher import Answer, ask_launcher
 from heturun.replan.host import stored_job
 from heturun.replan.host.keys import read_key
 from heturun.replan.host.stored_job import Claim, StoredJob
@@ -31,13 +32,22 @@ from heturun.replan.host.survey import local_claims
 from heturun.replan.known_jobs import claims_without_directory, known_jobs, names_in, with_names
 from heturun.replan.start_rule import Checkpoint, Command, Directory, Start, decide_start
 from pipeline.checkpointing.directory import VALUES_FILE, head_of
-from pipeline.checkpointing.job_link import LINK_FILE, JobLink, newest_checkpoint, read_link, unused_snapshots_warning
+from pipeline.checkpointing.job_link import (
+    LINK_FILE,
+    MARKER,
+    JobLink,
+    newest_checkpoint,
+    read_link,
+    step_of,
+    unused_snapshots_warning,
+)
 from pipeline.checkpointing.manifest import from_text
 from pipeline.cluster.version_check import version_info
 from pipeline.core.attempt import OPTIONS_OF_HOST
 from pipeline.core.deadlines import DEADLINES
 from pipeline.core.extra_arguments import TRIAL, is_switched_on
 from pipeline.core.io.atomic_write import atomic_replace, write_bytes
+from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.named_directory import NamedDirectory
 from pipeline.core.options.flags import option
 from pipeline.errors import UserError
@@ -85,6 +95,10 @@ def _command_of(plan: ProcessPlan, named: NamedDirectory | None = None) -> Comma
             named = NamedDirectory(options.checkpoint, options.resumes, options.resume_from)
     directory = "" if named.path is None else os.path.realpath(Path(plan.directory, named.path))
     origin = "" if named.resume_from is None else os.path.realpath(Path(plan.directory, named.resume_from))
+    if named.is_trainer and origin and os.path.dirname(origin) == directory:
+        newest = newest_checkpoint(Path(directory))
+        if newest is None or step_of(Path(origin)) >= step_of(newest):  # as from `get_last_checkpoint`
+            origin = ""
     return Command(
         host=socket.gethostname(),
         directory=directory,
@@ -135,12 +149,12 @@ class SavedWork:
     """Decides what a start with --replan continues, and keeps the link of its job. `note` prints a line.
 
     Args:
-        named: what a worker has reported of its directory, if the command does not show it (`naming.py`).
+        named: what a worker has reported of its directory (`naming.py`); it replaces what the command shows.
+        difference: how the script has turned out to differ from the job of an earlier decision.
         key_file, key_option: the file that --key-file or --invite names, and which of the two options names it.
         ask_hosts: reads the records of the cluster's other hosts.
 
     Attributes:
-        inputs: the command's `planning_inputs`; None if it has no directory.
         key: the key in the key file, if the file exists.
         start: the decision, once `find` has made it.
         is_written: whether the directory names the running job.
@@ -154,37 +168,57 @@ class SavedWork:
         note: Callable[[str], object],
         *,
         named: NamedDirectory | None = None,
+        difference: str = "",
         afresh: bool = False,
         key_file: Path | None = None,
         key_option: str = "--key-file",
         ask_hosts: AskHosts = lambda request: [],
     ) -> None:
-        self._working_directory = plan.directory
+        self._plan = plan
+        self.named = named
         self._journal = journal
         self._note = note
         self._ask_hosts = ask_hosts
         self.key_file = key_file
         self.key: bytes | None = None
-        options = options_of(plan)
-        self.command = replace(_command_of(plan, named), replans=True, afresh=afresh)
+        self.command = replace(_command_of(plan, named), replans=True, afresh=afresh, difference=difference)
         if key_file is not None:
             self.command = replace(self.command, key_option=f"{key_option} {key_file}")
             if os.path.lexists(key_file):
                 remedy = "use a new file name, and heturun will create a key"
                 self.key = read_key(key_file, remedy=remedy, option=key_option)
                 self.command = replace(self.command, key_digest=stored_job.key_digest(self.key))
-        self.inputs = None
-        if options is not None and self.command.directory:
-            self.inputs = planning_inputs(plan, options)
+        self._inputs = planning_inputs(plan, options_of(plan) or plan.options)
         self.start = Start()
         self.is_written = False
         self.state_directory = ""
         self._directory = Directory()
         self._claims: list[Claim] = []
+        self._own_run = ""  # the job that this command has begun before its decision
+        self._answers: dict[str, Answer] = {}  # by run, what the launchers of the jobs to continue have answered
+        self._left_directories: list[str] = []  # directories that the job has had before a relaunch
         self._linked_saves: tuple[int, object] | None = None  # the step and the checkpoint of the last link written
         self._writer = threading.Thread()
 
     # --- the earlier job
+
+    def _with(self, named: NamedDirectory) -> Command:
+        theirs = _command_of(self._plan, named)
+        fields = ("directory", "is_trainer", "resumes", "origin")
+        return replace(self.command, **{field: getattr(theirs, field) for field in fields})
+
+    def is_as(self, named: NamedDirectory) -> bool:
+        """Return whether a worker has named what the decision has assumed."""
+        return self._with(named) == self.command
+
+    def rename(self, named: NamedDirectory) -> None:
+        """Take a worker's answer for the next `find`, and continue the journal of its directory."""
+        self.named = named
+        self.command = self._with(named)
+        if named.is_trainer:
+            self._journal.file.output_dir = Path(self.command.directory)
+        elif self.command.directory:
+            self._journal.move_to(Path(self.command.directory), may_adopt=self.key_file is not None)
 
     def find(self, *, difference: str = "") -> Start:
         """Decide what to continue by this host's records; ask the cluster's hosts unless these records lead to a job.
@@ -192,18 +226,21 @@ class SavedWork:
         Args:
             difference: how the script has turned out to differ from the job of the last decision.
         """
-        command = self.command = replace(self.command, difference=difference)
+        command = self.command = replace(self.command, difference=difference or self.command.difference)
         deadline = time.monotonic() + ENDING_S
         while True:
-            self._directory, self._claims = _read(command, self._working_directory, key_file=self.key_file)
+            self._directory, self._claims = _read(command, self._plan.directory, key_file=self.key_file)
             if command.directory:
                 has_launcher = self._journal.file.is_held_by_another()
                 reached_step = self._journal.reached_step
                 self._directory = replace(self._directory, has_launcher=has_launcher, reached_step=reached_step)
+            self._answers.clear()
             start = self._decide_with([])
-            if command.directory and not command.afresh and start.job is None and not start.is_separate:
+            has_found_job = start.job is not None or start.is_separate or bool(self._answers)
+            if command.directory and not command.afresh and not has_found_job:
                 start = self._decide_with(self._ask_hosts(_request(command, self._directory)))
-            if not start.is_separate or time.monotonic() >= deadline:
+            is_ending = Answer.ENDING in self._answers.values()  # its --grace limits this wait
+            if not is_ending and (not start.is_separate or time.monotonic() >= deadline):
                 return start
             time.sleep(POLL_S)
 
@@ -217,8 +254,22 @@ class SavedWork:
 
     def _decide_with(self, more_claims: Sequence[Claim]) -> Start:
         self._claims += more_claims
-        self.start = _decide(self.command, self._directory, self._claims, is_repeated=self._journal.continues)
-        return self.start
+        claims = [claim for claim in self._claims if claim.job.run != self._own_run]
+        start = _decide(self.command, self._directory, claims, is_repeated=self._journal.continues)
+        job = start.job
+        key = self.key or start.key
+        if job is not None and key is not None:
+            if job.run not in self._answers:
+                self._answers[job.run] = ask_launcher(job, key)
+            if self._answers[job.run] is not Answer.SILENT:
+                name = stored_job.job_name(stored_job.key_digest(key), job.run)
+                refusal = (
+                    f"job {name} is still running, with its launcher on {job.host or 'another host'}; stop that "
+                    "launcher to continue the job here, or use a new key file and directory for another experiment"
+                )
+                start = Start(refusal=refusal, is_by_key=start.is_by_key)
+        self.start = start
+        return start
 
     def accept(self) -> None:
         """Print the decision's note and warnings; raise `StartRefused` if the decision is a refusal."""
@@ -231,6 +282,16 @@ class SavedWork:
             _warn_of_origin(self.command, self._note)
         link = self._directory.link
         self.is_written = start.job is not None and link is not None and link.run == start.job.run
+
+    @property
+    def has_trained(self) -> bool:
+        """Whether the command resumes, and has trained under an earlier launcher."""
+        return (self.command.resumes or self._plan.options.resumes) and self._journal.continues
+
+    @property
+    def inputs(self) -> dict[str, Any] | None:
+        """The command's `planning_inputs`; None if it has no directory."""
+        return self._inputs if self.command.directory else None
 
     @property
     def earlier_root(self) -> Path | None:
@@ -249,8 +310,27 @@ class SavedWork:
 
     def new_job(self, run: str) -> StoredJob:
         """Return the record of a job that this command begins."""
-        job = StoredJob(run=run, started_at=time.time(), origin=self.command.origin, has_link=False)
-        return self.placed(job)
+        self._own_run = run
+        return self.as_new(StoredJob(run=run, started_at=time.time(), has_link=False))
+
+    def as_new(self, job: StoredJob) -> StoredJob:
+        """Return the record of a job that this command has begun, by the latest decision."""
+        return replace(self.placed(job), origin=self.command.origin, abandoned=self.start.abandoned)
+
+    def follow(self, named: NamedDirectory) -> bool:
+        """Write later links into the directory that a relaunch has named; return whether it is another one.
+
+        The earlier link stays until the job has finished, since it leads a resume of that directory to the snapshots.
+        """
+        directory = self._with(named).directory
+        if directory in ("", self.command.directory):
+            return False
+        self._left_directories.append(self.command.directory)
+        self.command = replace(self.command, directory=directory)
+        self._directory = Directory()
+        self._linked_saves = None
+        self.is_written = False
+        return True
 
     def placed(self, job: StoredJob) -> StoredJob:
         """Return a job's record with this command's host and directory."""
@@ -260,7 +340,7 @@ class SavedWork:
             host=self.command.host,
             directory=self.command.directory,
             checkpoint="" if newest is None else newest.name,
-            is_linked=bool(self.command.directory) and self.key_file is None and not self.command.is_trainer,
+            is_linked=bool(self.command.directory) and self.key_file is None,
         )
 
     def link(self, job: StoredJob, key_digest: str, *, waits: bool = False) -> None:
@@ -284,12 +364,17 @@ class SavedWork:
             self._writer.join(DISK_S)
 
     def _write(self, job: StoredJob, key_digest: str, is_first: bool) -> None:
-        directory = Path(self.command.directory)
-        present = read_link(directory)
-        is_taken = not is_first and present is not None and present.started_at > job.started_at
-        if is_taken or not os.path.isdir(directory):  # any program may have a --checkpoint, so none is created
+        directory = Path(job.directory)
+        # Any program may have a --checkpoint, so none is created. A Trainer's script may refuse a directory that has
+        # files but no checkpoint.
+        is_ready = has_files(directory) if self.command.is_trainer else os.path.isdir(directory)
+        if not is_ready:
+            self._linked_saves = None
             return
-        newest = _newest_in(directory)
+        present = read_link(directory)
+        if not is_first and present is not None and present.started_at > job.started_at:  # a later job has taken it
+            return
+        newest = newest_checkpoint(directory)
         link = JobLink(
             key_digest=key_digest,
             run=job.run,
@@ -310,7 +395,7 @@ class SavedWork:
             if is_first:
                 self._note(f"warning: {error}; the job's snapshots can be found only from this host and this path")
 
-    def unlink(self) -> None:
+    def unlink(self, job: StoredJob) -> None:
         """Remove the link once the job has finished. Its final checkpoint supersedes all snapshots."""
         writer = self._writer
 
@@ -319,6 +404,8 @@ class SavedWork:
                 writer.join()
             with suppress(OSError):  # a link that stays leads to no state
                 Path(self.command.directory, LINK_FILE).unlink()
+            for directory in self._left_directories:
+                stored_job.remove_link(replace(job, directory=directory))
 
         if self.command.directory and (self.is_written or not self.start.is_separate):
             remover = threading.Thread(target=remove, name="link", daemon=True)
@@ -364,24 +451,10 @@ def _root_of(link: JobLink | None) -> Path | None:
     return Path(link.state_directory).parent
 
 
-def _newest_in(directory: Path) -> Path | None:
-    """Return a directory's newest checkpoint, which may be a Trainer's checkpoint-N."""
-    of_trainer = []
-    with suppress(OSError):  # the workers report a directory that cannot be read
-        of_trainer = [path.parent for path in directory.glob("checkpoint-*/trainer_state.json")]
-    return newest_checkpoint(directory) or max(of_trainer, key=_trainer_step, default=None)
-
-
-def _trainer_step(checkpoint: Path) -> int:
-    number = checkpoint.name.removeprefix("checkpoint-")
-    return int(number) if number.isdecimal() else 0
-
-
 def _read_newest(directory: Path, working_directory: str) -> Checkpoint | None:
-    path = _newest_in(directory)
+    path = newest_checkpoint(directory)
     if path is None:
         return None
-    header = head_of(path)
     origin = ""
     written_at = 0.0
     with suppress(OSError, ValueError):  # the workers report a damaged checkpoint
@@ -389,4 +462,7 @@ def _read_newest(directory: Path, working_directory: str) -> Checkpoint | None:
         origin = from_text((path / VALUES_FILE).read_bytes()).resumed_from
     if origin:
         origin = os.path.realpath(Path(working_directory, origin))
-    return Checkpoint(path.name, header.step or _trainer_step(path), header.run, origin, written_at)
+    run = head_of(path).run
+    with suppress(OSError, KeyError, TypeError, ValueError):  # no Trainer under --replan has written the checkpoint
+        run = str(parse_json((path / MARKER).read_bytes())["job"])
+    return Checkpoint(path.name, step_of(path), run, origin, written_at)

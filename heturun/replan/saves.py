@@ -6,7 +6,7 @@ from pathlib import Path
 
 from heturun.replan.members import Members
 from heturun.replan.snapshot_keeper import SnapshotKeeper
-from pipeline.checkpointing.directory import head_of
+from pipeline.checkpointing.job_link import step_of
 
 
 class Saves:
@@ -30,7 +30,7 @@ class Saves:
         if self._keeper.newest is not None:
             resumed_step = self._keeper.newest.step
         if self.last_checkpoint is not None:
-            resumed_step = max(resumed_step, head_of(Path(self.last_checkpoint)).step)
+            resumed_step = max(resumed_step, step_of(Path(self.last_checkpoint)))
         return range(resumed_step + 1, self._members.saved_step + 1)
 
     def highest_snapshot_step(self) -> int:

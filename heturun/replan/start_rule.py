@@ -7,6 +7,7 @@ Two rules hold:
 2. A start takes another directory's state only by the job's key file, and never while that directory names the job.
 
 The link file identifies a directory's job; a host's name and a path stand in for it only if it was never written.
+A Trainer's empty directory gets no link, so there the path stands in, and the script must match the job's.
 docs/guides/spot-instances.md has the resulting table. A new job abandons an earlier job only at its own first save.
 """
 
@@ -16,13 +17,13 @@ import json
 import posixpath
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from heturun.replan.host.stored_job import Claim, StoredJob
 from pipeline.checkpointing.job_link import JobLink
 
 AFRESH = "or pass --start-afresh to train without them"
-GOES_BACK = "--resume goes back to an earlier checkpoint"
+GOES_BACK = "this start goes back to an earlier checkpoint"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -31,8 +32,8 @@ class Command:
 
     Attributes:
         directory: the real path of --checkpoint, or of a Trainer's output_dir; "" if there is none, as for a trial.
-        is_trainer: the script uses a Trainer, which continues a job only by its key file.
-        origin: the real path that --resume names; "" if that path is `directory` itself.
+        resumes: the command has --resume, or the script gives its Trainer `resume_from_checkpoint`.
+        origin: the real path that either names; "" if it is `directory` itself, or a Trainer's newest checkpoint.
         key_option: --key-file or --invite with its file, as in a message; "" without them.
         key_digest: the digest of the key in that file; "" if the file is yet to be created.
         difference: how the script has turned out to differ from the script of the job that it was about to continue.
@@ -55,7 +56,12 @@ class Command:
 
 
 class Checkpoint(NamedTuple):
-    """A directory's newest checkpoint. `origin` is the real path that its writer gave to --resume, or ""."""
+    """A directory's newest checkpoint.
+
+    Attributes:
+        run: the id of its run; for a Trainer's checkpoint, the `Attempt.job` of its writer. "" if it is unknown.
+        origin: the real path that its writer gave to --resume, or "".
+    """
 
     name: str
     step: int
@@ -89,22 +95,26 @@ class Start:
 
     Attributes:
         job: the record of the job to continue.
-        key: the key to use, unless the command's key file has one.
+        key: that job's key, unless the command's key file has it.
+        abandoned: for a new job, its `StoredJob.abandoned`.
         refusal: why the command must exit with status 2.
         snapshots: the job, step and hosts of newer snapshots that the command cannot continue.
         note: why snapshots are not used, or a warning.
         is_by_key: the key file has identified a job, whose hosts may still run and must then be called.
         may_change: the command may differ from that job's, as far as a checkpoint allows.
+        must_match: the job continues only if the script has its model, data and options.
         is_separate: the directory's job still runs, and is left alone.
     """
 
     job: StoredJob | None = None
     key: bytes | None = None
+    abandoned: tuple[str, ...] = ()
     refusal: str = ""
     snapshots: str = ""
     note: str = ""
     is_by_key: bool = False
     may_change: bool = False
+    must_match: bool = False
     is_separate: bool = False
 
 
@@ -113,14 +123,14 @@ def decide_start(command: Command, directory: Directory, jobs: Sequence[Claim]) 
     own = _job_of_directory(command, directory, jobs)
     if command.afresh:
         is_free = own is not None and not _is_running(command, directory, own)
-        return Start(key=_key_to_reuse(command, own) if is_free else None)
+        return Start(abandoned=_abandoned(own) if is_free else ())
 
     keyed = _job_of_key(command, directory, jobs, own)
     if keyed is not None:
         has_other_link = directory.link is not None and directory.link.run != keyed.job.run
         if keyed is own or (own is None and not has_other_link):
             return _by_key(command, directory, keyed)
-    if own is None or command.is_trainer:
+    if own is None:
         start = _new_job(command, directory, [claim for claim in jobs if claim is not keyed])
     else:
         start = _by_directory(command, directory, own)
@@ -152,8 +162,10 @@ def _job_of_directory(command: Command, directory: Directory, jobs: Sequence[Cla
     candidates = []
     for claim in jobs:
         job = claim.job
-        # A link that was written and is missing shows that the directory was deleted.
-        awaits_link = not job.has_link and _is_at_home(command, job) and (command.resumes or not job.is_linked)
+        is_meant = _is_at_home(command, job) and (command.resumes or not job.is_linked)
+        if command.is_trainer and directory.newest is None:
+            is_meant = _has_path(command, job)
+        awaits_link = is_meant and not job.has_link  # a link that is gone shows that the directory was deleted
         if job.saved and (_is_named(directory, claim) or awaits_link):
             candidates.append(claim)
     return max(candidates, key=lambda claim: claim.job.started_at, default=None)
@@ -170,10 +182,12 @@ def _job_of_key(command: Command, directory: Directory, jobs: Sequence[Claim], o
     def rank(claim: Claim) -> tuple[bool, bool, bool, float]:
         return claim is own, claim.job.saved, _has_path(command, claim.job), claim.job.started_at
 
+    def counts(claim: Claim) -> bool:
+        has_got_no_directory = bool(command.directory) and not claim.job.directory
+        return claim.job.saved or (_belongs(command, directory, claim) and not has_got_no_directory)
+
     of_key = [claim for claim in jobs if claim.digest == command.key_digest and claim.has_record]
-    return max(
-        (claim for claim in of_key if claim.job.saved or _belongs(command, directory, claim)), key=rank, default=None
-    )
+    return max(filter(counts, of_key), key=rank, default=None)
 
 
 # --- whether that job's snapshots count
@@ -233,6 +247,8 @@ def _why_rolled_back(command: Command, job: StoredJob) -> str:
 def _by_key(command: Command, directory: Directory, claim: Claim) -> Start:
     """Continue the key file's job, unless it is another experiment's, or the user has chosen a checkpoint over it."""
     job = claim.job
+    if command.is_trainer:  # the key file counts for more than any checkpoint
+        command = replace(command, origin="")
     belongs = _belongs(command, directory, claim)
     may_have_moved = claim.name not in directory.elsewhere and job.host != command.host
     if not belongs and not (may_have_moved and command.resumes):
@@ -253,6 +269,8 @@ def _by_key(command: Command, directory: Directory, claim: Claim) -> Start:
             f"{command.key_option} identifies that job; if this is another experiment, stop it and use a new key file"
         )
     if command.origin and not _has_same_origin(command, job):
+        if not job.origin or job.host == command.host:  # on another host, the job's origin may have another path
+            return replace(_refuse(command, claim, _other_origin(command)), is_by_key=True)
         notes.append(f"--resume {command.origin} is ignored, since {command.key_option} belongs to an unfinished job")
     is_known_directory = belongs and bool(job.directory and command.directory)
     is_bare_resume = command.resumes and not command.origin and not command.is_trainer
@@ -266,10 +284,13 @@ def _may_be_unreported_save(directory: Directory, claim: Claim) -> bool:
     The job then continues with its joined hosts, as after a launcher that was lost between a save and its report.
     """
     newest = directory.newest
-    attempt = json.loads((claim.job.description or {}).get("attempt", "{}"))
-    if newest is None or not attempt.get("resumes"):
+    if newest is None or not _last_attempt(claim.job).get("resumes"):
         return False
     return newest.step >= claim.job.step and claim.checkpoint_run in ("", newest.run)
+
+
+def _last_attempt(job: StoredJob) -> dict[str, Any]:
+    return dict(json.loads((job.description or {}).get("attempt", "{}")))
 
 
 def _by_directory(command: Command, directory: Directory, claim: Claim) -> Start:
@@ -278,21 +299,25 @@ def _by_directory(command: Command, directory: Directory, claim: Claim) -> Start
     if _is_running(command, directory, claim):
         return Start(note=_unused(claim, "that job is still running, and is not taken over"), is_separate=True)
     reason = _why_rolled_back(command, job)
-    if not reason and not _is_current(directory, job):
+    if not reason and not command.is_trainer and not _is_current(directory, job):
         reason = _changed(command)
     if reason:
-        return Start(key=_key_to_reuse(command, claim), note=_unused(claim, reason))
+        return Start(abandoned=_abandoned(claim), note=_unused(claim, reason))
+    newest = directory.newest
+    if command.is_trainer and newest is not None and job.step < newest.step and not _is_newer(directory, job):
+        return Start(abandoned=_abandoned(claim))  # a Trainer's workers would prefer any snapshot to the checkpoint
 
     is_lost = claim.key is None and command.replans and (job.is_linked or bool(command.key_option))
     if is_lost:
         return _without_record(command, directory, claim)
     obstacle = _obstacle(command, claim)
+    obstacle = obstacle or (_trainers_obstacle(command, directory, claim) if command.is_trainer else "")
     if not obstacle:
-        return Start(job=_continued(command, job), key=claim.key)
+        return Start(job=_continued(command, job), key=claim.key, must_match=command.is_trainer and newest is None)
     if _is_newer(directory, job):
         return _refuse(command, claim, obstacle)
     note = "" if job.is_linked else _unused(claim, "the checkpoint is at least as recent")
-    return Start(key=_key_to_reuse(command, claim), note=note)
+    return Start(abandoned=_abandoned(claim), note=note)
 
 
 def _obstacle(command: Command, claim: Claim) -> str:
@@ -305,10 +330,24 @@ def _obstacle(command: Command, claim: Claim) -> str:
         return f"only --replan reads snapshots; add {missing} to resume from them"
     if command.key_digest not in ("", claim.digest):
         return f"{command.key_option} has a different key; to resume from them, pass a new file name for their key"
-    if not command.resumes:
+    if not command.resumes and not command.is_trainer:
         return "this command has no --resume; add it to resume from them"
     if command.origin and not _has_same_origin(command, job):
-        return f"--resume points to {command.origin}; pass --resume without a path to resume from them"
+        return _other_origin(command)
+    return ""
+
+
+def _trainers_obstacle(command: Command, directory: Directory, claim: Claim) -> str:
+    """Return `_obstacle`'s answer for a Trainer, which cannot be told to resume until it has a checkpoint."""
+    job = claim.job
+    newest = directory.newest
+    if newest is None:
+        return command.difference and f"{command.difference}; restore the script to resume from them"
+    if not command.resumes:
+        return "the script does not resume; pass resume_from_checkpoint=True to resume from them"
+    is_jobs_own = newest.name == job.checkpoint or newest.run == str(_last_attempt(job).get("job"))
+    if not is_jobs_own and not _is_current(directory, job):
+        return f"another run has written {newest.name}; to resume from them, {_with_key_file(command, claim)}"
     return ""
 
 
@@ -339,10 +378,8 @@ def _new_job(command: Command, directory: Directory, jobs: Sequence[Claim]) -> S
     remedy = f"{_with_key_file(command, claim)}; once this job has saved, first move {command.directory} aside"
     if claim.name in directory.elsewhere:
         reason = f"this is a copy of {claim.job.directory}"
-        remedy = "pass --replan and --resume" if claim.job.is_linked else _with_key_file(command, claim)
+        remedy = f"pass --replan and {_resume(command)}" if claim.job.is_linked else _with_key_file(command, claim)
         remedy += f" with {_option(command)} {claim.job.directory}"
-    elif claim.name in directory.names:
-        reason = "a Trainer job can be resumed only with its key file"
     else:
         reason = f"{command.directory} has no record of that job (the directory may have been deleted)"
     return Start(note=f"warning: {_unused(claim, reason)}; to resume from them, {remedy}", snapshots=_snapshots(claim))
@@ -357,11 +394,11 @@ def _continued(command: Command, job: StoredJob) -> StoredJob:
     return job
 
 
-def _key_to_reuse(command: Command, claim: Claim | None) -> bytes | None:
-    """Return the key of an abandoned job. A new job with that key deletes the old job's snapshots when it finishes."""
-    if claim is None or command.key_option or not claim.job.is_linked:
-        return None
-    return claim.key
+def _abandoned(claim: Claim | None) -> tuple[str, ...]:
+    """Return the `StoredJob.abandoned` of a new job that takes the place of its directory's job."""
+    if claim is None or not claim.job.is_linked:
+        return ()
+    return (claim.digest, *claim.job.abandoned)
 
 
 # --- messages
@@ -382,6 +419,16 @@ def _option(command: Command) -> str:
     return "output_dir" if command.is_trainer else "--checkpoint"
 
 
+def _resume(command: Command) -> str:
+    return "resume_from_checkpoint=True" if command.is_trainer else "--resume"
+
+
+def _other_origin(command: Command) -> str:
+    if command.is_trainer:
+        return f"the script resumes {command.origin}; pass {_resume(command)} to resume from them"
+    return f"--resume points to {command.origin}; pass --resume without a path to resume from them"
+
+
 def _changed(command: Command) -> str:
     return f"the checkpoints in {command.directory} have changed"
 
@@ -398,14 +445,14 @@ def _with_key_file(command: Command, claim: Claim) -> str:
 
 def _refuse(command: Command, claim: Claim, obstacle: str) -> Start:
     snapshots = _snapshots(claim)
-    refusal = f"{snapshots} are the newest state of --checkpoint {command.directory}, but {obstacle}, {AFRESH}"
-    return Start(refusal=refusal, snapshots=snapshots)
+    owner = f"{_option(command)} {command.directory}" if command.directory else command.key_option
+    return Start(refusal=f"{snapshots} are the newest state of {owner}, but {obstacle}, {AFRESH}", snapshots=snapshots)
 
 
 def _refuse_other_directory(command: Command, claim: Claim, *, may_have_moved: bool) -> Start:
     remedy = "use that directory"
     if may_have_moved:
-        remedy += ", or add " + ("resume_from_checkpoint=True" if command.is_trainer else "--resume")
+        remedy += f", or add {_resume(command)}"
     refusal = (
         f"{command.key_option} belongs to an unfinished job: {_snapshots(claim)} belong to {_option(command)} "
         f"{claim.job.directory}, not {command.directory}; use one key file per experiment, and a fixed directory "

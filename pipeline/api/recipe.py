@@ -61,9 +61,9 @@ def run_recipe(
     Raises:
         SystemExit: after one line and with status 2 for a usage error, with status 1 for any other error.
     """
-    name_checkpoint(settings, evaluates=settings.evaluate)
     with report_failures():
         world = join_world(settings.placement, timeout_s=deadline(settings), directory=directory)
+        name_checkpoint(settings, world, evaluates=settings.evaluate)
         if world.rank == 0:
             for line in describe_preset(settings):
                 logger.info(line)

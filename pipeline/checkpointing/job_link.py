@@ -5,14 +5,21 @@ The launcher writes the file after each snapshot and checkpoint; `heturun/replan
 
 from __future__ import annotations
 
+import os
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from pipeline.checkpointing.directory import find_latest, head_of
+from pipeline.core.extra_arguments import START_AFRESH, is_switched_on
 from pipeline.core.io.safe_parse import parse_json
+from pipeline.errors import UserError
 
 LINK_FILE = "replan-job.json"
+# File in checkpoint-N that names the job under --replan, since an output directory may hold other jobs' checkpoints.
+MARKER = "heturun_attempt.json"
+TRAINER_STATE = "trainer_state.json"  # the file that a Trainer writes last
 
 
 class JobLink(NamedTuple):
@@ -63,10 +70,17 @@ def read_link(directory: Path) -> JobLink | None:
 
 
 def newest_checkpoint(directory: Path) -> Path | None:
-    """Return the newest checkpoint in a directory; None if it has none, or cannot be read."""
+    """Return a directory's newest checkpoint, which may be a Trainer's; None if it has none, or cannot be read."""
     with suppress(OSError):  # the workers report a directory that cannot be read
-        return find_latest(directory)
+        of_trainer = [path.parent for path in directory.glob(f"checkpoint-*/{TRAINER_STATE}")]
+        return find_latest(directory) or max(of_trainer, key=step_of, default=None)
     return None
+
+
+def step_of(checkpoint: Path) -> int:
+    """Return the step of a checkpoint, which for a Trainer's checkpoint-N is N; 0 if it is unknown."""
+    kind, _, number = checkpoint.name.partition("-")
+    return int(number) if kind == "checkpoint" and number.isdecimal() else head_of(checkpoint).step
 
 
 def unused_snapshots_warning(directory: Path, snapshots: str) -> str:
@@ -79,12 +93,32 @@ def unused_snapshots_warning(directory: Path, snapshots: str) -> str:
 
 def warning_from_link(directory: Path) -> str | None:
     """Return `unused_snapshots_warning`, if due, for a process without heturun's launcher; it knows only the link."""
+    link = _link_to_newer_snapshots(directory)
+    if link is None:
+        return None
+    if not link.step:
+        return unused_snapshots_warning(directory, "the snapshots listed by heturun jobs")
+    return unused_snapshots_warning(directory, f"the snapshots of step {link.step} on {link.host}")
+
+
+def check_link(directory: Path, environment: Mapping[str, str]) -> None:
+    """Raise `UserError` if a run without --replan would save in a directory whose job has newer snapshots."""
+    link = _link_to_newer_snapshots(directory)
+    if link is None or not link.step or is_switched_on(environment, START_AFRESH):
+        return
+    if link.directory == os.path.realpath(directory):  # a copy of the directory has no claim on the job
+        raise UserError(
+            f"the snapshots of step {link.step} on {link.host} are the newest state of {directory}, but only --replan "
+            "reads snapshots; run the command under heturun --replan to resume from them; to train without them, pass "
+            f"--start-afresh to heturun, or delete {directory / LINK_FILE}"
+        )
+
+
+def _link_to_newer_snapshots(directory: Path) -> JobLink | None:
     link = read_link(directory)
     newest = newest_checkpoint(directory)
     if link is None or link.checkpoint != ("" if newest is None else newest.name):
         return None
-    if not link.step:
-        return unused_snapshots_warning(directory, "the snapshots listed by heturun jobs")
-    if newest is not None and head_of(newest).step >= link.step:
+    if link.step and newest is not None and step_of(newest) >= link.step:
         return None
-    return unused_snapshots_warning(directory, f"the snapshots of step {link.step} on {link.host}")
+    return link

@@ -28,7 +28,7 @@ TRIAL_TARGET = "HETURUN_TRIAL_TARGET"  # the trial stops at the first validation
 TRIAL_GOES_ON = "HETURUN_TRIAL_GOES_ON"  # the trial only checks its target, and trains to the end
 TRIAL_PROFILES = "HETURUN_TRIAL_PROFILES"  # the directory in which trials share their measurements of the blocks
 PROBE = "HETURUN_PROBE"  # a file: compare this command with the job that its host is to join, and do not train
-NAMES_DIRECTORY = "HETURUN_NAMES_DIRECTORY"  # a file: write the checkpoint directory there, and do not train
+START_AFRESH = "HETURUN_START_AFRESH"  # the launcher has --start-afresh
 
 
 def started_for(environment: Mapping[str, str]) -> dict[str, Any]:

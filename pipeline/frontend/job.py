@@ -69,8 +69,6 @@ def join_job(options: Options, *, amp_source: str = "keyword", wrapper: Distribu
     report_uncaught_errors()
     identity = _identity()
     settings = options.settings
-    if amp_source != "trainer":  # a Trainer names its directory once it knows whether it resumes
-        name_checkpoint(settings, evaluates=settings.evaluate)
     directory = _script_directory()
     attempt = current_attempt(os.environ)
     if attempt is None or not attempt.is_relaunch:  # else the launcher's layout replaces the script's
@@ -85,6 +83,8 @@ def join_job(options: Options, *, amp_source: str = "keyword", wrapper: Distribu
     else:
         spec = f"1x{identity.size}"
     world = join_world(spec, timeout_s=deadline(settings), directory=directory)
+    if amp_source != "trainer":  # a Trainer names its directory once it knows whether it resumes
+        name_checkpoint(settings, world, evaluates=settings.evaluate)
     if world.rank == 0:
         for note in options.notes:
             logger.info(note)

@@ -10,12 +10,10 @@ from typing import Any
 
 from transformers.trainer import TRAINER_STATE_NAME
 
+from pipeline.checkpointing.job_link import MARKER, check_link
 from pipeline.core.attempt import Attempt, current_attempt
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.resume_rule import Resume, choose_resume, restart_directories
-
-# File in checkpoint-N that names the job under --replan, since an output directory may hold other jobs' checkpoints.
-MARKER = "heturun_attempt.json"
 
 
 def mark(checkpoint: str, attempt: Attempt, *, has_ended: bool) -> None:
@@ -26,6 +24,9 @@ def mark(checkpoint: str, attempt: Attempt, *, has_ended: bool) -> None:
 def checkpoint_to_resume(given: Any, output_dir: str, snapshot: str | None) -> Any:
     """Return the checkpoint that `train` resumes. `given` is `train`'s argument; True means the newest checkpoint."""
     existing = list(Path(output_dir).glob("checkpoint-*"))
+    rolls_back = 0 < step_of(given) < step_of(_newest(existing))
+    if current_attempt(os.environ) is None and not rolls_back:
+        check_link(Path(output_dir), os.environ)
     before_restart = {Path(state_directory).parent for state_directory in restart_directories(os.environ)}
     newest_of_job = _newest(path for path in existing if path in before_restart or _own_marker(path))
 

@@ -123,7 +123,7 @@ class Trainer(transformers.Trainer):
 
     @override
     def train(self, resume_from_checkpoint: Any = None, *more: Any, **named: Any) -> Any:
-        name_output_dir(self.args, resume_from_checkpoint)
+        name_output_dir(self.args, resume_from_checkpoint, self.__jobs.world)
         return self.__training.train(resume_from_checkpoint, *more, **named)
 
     @override

@@ -12,6 +12,7 @@ import sys
 import tempfile
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
@@ -34,6 +35,7 @@ from heturun.replan.saved_work import SavedWork
 from pipeline.cluster.secure import channel as wire
 from pipeline.cluster.snapshots.handlers import FETCH
 from pipeline.core.attempt import VARIABLE, Attempt
+from pipeline.core.named_directory import NamedDirectory
 from pipeline.errors import UserError
 from pipeline.placement import Placement, rcpu
 from tests.conftest import thorough
@@ -69,7 +71,7 @@ class Site:
         self.port = free_port()
 
     def members(
-        self, model: str = "llama", *, port: int | None = None, afresh: bool = False, **switches: bool
+        self, model: str = "llama", *, port: int | None = None, afresh: bool = False, **switches: Any
     ) -> Members:
         command = [sys.executable, "script.py", model, "--placement", "1x1"]
         _, self.plan = planned(["-w", "1", "--env", "HF_TOKEN=secret", *command])
@@ -177,9 +179,55 @@ def test_a_launcher_that_gives_up_while_its_service_dials_leaves_nothing(site: S
     assert list((site.root / "tmp").iterdir()) == []
 
 
-@thorough
-def test_a_second_launcher_adopts_the_hosts_unless_it_has_another_model(site: Site) -> None:
+def test_a_job_whose_launcher_answers_is_not_taken_over(site: Site) -> None:
     with site.members() as first:
+        number = site.attempt(first)
+        with pytest.raises(UserError, match="is still running"), site.members(port=free_port()):
+            pass
+        assert site.attempt(first) == number + 1 and not first.superseded
+
+
+def test_a_start_waits_for_a_launcher_that_is_ending_and_then_continues_its_job(site: Site) -> None:
+    is_asked = threading.Event()
+    with ThreadPoolExecutor() as pool:
+        with site.members(is_ending=lambda: is_asked.set() or True) as first:
+            site.attempt(first)
+            first.mark_saved(7)
+            starting = pool.submit(site.members, port=free_port())
+            assert is_asked.wait(LIMIT_S) and not starting.done()
+        with starting.result() as second:
+            assert second.saved_step == 7
+
+
+def test_a_provisional_job_admits_no_host_and_leaves_the_key_files_job_as_it_was(site: Site) -> None:
+    with site.members() as old:
+        guest = site.join()
+        site.attempt(old)
+        assert any("joined the job" in line for line in guest.stderr)
+        for member in old.alive():
+            write_snapshot(Path(member.directory), 152)
+        old.mark_saved(152)
+        old.paused = True
+    assert any("lost the launcher" in line for line in guest.stderr)
+    records = [record_beside(site.key_file), *site.root.glob("tmp/heturun.*/job.json")]
+    before = [record.read_text() for record in records]
+
+    with site.members(is_provisional=True) as provisional:
+        site.attempt(provisional)
+        wait_until(lambda: len(provisional._connected) == 2)
+        assert len(provisional.alive()) == 1 and not provisional.has_saved
+        assert provisional.decide(NamedDirectory()).job.step == 152
+    assert [record.read_text() for record in records] == before
+
+    with site.members() as continued:
+        assert [member.saved_step for member in continued.alive()] == [152, 152]
+
+
+@thorough
+def test_a_second_launcher_adopts_the_hosts_of_a_silent_one_unless_it_has_another_model(site: Site) -> None:
+    thaws = threading.Event()
+    site.stack.callback(thaws.set)
+    with site.members(is_ending=thaws.wait) as first:  # it does not answer another launcher
         guest = site.join()
         number = site.attempt(first)
         first.remember({"batch": 32})

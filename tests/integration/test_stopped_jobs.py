@@ -31,6 +31,7 @@ from tests.helpers.local_hosts import (
     Command,
     LocalHosts,
     local_hosts,
+    snapshot_steps,
     wait_until,
 )
 from tests.helpers.scripts import replan_script, without_unpickling
@@ -340,8 +341,64 @@ def test_a_computed_directory_continues_under_another_tmpdir_and_no_other_experi
     second = hosts.start("other", "-w", "1", "--replan", *hosts.script)
     assert int(second.wait_for(RESUMED)[1]) >= step
     finish_like_a_plain_loop(hosts, second)
-    assert second.text().count("to learn its checkpoint directory") == 1
+    assert "is new" not in second.text()
     assert hosts.states("home") == hosts.states("other") == []
+
+
+NUMBERED_RUNS = """
+import itertools, os
+if os.path.exists("outage"):
+    os.remove("outage")
+    raise ConnectionError("the server did not answer")
+run = os.environ.get("RUN") or next(f"run{n}" for n in itertools.count() if not os.path.exists(f"run{n}"))
+os.makedirs(run, exist_ok="RUN" in os.environ)
+open("pid", "w").write(str(os.getpid()))
+"""
+
+
+@thorough
+@pytest.mark.usefixtures("short_job")
+def test_a_script_that_numbers_its_directory_runs_once_and_the_link_follows_its_relaunch(
+    hosts: LocalHosts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    script = hosts.folder / "numbers.d/train.py"
+    script.parent.mkdir()
+    source = Path(replan_script.__file__).read_text().replace("from __future__ import annotations", NUMBERED_RUNS)
+    script.write_text(source.replace("epochs=1,", 'epochs=1, checkpoint=run, resume="RUN" in os.environ,'))
+    hosts.script[1:2] = [str(script), "--snapshot-every", "1s"]
+    first = hosts.start("home", "-w", "1", "--replan", *hosts.script)
+    wait_until(lambda: read_link(hosts.folder / "run0"))
+    assert [run.name for run in hosts.folder.glob("run?")] == ["run0"]
+    assert " is new" in (hosts.folder / "run0/journal.txt").read_text()
+
+    os.kill(int((hosts.folder / "pid").read_text()), signal.SIGKILL)
+    (hosts.folder / "saved").symlink_to("run1")
+    step = killed_after_a_snapshot(hosts, first)
+
+    monkeypatch.setenv("RUN", "run1")
+    (hosts.folder / "outage").touch()
+    second = hosts.start("home", "-w", "1", "--replan", "--max-restarts", "1", *hosts.script)
+    assert int(second.wait_for(RESUMED)[1]) >= step
+    finish_like_a_plain_loop(hosts, second)
+    assert "the server did not answer" in second.text()
+    assert hosts.states("home") == []
+
+
+@thorough
+@pytest.mark.usefixtures("short_job")
+def test_the_advised_start_afresh_sets_a_recovery_checkpoint_aside_and_trains_from_the_start(hosts: LocalHosts) -> None:
+    hosts.script += ["--checkpoint", "saved", "--snapshot-every", "1s"]
+    killed_after_a_snapshot(hosts, hosts.start("home", "-w", "1", "--replan", *hosts.script))
+    (recovery,) = (hosts.folder / "saved").glob("step-*")
+    journal = (hosts.folder / "saved/journal.txt").read_text()
+    hosts.start("home", "-w", "1", "--replan", *hosts.script).ends_with(2, "--start-afresh")
+    assert (hosts.folder / "saved/journal.txt").read_text() == journal
+
+    afresh = hosts.start("home", "-w", "1", "--replan", "--start-afresh", *hosts.script)
+    assert afresh.wait_for(r"Batch \[(\d+)\]")[1] == "1"
+    finish_like_a_plain_loop(hosts, afresh)
+    assert recovery.with_name(f"abandoned-{recovery.name}").is_dir()
+    assert hosts.states("home") == []
 
 
 SLOW_TRAINER = """
@@ -356,6 +413,7 @@ class Steps(transformers.TrainerCallback):
 torch.manual_seed(0)
 rows = [{"x": x, "labels": x[:1]} for x in torch.randn(64, 4)]
 args = transformers.TrainingArguments(os.environ["RUN"], max_steps=9999, save_strategy="no", use_cpu=True)
+args.learning_rate = float(os.environ.get("RATE", 0.001))
 trainer = heturun.Trainer(Model(4, 1), args, train_dataset=rows, callbacks=[Steps])
 if "EVALUATES" in os.environ:
     trainer.evaluate(rows)
@@ -365,7 +423,7 @@ trainer.train()
 
 @thorough
 @pytest.mark.forkable(transformers=True)
-def test_a_trainers_key_file_continues_only_in_its_output_dir_and_a_start_without_it_is_warned(
+def test_a_trainers_key_file_continues_only_in_its_output_dir_and_a_start_without_it_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pytest.importorskip("transformers", minversion="5.27")
@@ -385,11 +443,33 @@ def test_a_trainers_key_file_continues_only_in_its_output_dir_and_a_start_withou
             hosts.launcher("home").ends_with(2, f"belong to output_dir {tmp_path.resolve()}/first")
 
         without_key = hosts.start("home", "-w", "1", "--replan", *hosts.script)
-        without_key.wait_for(
-            rf"(?s)warning: [^\n]*snapshots of step {step} .*--key-file {tmp_path.resolve()}/job.key.* is new"
-        )
-        without_key.end()
+        without_key.ends_with(2, f"--key-file {tmp_path.resolve()}/job.key")
         assert int(hosts.launcher("home").wait_for(r"step (\d+) is done")[1]) == step + 1
+
+
+@thorough
+@pytest.mark.forkable(transformers=True)
+def test_a_trainers_empty_output_dir_stays_empty_and_only_the_same_script_continues_its_snapshots(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pytest.importorskip("transformers", minversion="5.27")
+    (tmp_path / "train.py").write_text(SLOW_TRAINER)
+    # "out" is also heturun's default for the journal.
+    with local_hosts(tmp_path, ["train.py"], RUN="out", HETURUN_ARGS="--snapshot-every 1s") as hosts:
+        first = hosts.start("home", "-w", "1", "--replan", *hosts.script)
+        wait_until(lambda: len(set(snapshot_steps(tmp_path / "home/heturun"))) > 1)
+        first.switch_off()
+        step = max(snapshot_steps(tmp_path / "home/heturun"))
+        assert list((tmp_path / "out").iterdir()) == []
+
+        with monkeypatch.context() as patch:
+            patch.setenv("RATE", "0.5")
+            other = hosts.start("home", "-w", "1", "--replan", *hosts.script)
+            other.ends_with(2, "--start-afresh")
+        assert "learning_rate" in other.text().splitlines()[-1]
+
+        same = hosts.start("home", "-w", "1", "--replan", *hosts.script)
+        assert int(same.wait_for(r"step (\d+) is done")[1]) == step + 1
 
 
 @thorough

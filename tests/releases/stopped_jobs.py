@@ -44,7 +44,7 @@ def stopped_job(kind: str, directory: Path, release: str = "7a7ab9a0") -> Iterat
     key_file.chmod(0o600)
     (snapshot,) = state.glob("snapshots/attempt-*")
     step = int(snapshot.name.split(".")[1].removeprefix("step-"))
-    if release != "7a7ab9a0":  # a relayed member has no address that a launcher could call
+    if release != "7a7ab9a0":  # these records have no address that a launcher could call
         shutil.copy(fixture / "job.key.unfinished", directory)
         yield StoppedJob(key_file, state, step)
         return

@@ -59,21 +59,27 @@ def run_attempts(series: AttemptSeries[J], signals: Signals) -> int:
 
 
 class Signals:
-    """Signal handler that forwards to an event queue, or exits if there is none yet."""
+    """Signal handler that forwards to an event queue, or exits if there is none.
+
+    Attributes:
+        has_arrived: whether any signal has arrived, so that the job is about to end.
+    """
 
     def __init__(self) -> None:
+        self.has_arrived = False
         self._events: EventQueue[JobEvent | LaunchEnded] | None = None
 
-    def send_to(self, events: EventQueue[JobEvent | LaunchEnded]) -> None:
+    def send_to(self, events: EventQueue[JobEvent | LaunchEnded] | None) -> None:
         """Forward signals to `events` from now on, beginning with the unread signals of the previous queue."""
         previous = self._events
         self._events = events
         while previous is not None and not previous.empty():
             event = previous.get()
             if isinstance(event, Signalled):
-                events.put(event)
+                self.handle(event.number, None)
 
     def handle(self, number: int, _: object) -> None:
+        self.has_arrived = True
         if self._events is None:
             raise SystemExit(128 + number)
         self._events.put(Signalled(number))

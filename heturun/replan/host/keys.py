@@ -20,23 +20,42 @@ MAX_FILE_BYTES = 1 << 16
 INVITATION = re.compile(r"heturun-invite/(?P<address>[^/]{3,300})/(?P<key>[0-9a-fA-F]{64})")  # matches `squeezed` text
 
 
-def write_key(path: Path, key: bytes) -> None:
-    write_secret(path, key.hex(), option="--key-file")
+def write_key(path: Path, key: bytes, *, is_new: bool = False) -> None:
+    write_secret(path, key.hex(), option="--key-file", is_new=is_new)
 
 
-def write_secret(path: Path, text: str, *, option: str) -> None:
-    """Write a file with mode 0600, atomically, so that a host may poll for it."""
+def write_secret(path: Path, text: str, *, option: str, is_new: bool = False) -> None:
+    """Write a file with mode 0600, atomically, so that a host may poll for it.
+
+    Raises:
+        UserError: the file cannot be written, or it `is_new` and another process has created it meanwhile.
+    """
     temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
     try:
         with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
             file.write(f"{text}\n")
             file.flush()
             os.fsync(file.fileno())
-        os.replace(temporary, path)
+        if not is_new or not _link(temporary, path):
+            os.replace(temporary, path)
+    except FileExistsError:
+        raise UserError(f"{option} {path}: another job has just created it; use one file per experiment") from None
     except OSError as error:
-        with suppress(OSError):  # the temporary file may never have been created
-            temporary.unlink()
         raise UserError(f"{option} {path}: cannot be written ({error.strerror}); use another path") from None
+    finally:
+        with suppress(OSError):  # the temporary file has been renamed, or was never created
+            temporary.unlink()
+
+
+def _link(source: Path, target: Path) -> bool:
+    """Create a hard link; return False on a file system that has none. Raises `FileExistsError`."""
+    try:
+        os.link(source, target)
+    except OSError:
+        if os.path.lexists(target):
+            raise FileExistsError(target) from None
+        return False
+    return True
 
 
 def read_key(path: Path, *, remedy: str, option: str = "--key-file") -> bytes:

@@ -47,7 +47,7 @@ def probe(
     """
     if relay:
         config = config.on_loopback()
-    env = lone_worker_environment(config, JobShape.from_values(reference["shape"]))
+    env = _lone_worker_environment(config, JobShape.from_values(reference["shape"]))
     with tempfile.TemporaryDirectory(prefix="heturun.probe.") as directory:
         path = Path(directory, "probe.json")
         log = Path(directory, "output")
@@ -64,11 +64,9 @@ def probe(
     return list(answer["devices"])
 
 
-def lone_worker_environment(config: HostConfig, shape: JobShape, device: Device | None = None) -> dict[str, str]:
-    """Return the variables of an attempt's rank 0, moved to a device of this host; by default to its first."""
+def _lone_worker_environment(config: HostConfig, shape: JobShape) -> dict[str, str]:
+    """Return the variables of an attempt's rank 0, moved to the first device of this host."""
     own_device = Device(_HOST, "gpu" if config.gpus else "cpu", 0)
-    if device is not None:
-        own_device = Device(_HOST, device.kind, device.index)
     others = [worker.device for worker in shape.placement.workers()[1:]]
     placement = shape.placement.with_devices([own_device, *others])
     plan = replace(shape, hosts={**shape.hosts, _HOST: 1}, placement=placement).plan(config, _HOST)

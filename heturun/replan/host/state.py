@@ -270,7 +270,9 @@ class StateDirectory:
             _remove(self.path, self._lock)
         if not finished or self.job is None:
             return
-        for state in saved_states(self._key, self.path.parent, self._earlier_root):  # of services that have left
+        for state in saved_states(None, self.path.parent, self._earlier_root):  # of services that have left
+            if state.digest not in (self._digest, *self.job.abandoned):
+                continue
             is_of_directory = state.job is None or (
                 state.job.is_linked and state.job.directory in ("", self.job.directory)
             )

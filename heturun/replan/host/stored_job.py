@@ -33,12 +33,13 @@ class StoredJob:
         description: the relaunch loop's JSON values.
         reference: the model, data and options that a newcomer must have; see `heturun.replan.host.probe`.
         version: the version of the launcher under which `reference` was published.
-        is_linked: whether the job has no key file, and is found through its --checkpoint directory (`start_rule.py`).
+        is_linked: whether the job has no key file, and is found through its directory (`start_rule.py`).
         directory: the job's --checkpoint directory or its Trainer's output_dir, on the launcher's host; or "".
         host: the launcher's host name; "" if unknown.
         origin: the real path that the job's first command gave to --resume, or ""; None if unknown.
         checkpoint: the name of the directory's newest checkpoint when the launcher began, or ""; None if unknown.
         has_link: whether the directory has been given the link file that names the job.
+        abandoned: the key digests of the directory's earlier jobs, whose snapshots are deleted when this job finishes.
     """
 
     run: str
@@ -57,6 +58,7 @@ class StoredJob:
     origin: str | None = None
     checkpoint: str | None = None
     has_link: bool = True
+    abandoned: tuple[str, ...] = ()
 
     @property
     def is_relayed(self) -> bool:
@@ -97,6 +99,7 @@ class StoredJob:
             origin=None if values.get("origin") is None else str(values["origin"]),
             checkpoint=None if values.get("checkpoint") is None else str(values["checkpoint"]),
             has_link=values.get("has_link") is not False,
+            abandoned=tuple(map(str, values.get("abandoned", ()))),  # since 0.12.0
         )
 
 

@@ -35,7 +35,8 @@ def local_claims(directory: str, key_digest: str, names: Collection[str], root: 
             continue
         if not job.host and _had_launcher(state):
             job = replace(job, host=host)
-        claims.append(claim_of(state, job, with_key=state.name in names or (has_path and job.host == host)))
+        is_found_by_path = has_path and (job.host == host or not job.has_link)
+        claims.append(claim_of(state, job, with_key=state.name in names or is_found_by_path))
     return claims
 
 

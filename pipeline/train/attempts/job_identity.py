@@ -40,7 +40,7 @@ from pipeline.core.attempt import OPTIONS_OF_HOST, current_attempt
 from pipeline.core.config.base import FIT
 from pipeline.core.extra_arguments import COMPARES, HOST_DIRECTORY, PROBE
 from pipeline.core.log import get_logger
-from pipeline.core.named_directory import name_checkpoint, name_output_dir
+from pipeline.core.named_directory import name_checkpoint
 from pipeline.core.options.value_parsers import is_path
 from pipeline.core.plugins import is_plugin, split_plugin
 from pipeline.errors import PeerLost, UserError
@@ -102,7 +102,7 @@ _identified: list[Identity] = []  # identity of this worker's first run; a later
 
 def identify_task(settings: Settings, task_of: Callable[[], Task], world: World) -> None:
     """Publish or compare the identity of a script's or `fit`'s run; see `_identify`. All ranks call it."""
-    name_checkpoint(settings, evaluates=settings.evaluate)
+    name_checkpoint(settings, world, evaluates=settings.evaluate)
     trains = not (settings.evaluate or settings.measure or settings.dry_run)
     may_restart = trains and COMPARES in os.environ
     if PROBE not in os.environ and HOST_DIRECTORY not in os.environ and not may_restart:
@@ -242,7 +242,6 @@ def identify_trainer(
 
     @cache
     def finish() -> None:
-        name_output_dir(trainer.args)  # the script evaluates or saves before it trains
         _note_frozen_weights(trainer.model)
         if identity is not None and _identifies(world):
             add_samples()

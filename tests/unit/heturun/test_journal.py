@@ -34,6 +34,29 @@ def trained(directory: Path, command: str = COMMAND) -> Journal:
     return journal
 
 
+def test_a_journal_moves_to_a_named_directory_with_its_lines_and_learns_that_the_job_has_trained(tmp_path):
+    trained(tmp_path).end(143, "ended by SIGTERM")
+    journal = Journal(COMMAND, JournalFile(None, out=tmp_path / "out"))
+    journal.file.start()
+    journal.add(Topic.START, "1 worker on w0")
+    journal.move_to(tmp_path, may_adopt=False)
+    assert journal.continues
+    journal.end(0, "the job succeeded")
+    topics = [line.split()[2] for line in (tmp_path / NAME).read_text().splitlines()]
+    assert " ".join(topics) == "command training save end command start end"
+
+
+@pytest.mark.parametrize("found", [[], ["checkpoint-5"]])
+def test_a_trainers_directory_gets_the_journal_only_if_it_has_files(found, tmp_path):
+    for name in found:
+        (tmp_path / name).mkdir()
+    journal = Journal(COMMAND, JournalFile(None, out=tmp_path))
+    journal.file.output_dir = tmp_path.resolve()
+    journal.file.settle()
+    journal.end(1, "the job has failed")
+    assert (tmp_path / NAME).exists() == bool(found)
+
+
 def test_the_file_has_a_dated_line_for_each_entry_and_continues_under_the_next_launcher(tmp_path):
     journal = trained(tmp_path)
     journal.add(Topic.FAULT, "KeyError: a\n2026-01-01 00:00:00+00:00 end      \x1b[2Jforged")

@@ -19,6 +19,7 @@ from heturun.launch.supervisor.job import fault_policy
 from heturun.replan.policy import HostWait, ReplanRules
 from heturun.replan.relaunch import Pause, Relauncher
 from heturun.replan.replanner import Launch
+from heturun.replan.saved_work import SavedWork
 from heturun.replan.waiting import JobEnds
 from pipeline.placement import Placement, rcpu
 from tests.unit.heturun.test_journal import COMMAND, trained
@@ -47,7 +48,7 @@ def test_hosts_are_tried_after_each_change_until_one_deadline(wait_s, may_grow, 
 class Site:
     """Stands in for the members, the keeper and the console. The job's snapshot lies on the host `holder`."""
 
-    superseded = has_saved = starts_over = is_resumed = False
+    superseded = has_saved = starts_over = is_resumed = is_provisional = False
     adopted = newest = relay_host = None
     here = "a"
 
@@ -64,6 +65,7 @@ class Site:
         _, plan = planned(["-w", "2", "--replan", "installed-tool", "--placement", "2x1", *options])
         plan = replace(plan, placement=on("ab").placement)
         rules = {"faults": fault_policy(None, 0, None), "rules": ReplanRules(wait_s=wait_s)}
+        self.plan = plan
         self.relauncher = Relauncher(plan, self, self, self, Signals(), folder=Path(), **rules)
 
     def add(self, host):
@@ -139,6 +141,7 @@ def test_a_job_that_waits_after_a_boot_names_the_checkpoint_in_its_journal(tmp_p
 
     site = Site("a", options=["--checkpoint", str(tmp_path), "--resume"])
     site.journal = Journal(COMMAND, JournalFile(tmp_path))
+    site.saved_work = SavedWork(site.plan, site.journal, site.note)
     site.relauncher._adopt()
     site.when_waiting = lambda: site.add("b")
     assert site.next_hosts(rejected=True) == "ab"

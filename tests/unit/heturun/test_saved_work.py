@@ -82,10 +82,10 @@ def searched(flags, notes, **options):
 
 
 def found(flags=FLAGS, *, afresh=False):
-    """Return the name of the job that a command continues, whether it has the key, and what it says."""
+    """Return the name of the job that a command continues, whether it has or abandons that job's key, and its notes."""
     notes = []
     start = searched(flags, notes, afresh=afresh).start
-    return start.job and start.job.run, start.key == KEY, " ".join(notes)
+    return start.job and start.job.run, start.key == KEY or key_digest(KEY) in start.abandoned, " ".join(notes)
 
 
 @pytest.mark.parametrize("has_snapshot", [True, False], ids=["here", "only on other hosts"])
@@ -344,3 +344,29 @@ def test_a_finished_job_deletes_the_snapshots_of_its_directorys_earlier_jobs(is_
     running_job(is_linked=is_linked, **other).close(finished=False)
     running_job(run="bbbb", is_linked=is_linked).close(finished=True)
     assert [state.run for state in saved_states(KEY)] == left
+
+
+@pytest.mark.parametrize(
+    ("flags", "afresh", "left"), [(FLAGS, True, []), ("--placement 1x1 --checkpoint new", False, ["aaaa"])]
+)
+def test_a_finished_job_with_a_key_of_its_own_deletes_only_the_job_that_it_has_abandoned(flags, afresh, left):
+    running_job().close(finished=False)
+    job = searched(flags, [], afresh=afresh).new_job("bbbb")
+    state = StateDirectory(bytes(32), None, run=job.run, warn=pytest.fail)
+    state.store(job)
+    state.close(finished=True)
+    assert [state.run for state in saved_states(KEY)] == left
+
+
+def test_a_key_files_job_refuses_a_resume_of_another_run():
+    stopped_job_with_key_file(origin="", description={"checkpoint": "ck/step-00000100"})
+    with pytest.raises(UserError, match=r"step 175 .*points to \S+/other.*--start-afresh"):
+        searched(f"{FLAGS} other", [], key_file=Path("job.key"))
+
+
+def test_a_key_files_job_that_was_killed_before_it_had_a_directory_is_not_continued():
+    state = StateDirectory(KEY, None, warn=pytest.fail)
+    state.store(StoredJob(run="aaaa"))
+    write_key(Path("job.key"), KEY)
+    assert searched(FLAGS, [], key_file=Path("job.key")).start.job is None
+    state.close(finished=False)

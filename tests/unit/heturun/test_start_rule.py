@@ -20,9 +20,11 @@ from heturun.replan.host.stored_job import Claim, key_digest
 from heturun.replan.host.survey import local_claims
 from heturun.replan.key_record import KeyRecord
 from heturun.replan.saved_work import SavedWork, StartRefused, check_plain_start, warning_for_reader
-from pipeline.checkpointing.job_link import warning_from_link
+from pipeline.checkpointing.job_link import check_link, warning_from_link
 from pipeline.checkpointing.manifest import Manifest, to_text
+from pipeline.core.extra_arguments import START_AFRESH
 from pipeline.core.named_directory import NamedDirectory
+from pipeline.errors import UserError
 from tests.conftest import thorough
 from tests.helpers.local_hosts import write_snapshot
 
@@ -86,6 +88,13 @@ def plan_with(resume):
 @cache
 def plan_without_directory():
     return planned(["-w", "1", "--replan", "python3", "-c", "", "--placement", "1x1"])[1]
+
+
+def write_trainers_checkpoint(directory, step):
+    path = directory / f"checkpoint-{step}"
+    path.mkdir()
+    (path / "trainer_state.json").write_text("{}")
+    return path
 
 
 class Site:
@@ -181,6 +190,7 @@ class Site:
             last = folder.job
             if last is not None and self.is_owner(folder, last) and last.holders:
                 is_repeated = typed.replan and typed.key == last.typed.key and typed.resume == ""
+                is_repeated = is_repeated and "another run has written" not in self.refusal
                 assert not is_repeated, "a repeated command is refused, although its state has survived"
             if not typed.key:
                 assert folder.linked is not None, "a directory without a link is refused"
@@ -212,9 +222,10 @@ class Site:
     def check_rules(self, typed, folder, job):
         newest = folder.job
         counts = self.is_owner(folder, newest) and folder.checkpoint == newest.checkpoint
-        needs_key = typed.script == "trainer" and not (counts and typed.key and typed.key == newest.typed.key)
-        if counts and newest.is_ahead and newest.holders and not typed.afresh and not needs_key:
+        if counts and newest.is_ahead and newest.holders and not typed.afresh:
             is_new_roll_back = bool(typed.resume) and typed.resume != newest.origin
+            if typed.script == "trainer" and (typed.key or typed.resume == folder.checkpoint):
+                is_new_roll_back = False
             assert job is (None if is_new_roll_back else newest), "the start goes on below its directory's newest state"
         if job is None:
             self.check_warning(typed, folder)
@@ -248,7 +259,7 @@ class Site:
             if work.key_file is not None and work.key is None:
                 write_key(work.key_file, key)
             if job is None and not typed.key and not self.is_owner(folder, folder.linked):
-                assert work.start.key is None, "the job would delete another directory's snapshots when it finishes"
+                assert not work.start.abandoned, "the job would delete another directory's snapshots when it finishes"
             if job is None:
                 record = work.new_job(f"{len(self.jobs):04d}")
                 job = self.jobs[record.run] = Job(record.run, key, typed, typed.resume)
@@ -299,16 +310,20 @@ class Site:
         job.is_ahead = True
         job.holders = frozenset(holders)
         record = replace(record, saved=True, step=job.step)
-        self.store(replace(record, has_link=True), snapshot_on=holders)
         work.link(record, key_digest(job.key), waits=True)
+        self.store(replace(record, has_link=work.is_written), snapshot_on=holders)
 
     def checkpoint(self, steps):
         typed, folder, work, job, record, _ = self.running
         folder.checkpoint_step = self.advance(steps)
-        path = self.directory(typed.project) / f"step-{folder.checkpoint_step:08d}-{self.saves}"
-        path.mkdir()
+        step = folder.checkpoint_step
+        if typed.script == "trainer":
+            path = write_trainers_checkpoint(self.directory(typed.project), step)
+        else:
+            path = self.directory(typed.project) / f"step-{step:08d}-{self.saves}"
+            path.mkdir()
+            (path / "checkpoint.json").write_text(to_text(Manifest(step, {}, {}, "r", "j", self.saves)))
         folder.checkpoint = path.name
-        (path / "checkpoint.json").write_text(to_text(Manifest(folder.checkpoint_step, {}, {}, "r", "j", self.saves)))
         if job is not None:
             job.is_ahead = False
             job.checkpoint = path.name
@@ -500,7 +515,7 @@ def test_a_key_file_continues_a_vanished_directory_only_on_another_host_with_res
 @pytest.mark.parametrize("host", HOSTS)
 def test_a_sweep_with_one_key_file_is_refused_on_any_host_and_its_first_task_continues(site, host, script):
     first = Typed(key="job.key", script=script)
-    stopped(site, first)
+    stopped(site, first, has_checkpoint=script == "trainer")
     assert site.start(replace(first, project="b", host=host)) is None
     assert "one key file per experiment" in site.refusal and "time stamp" in site.refusal
     assert site.start(replace(first, host=host, pod="-requeued")) == 147
@@ -517,19 +532,72 @@ def test_a_directory_that_names_another_job_resumes_its_checkpoint_rather_than_t
     assert "repeats steps 101 to 147" in site.notes and "snapshots of step 300" in site.notes
 
 
-@pytest.mark.parametrize(("checkpoint", "warns"), [(None, True), (146, True), (147, False)])
-@pytest.mark.parametrize("resume", [None, ""])
-def test_a_trainer_continues_only_by_a_key_file_and_is_warned_of_newer_snapshots(site, resume, checkpoint, warns):
-    trainer = Typed(script="trainer", resume=resume)
-    stopped(site, trainer)
-    for step in (9, checkpoint) if checkpoint else ():
-        (site.directory("a") / f"checkpoint-{step}").mkdir()
-        (site.directory("a") / f"checkpoint-{step}/trainer_state.json").write_text("{}")
-    assert site.start(trainer) == site.start(replace(trainer, key="new.key")) == 0
-    assert ("snapshots of step 147" in site.notes) == warns
-    (key_file,) = site.root.glob("disk/*/heturun.*/job.key")
-    assert (f"--key-file {key_file}" in site.notes) == warns
-    assert site.start(replace(trainer, key=str(key_file))) == 147
+TRAINER = Typed(script="trainer")
+
+
+def stopped_trainer(site, *steps):
+    """Leave a Trainer's job with a checkpoint of each of these steps, and with snapshots of step 147."""
+    assert site.start(replace(TRAINER, resume=None)) == 0
+    for step in (*steps, 147):
+        site.snapshot(step - site.running[5])
+        if step in steps:
+            site.checkpoint(0)
+    site.snapshot(0)
+
+
+@pytest.mark.parametrize(
+    ("steps", "resume", "step"),
+    [
+        ((), None, 147),
+        ((50, 100), "", 147),
+        ((50, 100), "checkpoint-100", 147),
+        ((50, 100), "checkpoint-50", 50),
+        ((50, 100), None, None),
+        ((50, 100), "../other/checkpoint-100", None),
+    ],
+)
+def test_a_trainer_continues_its_snapshots_unless_it_rolls_back_and_is_otherwise_refused(site, steps, resume, step):
+    stopped_trainer(site, *steps)
+    assert site.start(replace(TRAINER, resume=resume)) == step
+    assert ("resume_from_checkpoint=True" in site.refusal) == (step is None)
+
+
+@pytest.mark.parametrize("host", HOSTS)
+def test_a_trainers_empty_directory_gets_no_link_and_only_the_same_script_continues_its_job(site, host):
+    stopped_trainer(site)
+    assert list(site.directory("a").iterdir()) == []
+    assert site.start(replace(TRAINER, resume=None, host=host, pod="-requeued")) == 147
+    work = site.running[2]
+    assert work.start.must_match
+    assert "but the data differ; restore" in work.find(difference="the data differ").refusal
+
+
+def test_a_trainer_is_refused_once_another_run_has_saved_and_its_key_continues_the_job(site):
+    stopped_trainer(site, 50)
+    write_trainers_checkpoint(site.directory("a"), 60)
+    assert site.start(TRAINER) is None
+    assert "another run has written checkpoint-60" in site.refusal
+    key_file = site.refusal.partition("--key-file ")[2].partition(",")[0]
+    assert site.start(replace(TRAINER, key=key_file, resume="checkpoint-50")) == 147
+
+
+def test_a_trainer_resumes_a_checkpoint_that_is_newer_than_its_snapshots(site):
+    stopped_trainer(site, 100)
+    site.checkpoint(53)
+    assert site.start(TRAINER) == 200
+    assert site.running[2].start.job is None
+
+
+@pytest.mark.parametrize("script", ["computed", "trainer"])
+def test_a_worker_without_replan_refuses_a_directory_whose_snapshots_are_newer(site, script):
+    stopped(site, Typed(script=script), has_checkpoint=True)
+    with pytest.raises(UserError, match=r"step 147 on w0 .*--replan.*--start-afresh"):
+        check_link(site.directory("a"), {})
+    check_link(site.directory("a"), {START_AFRESH: "1"})
+    site.copy("a", "copy")
+    check_link(site.directory("copy"), {})
+    site.checkpoint(1)
+    check_link(site.directory("a"), {})
 
 
 def test_two_experiments_with_one_key_file_each_continue_their_own_job(site):
