@@ -5,9 +5,9 @@ heturun -w 2 python3 examples/finetune_classifier.py --csv examples/data/tickets
 """
 
 import argparse
-import codecs
 import csv
 import io
+import json
 import os
 import random
 from collections import Counter
@@ -82,10 +82,9 @@ def accuracy(outputs: Any) -> dict[str, float]:
 
 def read_text(path: Path, encoding: str) -> str:
     content = path.read_bytes()
-    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        encoding = "utf-16"
-    elif content.startswith(codecs.BOM_UTF8):
-        encoding = "utf-8-sig"
+    detected = json.detect_encoding(content)
+    if detected != "utf-8":  # a byte-order mark
+        encoding = detected
     try:
         return content.decode(encoding)
     except UnicodeDecodeError:

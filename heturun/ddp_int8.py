@@ -78,7 +78,7 @@ class ModelWatch:
 
 
 def _has_own_ranks() -> bool:
-    """Return whether a child process has made a process group, which a tracker's or a loader's does not. Linux only."""
+    """Return whether a child process has made a process group, which a tracker's or a loader's does not."""
     with suppress(OSError):  # a process or thread has ended meanwhile
         for children in Path("/proc/self/task").glob("*/children"):
             for pid in children.read_text().split():

@@ -17,7 +17,6 @@ import contextlib
 import os
 import shutil
 import signal
-import sys
 import tempfile
 import time
 from collections.abc import Callable
@@ -74,8 +73,8 @@ class Leftovers(NamedTuple):
 
 
 def is_needed() -> bool:
-    """Return whether mpirun started this agent on Linux, where the cleanup is supported."""
-    return sys.platform == "linux" and ("PMIX_NAMESPACE" in os.environ or "OMPI_COMM_WORLD_SIZE" in os.environ)
+    """Return whether mpirun started this agent."""
+    return "PMIX_NAMESPACE" in os.environ or "OMPI_COMM_WORLD_SIZE" in os.environ
 
 
 def track_leftovers(starter: int, directory: str | None, *, far: bool, parent: Path = SHARED_MEMORY) -> Leftovers:

@@ -1,4 +1,4 @@
-"""Linux's means to keep processes from outliving their parents. On other systems these functions do nothing."""
+"""Linux's means to keep processes from outliving their parents."""
 
 from __future__ import annotations
 
@@ -6,16 +6,15 @@ import contextlib
 import ctypes
 import os
 import signal
-import sys
 from pathlib import Path
 
 PR_SET_PDEATHSIG = 1
 PR_SET_CHILD_SUBREAPER = 36
+_LIBC = ctypes.CDLL(None)  # loaded before any fork
 
 
 def prctl(option: int, value: int) -> None:
-    if _LIBC is not None:
-        _LIBC.prctl(option, value, 0, 0, 0)
+    _LIBC.prctl(option, value, 0, 0, 0)
 
 
 def kill_orphans() -> None:
@@ -28,13 +27,3 @@ def kill_orphans() -> None:
             with contextlib.suppress(ProcessLookupError, ChildProcessError):
                 os.kill(pid, signal.SIGKILL)
                 os.waitpid(pid, 0)
-
-
-def _load_libc() -> ctypes.CDLL | None:
-    try:
-        return ctypes.CDLL(None) if sys.platform == "linux" else None
-    except OSError:
-        return None
-
-
-_LIBC = _load_libc()  # loaded before any fork

@@ -242,9 +242,8 @@ def _shield_fork() -> None:
         return
     _watches[-1].restore_handlers()
     _watches[:] = [SignalWatch()]  # the fork's own forks inherit the blocked signals, and so need this hook as well
-    if hasattr(signal, "sigwaitinfo"):  # macOS does not tell the sender
-        signal.pthread_sigmask(signal.SIG_BLOCK, PREEMPTION_SIGNALS)
-        threading.Thread(target=_exit_on_parents_signal, name="signals", daemon=True).start()
+    signal.pthread_sigmask(signal.SIG_BLOCK, PREEMPTION_SIGNALS)
+    threading.Thread(target=_exit_on_parents_signal, name="signals", daemon=True).start()
 
 
 def _exit_on_parents_signal() -> None:

@@ -194,10 +194,7 @@ class Coordinator:
     def _has_connections(self) -> bool:
         """Return whether a worker may be connected. A stalled worker stays connected, and a killed one does not."""
         _, port = split_address(self.address)
-        try:
-            connections = psutil.net_connections("tcp")
-        except psutil.AccessDenied:  # as on macOS
-            return True
+        connections = psutil.net_connections("tcp")
         return any(each.status == psutil.CONN_ESTABLISHED and each.laddr.port == port for each in connections)
 
     def close(self) -> None:

@@ -53,11 +53,6 @@ def is_image_name(file_name: str) -> bool:
     return file_name.lower().endswith(SUFFIXES) and not file_name.startswith(".")
 
 
-def read_rgb(path: Path) -> Pillow.Image:
-    """Return the image in `path` as RGB; raises the same errors as `decode`."""
-    return decode(path, place=path, convert=to_rgb)
-
-
 def decode(
     source: Path | IO[bytes], *, place: Path | str, convert: Callable[[Pillow.Image], Pillow.Image]
 ) -> Pillow.Image:

@@ -11,7 +11,6 @@ import ctypes
 import os
 import re
 import resource
-import sys
 from contextlib import suppress
 from pathlib import Path
 
@@ -27,12 +26,11 @@ def peak_memory_bytes(device: str) -> int:
 
         return int(torch.cuda.max_memory_allocated(device))
     if is_switched_on(os.environ, TRIAL):
-        with suppress(OSError, KeyError):  # only Linux has this file
+        with suppress(OSError, KeyError):  # a sandbox's kernel may lack these fields
             status = Path("/proc/self/status").read_text(encoding="utf-8", errors="replace")
             kilobytes = dict(re.findall(r"(\w+):\s+(\d+) kB", status))
             return 1024 * (int(kilobytes["VmHWM"]) - int(kilobytes["RssFile"]))
-    peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-    return peak if sys.platform == "darwin" else peak * 1024
+    return 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
 
 
 def forget_peak_memory(device: str) -> None:

@@ -13,7 +13,6 @@ import os
 import pathlib
 import shutil
 import struct
-import sys
 import tempfile
 import threading
 from collections.abc import Callable, Iterator
@@ -347,8 +346,6 @@ def writing_privately(root: str | None = None, *, hidden_since: float = inf) -> 
 
 def forbid_other_writes(root: str) -> None:
     """Let the kernel refuse all writes of this thread and of what it starts, except to `root` and the caches."""
-    if sys.platform != "linux":
-        return
     create_ruleset = 444
     add_rule = 445
     restrict_self = 446

@@ -99,7 +99,6 @@ class Stage:
         chunks: one per stage of the model that is held here, in order.
         optimizer: builds a torch optimiser from one or two parameter groups, or binds the user's to the weights.
         borrowed: full name here -> the owner's full name, for parameters that another worker owns.
-        aliases: secondary names of tied parameters; never part of `model_state()`.
         owners: secondary name -> the name under which the parameter is part of `model_state()`.
         ties: the tied parameters that the pipeline's workers share.
         other_ties: the tied parameters that the workers of other pipelines share; all replicas must treat them alike.
@@ -112,7 +111,6 @@ class Stage:
         *,
         device: torch.device,
         borrowed: dict[str, str] | None = None,
-        aliases: frozenset[str] = frozenset(),
         owners: Mapping[str, str] | None = None,
         ties: Sequence[Tie] = (),
         other_ties: Sequence[Tie] = (),
@@ -136,7 +134,7 @@ class Stage:
             self._prepare(chunk)
         self.train(True)  # from_pretrained gives eval mode; and a module's own `train` may freeze parameters
         self.borrowed = borrow(self.modules, borrowed or {}, private=instance is None)
-        self._aliases = aliases.union(borrowed or {}, owners or {})
+        self._aliases = frozenset([*(borrowed or {}), *(owners or {})])  # further names of tied parameters
         fixed = {tie.owner_name for tie in self._all_ties if tie.frozen}  # frozen ties' copies are never refreshed
         layers = [layer for block in self.modules for layer in layers_of(*block) if may_unfreeze(layer[1])]
         anywhere = getattr(instance, "may_unfreeze", False) or getattr(optimizer, "may_unfreeze", False)

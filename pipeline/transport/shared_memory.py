@@ -25,7 +25,6 @@ import os
 import secrets
 import socket
 import stat
-import sys
 import tempfile
 import threading
 import weakref
@@ -137,10 +136,8 @@ def create(nbytes: int) -> Segment:
     """Create a writable segment and reserve all its pages. It can be attached until it is closed or collected.
 
     Raises:
-        SharedMemoryUnavailable: this is not Linux, or /dev/shm or the memory limit leaves too little room.
+        SharedMemoryUnavailable: /dev/shm or the memory limit leaves too little room.
     """
-    if sys.platform != "linux":
-        raise SharedMemoryUnavailable("shared memory requires Linux")
     token = secrets.token_bytes(_TOKEN_BYTES)
     try:
         _check_room(nbytes, reserved=False)
@@ -168,8 +165,6 @@ def attach(handle: Handle, *, writable: bool = False) -> Segment:
     Raises:
         SharedMemoryUnavailable: the owner is on another host, in another PID namespace, another user's, or gone.
     """
-    if sys.platform != "linux":
-        raise SharedMemoryUnavailable("shared memory requires Linux")
     if not handle.is_local:
         raise SharedMemoryUnavailable(f"the shared-memory segment is on host {handle.host}")
     failure = f"cannot map the segment of process {handle.pid}, which has exited or is in another container"

@@ -36,7 +36,7 @@ from pipeline.errors import UserError
 PACKAGE_PARENT = str(Path(__file__).resolve().parents[3])
 AGENT_DEPENDENCIES = ("cryptography", "_cffi_backend", "typing_extensions")  # all that agents and services need
 PDEATHSIG_WRAPPER = (
-    "import ctypes, os, sys; sys.platform == 'linux' and ctypes.CDLL(None).prctl(1, int(sys.argv[1]), 0, 0, 0); "
+    "import ctypes, os, sys; ctypes.CDLL(None).prctl(1, int(sys.argv[1]), 0, 0, 0); "
     "os.execvp(sys.argv[2], sys.argv[2:])"
 )
 REMOTE_TMP = Path("/tmp")  # parent of the job's directory on remote hosts

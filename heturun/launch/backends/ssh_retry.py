@@ -26,8 +26,7 @@ _NEW_HOST_KEY = b"Warning: Permanently added"
 
 
 def _die_with_parent() -> None:
-    if sys.platform == "linux":
-        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, int(signal.SIGTERM), 0, 0, 0)
+    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, int(signal.SIGTERM), 0, 0, 0)
 
 
 def _run(command: list[str], reported: set[bytes]) -> tuple[int, bool]:

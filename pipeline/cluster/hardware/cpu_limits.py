@@ -36,10 +36,8 @@ def _cores_of_job() -> int:
 
 
 def available_cores() -> tuple[int, ...]:
-    """Return the cores in this process's affinity mask, or all cores if the system has no such mask."""
-    if hasattr(os, "sched_getaffinity"):
-        return tuple(sorted(os.sched_getaffinity(0)))
-    return tuple(range(os.cpu_count() or 1))
+    """Return the cores in this process's affinity mask."""
+    return tuple(sorted(os.sched_getaffinity(0)))
 
 
 def host_memory(root: Path = CGROUPS, membership: Path = MEMBERSHIP) -> int:

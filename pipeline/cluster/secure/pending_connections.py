@@ -108,7 +108,7 @@ def raise_file_limit() -> None:
     """Raise the soft limit on open files to the hard limit: each connection takes one descriptor."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != hard:
-        with contextlib.suppress(ValueError, OSError):  # macOS rejects its own "unlimited"
+        with contextlib.suppress(ValueError, OSError):  # the hard limit may be above fs.nr_open
             resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 

@@ -14,7 +14,7 @@
     client.py       the agent's side
     owner.py        starts and ends a standby
 
-Whatever goes wrong here, the agent starts the worker afresh. Linux only.
+Whatever goes wrong here, the agent starts the worker afresh.
 
 Repeating recorded imports keeps their order, and needs no list of libraries. The recorder is a `sitecustomize` that
 removes itself, so a fresh worker's command stays as it is. The agent itself asks for the fork, and thus knows and

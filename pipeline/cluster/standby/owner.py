@@ -73,8 +73,6 @@ class Standby:
                 self._start(delay_s, directory)
 
     def _start(self, delay_s: float, directory: Path | None) -> None:
-        if sys.platform != "linux":
-            return
         os.close(pidfd_open(os.getpid()))
         if directory is None:
             directory = Path(tempfile.mkdtemp(prefix=PREFIX))

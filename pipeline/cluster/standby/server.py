@@ -136,10 +136,6 @@ class ForkServer:
         while self._forks:
             self._watch()
 
-    def kill_forks(self) -> None:
-        for fork in list(self._forks):
-            self._reap(fork, kill=True)
-
     def _watch(self, *descriptors: int) -> set[int]:
         """Wait for a moment, reap the forks that have ended or lost their clients, and return what is readable."""
         poller = select.poll()

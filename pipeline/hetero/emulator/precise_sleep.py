@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import ctypes
-import sys
 import time
 from typing import Protocol
 
@@ -73,5 +72,4 @@ class SpinClock(SleepClock):
 
 def reduce_timer_slack() -> None:
     """Turn off Linux's 50 us timer slack for this thread and the threads that it starts."""
-    if sys.platform == "linux":
-        ctypes.CDLL(None).prctl(_PR_SET_TIMERSLACK, 1, 0, 0, 0)
+    ctypes.CDLL(None).prctl(_PR_SET_TIMERSLACK, 1, 0, 0, 0)

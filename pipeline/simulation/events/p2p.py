@@ -61,6 +61,8 @@ class VirtualCommunicator(Communicator):
 
     Args:
         address: where the other replicas reach it; never reused.
+
+    Attributes:
         on_broken: as for `replicas.p2p.tcp.TcpCommunicator`.
     """
 
@@ -72,7 +74,6 @@ class VirtualCommunicator(Communicator):
         address: str,
         *,
         timeout_s: float,
-        on_broken: Callable[[int], object] = lambda pipeline: None,
     ) -> None:
         engine = links.engine
         mailbox = Mailbox(pipeline, changed=VirtualCondition(engine), now=engine.time)
@@ -80,7 +81,7 @@ class VirtualCommunicator(Communicator):
         self._links = links
         self._machine = machine
         self.address = address
-        self.on_broken = on_broken
+        self.on_broken: Callable[[int], object] = lambda pipeline: None
         self._peers: Mapping[int, str] = {}
         self._first: dict[str, tuple[int, int]] = {}  # address -> (its generation, ours) when it was first announced
         self._met: dict[str, tuple[int, int]] = {}  # address -> the same two generations at its last frame

@@ -17,7 +17,7 @@ from torchvision.transforms import v2
 
 from pipeline import datasets
 from pipeline.datasets.base import Split, generator_for
-from pipeline.datasets.image_io import read_rgb, to_rgb
+from pipeline.datasets.image_io import decode, to_rgb
 from pipeline.datasets.recordio.files import RecordWriter
 from pipeline.datasets.recordio.record import ImageRecord, pack
 from pipeline.datasets.transforms import PadAndCrop, RandomFlip, RandomResizedCrop, RandomRotation
@@ -306,6 +306,10 @@ def test_missing_validation_directory_warns_once(name: str, tmp_path: Path) -> N
     assert "without validation" in line and str(tmp_path) in line
     assert datasets.load(name, data_dir=tmp_path, warn=lines.append, validation=False).val is None
     assert [other for other in lines if not other.startswith("warning: ImageNet has")] == [line]
+
+
+def read_rgb(path: Path) -> Image.Image:
+    return decode(path, place=path, convert=to_rgb)
 
 
 # ---- invalid input -----------------------------------------------------------------------------------------------

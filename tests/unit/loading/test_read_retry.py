@@ -13,7 +13,7 @@ import torch
 from PIL import Image
 
 from pipeline.core.error_report import BAD_SAMPLE, report_of
-from pipeline.datasets.image_io import read_rgb
+from pipeline.datasets.image_io import decode, to_rgb
 from pipeline.errors import SampleReadError, UserError
 from pipeline.loading import read_retry
 from pipeline.loading.batch_source import BatchSource
@@ -91,7 +91,7 @@ def test_image_on_a_failing_disk_is_a_fault_but_a_damaged_or_missing_one_a_usage
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def read() -> None:
-        read_retry.read_sample(lambda: read_rgb(tmp_path / "a.png"), lambda: "sample 0")
+        read_retry.read_sample(lambda: decode(tmp_path / "a.png", place="a.png", convert=to_rgb), lambda: "sample 0")
 
     def fail(source: Path) -> None:
         raise os_error(errno.EIO)

@@ -40,7 +40,8 @@ def serve(address: Path, owner: int) -> Call:
             if hosts.is_on_another_host(call.request["fingerprint"]):
                 hosts.enter(caller)
             return call
-    server.kill_forks()
+    for fork in list(server._forks):
+        server._reap(fork, kill=True)
     shutil.rmtree(address.parent, ignore_errors=True)  # a killed owner cannot
     os._exit(0)
 
