@@ -162,8 +162,8 @@ docs: env
 	@echo "open out/docs/index.html"
 
 search: bytecode host
-	python3 -m pipeline.simulation.fuzz.jobs --jobs 10000
-	python3 -m pipeline.simulation.fuzz.hetpipe_staleness --orders 100000
+	python3 -m tests.fuzz.jobs --jobs 10000
+	python3 -m tests.fuzz.hetpipe_staleness --orders 100000
 	python3 -m tests.random_jobs $(SEEDS)
 	$(PYTEST_JOBS) --tiers search $(TEST_ARGS)
 

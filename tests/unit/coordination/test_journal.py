@@ -21,7 +21,7 @@ from pipeline.coordination.state.journal import (
 from pipeline.simulation.events.coordinator import ReplaceableCoordinator
 from pipeline.simulation.events.job import JobRun
 from pipeline.simulation.events.spec import COORDINATOR, Fault
-from pipeline.simulation.fuzz.jobs import LONGEST_S, Case, first_violation
+from tests.fuzz.jobs import LONGEST_S, Case, first_violation
 
 
 class OneWorker:

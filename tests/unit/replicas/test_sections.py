@@ -14,10 +14,10 @@ from pipeline.replicas.consensus_distance import ConsensusProbe
 from pipeline.replicas.flat_params import StageVector
 from pipeline.replicas.momentum import ResetMomentum
 from pipeline.simulation.events.job import Fault, JobRun
-from pipeline.simulation.fuzz.jobs import Case, first_violation, random_case
 from pipeline.stage.sections import split_stage
 from pipeline.train.saving.stateful import StageReplicaState
 from tests.conftest import thorough
+from tests.fuzz.jobs import Case, first_violation, random_case
 from tests.helpers.references.plain_loop import RECIPE, plain_loop, samples, task_of
 from tests.helpers.scripts.tiny_task import tiny_settings
 from tests.helpers.threaded_jobs import train_in_threads
@@ -115,4 +115,4 @@ def test_a_worker_that_hangs_is_found_through_the_section_that_waits_for_it():
 def test_random_unequal_jobs_keep_all_invariants(seeds):
     for case in (random_case(seed, unequal=True) for seed in seeds):
         assert len(set(case.job.partitions)) > 1 and Case.read(case.text()).job.partitions == case.job.partitions
-        assert not first_violation(case), f"python -m pipeline.simulation.fuzz.jobs --job '{case.text()}'"
+        assert not first_violation(case), f"python -m tests.fuzz.jobs --job '{case.text()}'"

@@ -13,9 +13,9 @@ from pipeline.planning.problem import Strategy
 from pipeline.planning.search import search
 from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.pipeline_spec import PipelineSpec
-from pipeline.simulation.fuzz.jobs import first_violation, random_case
 from pipeline.stage.memory_estimate import estimate_memory
 from tests.conftest import thorough
+from tests.fuzz.jobs import first_violation, random_case
 from tests.unit.analysis.test_timelines import job
 from tests.unit.planning.test_plan_search import problem
 from tests.unit.simulation.test_prediction import EMULATED, predicted
@@ -69,4 +69,4 @@ def test_random_jobs_with_faults_keep_all_invariants(seeds):
         schedule = {"schedule": "2bw" if delayed else "pipedream", "microbatches": stages if delayed else 1}
         case = case.but(stages=stages, norm=True, lagged_norm=True, **schedule)
         violation = first_violation(case)
-        assert not violation, f"{violation}\npython -m pipeline.simulation.fuzz.jobs --job '{case.text()}'"
+        assert not violation, f"{violation}\npython -m tests.fuzz.jobs --job '{case.text()}'"

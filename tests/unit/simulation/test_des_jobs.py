@@ -20,13 +20,13 @@ from pipeline.replicas.p2p import allreduce
 from pipeline.simulation.events.fake_weights import FakeWeights
 from pipeline.simulation.events.job import Fault, JobRun, VirtualJob
 from pipeline.simulation.events.spec import COORDINATOR
-from pipeline.simulation.fuzz.jobs import ALL_SYNCS, LONGEST_S, Case, first_violation, main, random_case, shrink
 from pipeline.sync.compression.two_bit import TwoBit
 from pipeline.sync.model_averaging.partial_reduce import PartialReduce
 from pipeline.sync.parameter_server.client import ParameterServerClient
 from pipeline.sync.parameter_server.hetpipe import HetPipe
 from pipeline.sync.timing import Timing
 from tests.conftest import thorough
+from tests.fuzz.jobs import ALL_SYNCS, LONGEST_S, Case, first_violation, main, random_case, shrink
 
 
 @thorough
@@ -35,7 +35,7 @@ def test_random_jobs_keep_all_invariants(part: int) -> None:
     """Checks fifty jobs per part; `make search` checks ten thousand."""
     for seed in range(part * 50, part * 50 + 50):
         violation = first_violation(random_case(seed))
-        assert not violation, f"{violation}\npython -m pipeline.simulation.fuzz.jobs --job '{random_case(seed).text()}'"
+        assert not violation, f"{violation}\npython -m tests.fuzz.jobs --job '{random_case(seed).text()}'"
 
 
 REGRESSIONS = {

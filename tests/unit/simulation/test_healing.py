@@ -11,9 +11,9 @@ from pipeline.replicas.state_transfer import pull_state
 from pipeline.replicas.sync_driver import CommContext
 from pipeline.simulation.events.job import Fault, JobRun
 from pipeline.simulation.events.worker import VirtualState
-from pipeline.simulation.fuzz.jobs import Case, first_violation, random_case, with_ending
 from pipeline.sync.comm_ops import Exchange
 from tests.conftest import thorough
+from tests.fuzz.jobs import Case, first_violation, random_case, with_ending
 
 RESTART = Case.of(sync="ef-sgd", pipelines=3, samples=300, faults=(Fault(0.01, "killed", 0, 0, 0.015),))
 ENDINGS = [Fault(0.2, "power cut", 0, 0, 15.0), Fault(0.2, "terminated", 0, 0, 6.0)]

@@ -7,7 +7,7 @@ import pytest
 from pipeline.analysis.simulate import predict, settings_of
 from pipeline.placement import grid
 from pipeline.simulation.events.spec import Fault
-from pipeline.simulation.fuzz.jobs import Case, first_violation
+from tests.fuzz.jobs import Case, first_violation
 
 BATCH_S = 0.096
 

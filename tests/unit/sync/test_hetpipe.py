@@ -18,14 +18,14 @@ from pipeline.settings import Settings
 from pipeline.simulation.events.fake_weights import FakeWeights
 from pipeline.simulation.events.job import JobRun, VirtualJob
 from pipeline.simulation.events.spec import Fault
-from pipeline.simulation.fuzz.hetpipe_staleness import max_staleness, random_staleness_case
-from pipeline.simulation.fuzz.jobs import HETPIPES, Case, first_violation
 from pipeline.sync import make_synchroniser
 from pipeline.sync.parameter_server.client import ParameterServerClient
 from pipeline.sync.parameter_server.hetpipe import HetPipe
 from pipeline.sync.protocol import CommGenerator
 from pipeline.sync.timing import Timing
 from tests.conftest import quick, thorough
+from tests.fuzz.hetpipe_staleness import max_staleness, random_staleness_case
+from tests.fuzz.jobs import HETPIPES, Case, first_violation
 
 MAX_PIPELINES = 5  # pipelines
 

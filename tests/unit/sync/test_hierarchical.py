@@ -21,9 +21,9 @@ from pipeline.errors import UserError
 from pipeline.settings import Settings
 from pipeline.simulation.events.fake_weights import FakeWeights
 from pipeline.simulation.events.job import Fault, JobRun
-from pipeline.simulation.fuzz.jobs import Case
 from pipeline.sync import make_synchroniser
 from tests.conftest import thorough
+from tests.fuzz.jobs import Case
 from tests.helpers.faulty_jobs import tiny_job
 from tests.helpers.sync_harness import Replicas
 from tests.helpers.threaded_jobs import train_here

@@ -1,8 +1,8 @@
 """Fuzz elastic jobs: run random jobs with faults on the virtual clock, check invariants, and shrink the failures.
 
-    python -m pipeline.simulation.fuzz.jobs --jobs 10000      prints each failing seed with its smallest failing job
-    python -m pipeline.simulation.fuzz.jobs --unequal         only jobs whose pipelines differ in depth or partition
-    python -m pipeline.simulation.fuzz.jobs --job '{...}'     reruns a printed job
+    python -m tests.fuzz.jobs --jobs 10000      prints each failing seed with its smallest failing job
+    python -m tests.fuzz.jobs --unequal         only jobs whose pipelines differ in depth or partition
+    python -m tests.fuzz.jobs --job '{...}'     reruns a printed job
 
 The invariants:
 - Every live worker finishes.
@@ -55,7 +55,6 @@ from pipeline.simulation.events.job import JobRun
 from pipeline.simulation.events.spec import COORDINATOR, Fault, VirtualJob
 from pipeline.simulation.events.tracing import record_job
 from pipeline.simulation.events.worker import VirtualWorker
-from pipeline.simulation.fuzz.endings import ending_faults, ending_violations
 from pipeline.sync.compression.cast import Uncompressed
 from pipeline.sync.compression.low_rank import LowRank
 from pipeline.sync.compression.sign import ScaledSign
@@ -83,6 +82,7 @@ from pipeline.sync.parameter_server.client import ParameterServerClient
 from pipeline.sync.parameter_server.dist_sync import DistSync
 from pipeline.sync.parameter_server.hetpipe import HetPipe
 from pipeline.sync.protocol import BaseSynchroniser
+from tests.fuzz.endings import ending_faults, ending_violations
 
 RERUN_EVERY = 10  # every tenth job is run a second time
 FEW_UPDATES = 8  # a fault may leave replicas apart for this many updates: the ones in flight or granted in advance
@@ -620,7 +620,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             failures += 1
             case = shrink(case)
             print(f"seed {seed}: {violation}\n  smallest: {first_violation(case)}")
-            print(f"  python -m pipeline.simulation.fuzz.jobs --job '{case.text()}'", flush=True)
+            print(f"  python -m tests.fuzz.jobs --job '{case.text()}'", flush=True)
         if failures == MAX_FAILURES:
             break
     print(f"{seed + 1 - options.first} jobs, {failures} violated an invariant")

@@ -4,9 +4,9 @@
     pipeline 1   F0 ─ ─ ─ ─ B0 ─ ─ F1 ─ B1          any worker that is not blocked may run next
 
 The programs, the synchroniser and the wave clock are the real ones; nothing takes time, and a server is a sum. So this
-covers many more interleavings than the job fuzzer (`pipeline.simulation.fuzz.jobs`).
+covers many more interleavings than the job fuzzer (`tests.fuzz.jobs`).
 
-    python -m pipeline.simulation.fuzz.hetpipe_staleness --orders 100000
+    python -m tests.fuzz.hetpipe_staleness --orders 100000
 """
 
 from __future__ import annotations
