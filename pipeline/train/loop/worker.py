@@ -68,6 +68,7 @@ from pipeline.stage.run_ahead import run_ahead_limit
 from pipeline.stage.sections import split_stage
 from pipeline.stage.stage import Stage, StageOptions
 from pipeline.stage.update_pace import UpdatePace, update_pace
+from pipeline.sync import make_synchroniser
 from pipeline.sync.model_averaging.adpsgd import AdPsgd
 from pipeline.sync.model_averaging.partial_reduce import PartialReduce
 from pipeline.sync.registry import ALLREDUCE, SERVED
@@ -79,7 +80,6 @@ from pipeline.train.evaluation.validation import run_interruptible_validation, r
 from pipeline.train.loop.activity import with_activity
 from pipeline.train.loop.build_replicas import make_sync_components
 from pipeline.train.plan import AMP, NO_SLOWDOWNS, RunPlan, Split, Task, is_stream, sampler_order
-from pipeline.train.prediction_rules import changes_gradients
 from pipeline.train.saving.checkpoint_manager import CheckpointManager
 from pipeline.train.saving.stateful import (
     LaggedNormState,
@@ -248,6 +248,9 @@ class Worker(ABC):
             microbatches=self.plan.batch.microbatches[world.pipeline],
             min_samples=2 if has_batch_norm(self.task.model, without_statistics=True) else 1,
         )
+        bucket_size = getattr(data, "bucket_size", None)
+        if bucket_size is not None:
+            sampler = sampler.in_batches_of(bucket_size)
         feeds = self._stage_feeds(data, sampler, 0, None, Updates())
         hooks = validation_hooks(feeds.inputs, feeds.targets, device=world.device)
         hooks.answered = feeds.answered
@@ -696,6 +699,13 @@ def _trial_obstacle(plan: RunPlan, worker: int) -> str | None:
     """Return why a worker that predicts weights cannot do so by a trial step, whatever its optimiser."""
     if not has_gradients_to_predict(worker, plan.spec):
         return f"more batches are in flight than --accumulate {plan.spec.accumulate}"
-    if changes_gradients(plan.settings):
+    if _changes_gradients(plan.settings):
         return "the synchroniser changes the gradients"
     return None
+
+
+def _changes_gradients(settings: Settings) -> bool:
+    """Return whether the optimiser gets anything other than a mean of gradients. A team only takes their mean."""
+    if settings.synchroniser == ALLREDUCE:
+        return False
+    return "gradients" in make_synchroniser(replace(settings, team=1)).acts_on
