@@ -137,7 +137,7 @@ def _free_port() -> int:
 def _own_address() -> str:
     """Return the IPv4 address of the interface with the default route, else of any other, else this host's name."""
     default_interfaces = []
-    with suppress(OSError):  # not Linux
+    with suppress(OSError):  # a sandbox's kernel may lack this file
         routes = [line.split() for line in _ROUTES.read_text().splitlines()[1:]]
         default_interfaces = [route[0] for route in routes if route[1] == "00000000"]
     interfaces = psutil.net_if_addrs()

@@ -5,6 +5,7 @@ Each attempt has a further key, which travels over the connections that the job'
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import secrets
@@ -12,7 +13,6 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from pipeline.core.io.text_files import encoding_of
 from pipeline.errors import UserError
 
 KEY_BYTES = 32
@@ -83,7 +83,7 @@ def read_secret(path: Path, *, option: str, remedy: str) -> str:
             content = file.read(MAX_FILE_BYTES)
     except OSError as error:
         raise UserError(f"{option} {path}: cannot be read ({error.strerror}); {remedy}") from None
-    return content.decode(encoding_of(content), errors="replace")
+    return content.decode(json.detect_encoding(content), errors="replace")
 
 
 def squeezed(text: str) -> str:

@@ -6,8 +6,8 @@ into LF. Every failure is a `UserError` of one line that starts with the option 
 
 from __future__ import annotations
 
-import codecs
 import io
+import json
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -15,12 +15,6 @@ from pathlib import Path
 from pipeline.core.limits import MAX_CONFIG_BYTES, MAX_CONFIG_LINES, shorten
 from pipeline.errors import UserError
 
-_MARKS = (  # UTF-32 comes first: its little-endian mark starts with UTF-16's mark
-    (codecs.BOM_UTF32_LE, "utf-32"),
-    (codecs.BOM_UTF32_BE, "utf-32"),
-    (codecs.BOM_UTF16_LE, "utf-16"),
-    (codecs.BOM_UTF16_BE, "utf-16"),
-)
 _BOM = "\ufeff"
 _SAVE_AS_UTF8 = "use a text file saved as UTF-8"
 
@@ -51,7 +45,7 @@ def read_text(path: str | Path, *, option: str = "", remedy: str = "", limit: in
             raise _unreadable(name, error, remedy) from error
     if len(data) > limit:
         raise UserError(f"{name}: larger than the limit of {limit / 1e6:g} MB; is it the right file?")
-    encoding = encoding_of(data)
+    encoding = json.detect_encoding(data)
     try:
         text = _with_lf(data.decode(encoding))
     except UnicodeDecodeError as error:
@@ -100,26 +94,12 @@ def content_lines(text: str) -> Iterator[tuple[int, str]]:
             yield number, content
 
 
-def encoding_of(start: bytes) -> str:
-    """Return the codec for a file that starts with these bytes. The codec drops the byte-order mark.
-
-    >>> encoding_of("a".encode("utf-16")), encoding_of("ab".encode("utf-16-le")), encoding_of(b"abcd")
-    ('utf-16', 'utf-16-le', 'utf-8-sig')
-    """
-    for mark, encoding in _MARKS:
-        if start.startswith(mark):
-            return encoding
-    zeros = tuple(byte == 0 for byte in start[:4])  # UTF-16 without a mark: ASCII letters alternate with zeros
-    unmarked: dict[tuple[bool, ...], str] = {(False, True) * 2: "utf-16-le", (True, False) * 2: "utf-16-be"}
-    return unmarked.get(zeros, "utf-8-sig")
-
-
 def decoded_lines(file: io.BufferedReader, name: str, errors: str = "strict") -> Iterator[str]:
     """Yield the lines of an open file as `open_text` does, and close it; `name` starts every error message."""
     encoding = "utf-8"
     done = 0
     try:
-        encoding = encoding_of(file.peek(4))
+        encoding = json.detect_encoding(file.peek(4))
         with io.TextIOWrapper(file, encoding=encoding, errors=errors) as text:
             for line in text:
                 done += 1
