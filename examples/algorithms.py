@@ -125,6 +125,7 @@ class Worker:
         self.job = job
         self.pipeline = pipeline
         self.stage = stage
+        self.accumulate = max(len(batches) for updates in job.updates for batches in updates)
         self.weights = flatten(job.model.stages[stage])
         self.parameters = self.by_parameter(self.weights)
         self.optimizer = job.recipe.optimizer(self.parameters)
@@ -215,6 +216,7 @@ class Worker:
     def update(self, passes: Sequence[Pass]) -> Waiting[None]:
         """Step with the mean gradient of these batches, unless that has overflowed."""
         gradient = yield from self.mean_gradient(passes)
+        gradient *= len(passes) / self.accumulate  # the batches of an incomplete update count no more than others
         gradient = yield from self.job.sync.combine(self, gradient)
 
         self.updates += 1

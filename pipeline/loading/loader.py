@@ -660,6 +660,7 @@ class TargetSupply:
     Args:
         shares: micro-batch -> whether the update that ends with it needs `shared`.
         copies: micro-batch -> the number of pipelines that train its samples; together they count once.
+        full_length: if set, an update with fewer micro-batches has a smaller gradient in proportion.
     """
 
     def __init__(
@@ -672,8 +673,10 @@ class TargetSupply:
         shared: Callable[[Tensors], Tensors] | None = None,
         shares: Callable[[int], bool] = lambda microbatch: True,
         copies: Callable[[int], int] = lambda microbatch: 1,
+        full_length: int | None = None,
     ) -> None:
         self._feed = feed
+        self._full_length = full_length
         self._criterion = criterion
         self._ends_update = ends_update
         self._device = device
@@ -702,6 +705,8 @@ class TargetSupply:
             for copies, targets in by_copies.items()
         ]
         counts = parts[0] if len(parts) == 1 else tuple(map(torch.add, *parts))  # only the last batch has copies
+        if self._full_length is not None:
+            counts = _scaled(counts, self._full_length / len(self._ready))
         self._counts = self._shared(counts) if self._shared is not None and self._shares(max(self._ready)) else counts
 
 

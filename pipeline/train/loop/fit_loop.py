@@ -46,6 +46,7 @@ from pipeline.report.metrics_logger import run_name
 from pipeline.report.training_log import NullTrainingLog, SynchronousExchange, TrainingLog
 from pipeline.schedules import program as schedules
 from pipeline.stage.protocols import HandBack, Inputs
+from pipeline.sync import make_synchroniser
 from pipeline.train.evaluation.best_weights import BestWeights
 from pipeline.train.evaluation.callbacks import TrainerControl
 from pipeline.train.evaluation.evaluator import PredictionOutput, Shard, prefixed
@@ -678,6 +679,8 @@ class FitLoop(Worker):
             if may_warn and not is_read_with_inputs(train.targets):
                 targets = self._loading.watch(targets, "labels")
             may_differ = self.task.criterion.uneven or self.collectives.is_elastic or self.plan.batch.is_unequal
+            # A pipeline that takes batches on demand often ends a segment with an incomplete update.
+            is_on_demand = self.collectives.is_elastic and not make_synchroniser(self.settings).equal_batches
             self.hooks.targets = TargetSupply(
                 targets,
                 self.task.criterion,
@@ -688,6 +691,7 @@ class FitLoop(Worker):
                     may_differ or assignment.plan.is_unequal(microbatch // self.plan.microbatches)
                 ),
                 copies=lambda microbatch: self.assignment.copies(microbatch),
+                full_length=updates.length if is_on_demand and self.settings.accumulate > 1 else None,
             )
         if self.damage is not None:
             self.damage.attach(self.hooks, train.inputs, train.targets, assignment.samples, leaves_out=False)
