@@ -1,9 +1,11 @@
-"""Replace an earlier export in a directory, whose leftovers a loader might prefer, and keep all other files."""
+"""Put an export into a directory. Another model's files, which a loader might prefer, move to previous-N/ there."""
 
 from __future__ import annotations
 
 import json
 import re
+import shutil
+from collections.abc import Collection
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
@@ -11,6 +13,7 @@ from typing import Any
 
 from safetensors import SafetensorError, safe_open
 
+from pipeline.core.io.formatting import plural
 from pipeline.core.log import get_logger
 from pipeline.export.adapter_files import ADAPTER_CONFIG, DIFFUSERS_LORA_FILE
 
@@ -29,6 +32,8 @@ _PROCESSING_FILES = re.compile(
 )
 _CONFIG = "config.json"
 _CARD = "README.md"
+_TENSOR_SUFFIXES = (".safetensors", ".bin")
+WEIGHTS_FILE = "model.safetensors"
 
 
 def is_exported_file(path: Path) -> bool:
@@ -41,9 +46,9 @@ def is_exported_file(path: Path) -> bool:
 
 
 def replace_export(source: Path, target: Path, *, init: str | None = None) -> None:
-    """Move each file of `source` into `target` atomically, and then remove what is left of an earlier export.
+    """Move each file of `source` into `target` atomically, and then set aside what is left of another model.
 
-    A model in `target` is kept if it is the new adapter's base, as named in the adapter's config or by `init`.
+    A model in `target` stays in place if it is the new adapter's base, as named in the adapter's config or by `init`.
     """
     adapter_config = source / ADAPTER_CONFIG
     named_base = _read_json(adapter_config).get("base_model_name_or_path")
@@ -59,13 +64,45 @@ def replace_export(source: Path, target: Path, *, init: str | None = None) -> No
     new_files = {file.relative_to(source) for file in source.rglob("*") if file.is_file()}
     if (target / _CARD).exists() and Path(_CARD) not in old_files:
         new_files.discard(Path(_CARD))  # the user's own model card stays
+    leftovers = old_files - new_files
+    copied: set[Path] = set()  # files that the export replaces, and of which a copy is set aside
+    if any(name.suffix in _TENSOR_SUFFIXES for name in leftovers):  # those weights need their config and tokenizer
+        copied = {name for name in old_files & new_files if name.suffix not in _TENSOR_SUFFIXES}
     if Path(_CONFIG) in new_files and (target / _CONFIG).exists() and not _is_model_config(target / _CONFIG):
-        _set_aside(target / _CONFIG)
+        copied.add(Path(_CONFIG))
+
+    previous = _unused_subdirectory(target)
+    if leftovers or copied:
+        previous.mkdir(exist_ok=True)
+        _report_set_aside(leftovers | copied, previous)
+    for name in copied:
+        shutil.copyfile(target / name, previous / name)
     for name in sorted(new_files):
         (target / name).parent.mkdir(parents=True, exist_ok=True)
         (source / name).replace(target / name)
-    for name in old_files - new_files:
-        (target / name).unlink(missing_ok=True)  # another host may be writing the same export
+    for name in leftovers:
+        with suppress(FileNotFoundError):  # another host may be writing the same export
+            (target / name).rename(previous / name)
+
+
+def make_directory_of(file: Path) -> None:
+    """Turn a file of weights into a directory that has those weights in a numbered subdirectory."""
+    moved = file.rename(_unused_subdirectory(file.parent, prefix=f"{file.name}."))
+    previous = _unused_subdirectory(file)
+    previous.mkdir(parents=True)
+    moved.rename(previous / WEIGHTS_FILE)
+    _report_set_aside([Path(WEIGHTS_FILE)], previous)
+
+
+def _unused_subdirectory(directory: Path, prefix: str = "") -> Path:
+    paths = (directory / f"{prefix}previous-{number}" for number in count(1))
+    return next(path for path in paths if not path.exists())
+
+
+def _report_set_aside(names: Collection[Path], previous: Path) -> None:
+    first, *others = sorted(names, key=lambda name: (name.suffix not in _TENSOR_SUFFIXES, name))
+    more = f" and {plural(len(others), 'other file')}" if others else ""
+    logger.warning(f"{previous.parent} already has files of another model: moving {first}{more} to {previous}")
 
 
 def processing_files(directory: Path) -> set[Path]:
@@ -124,12 +161,3 @@ def _read_json(path: Path) -> dict[str, Any]:
         if isinstance(values, dict):
             return values
     return {}
-
-
-def _set_aside(path: Path) -> None:
-    names = (path.with_name(f"{path.name}.{number}") for number in count(1))
-    free_name = next(name for name in names if not name.exists())
-    moved = path.rename(free_name)
-    logger.warning(
-        f"warning: the export would overwrite {path}, which is not a model config, so it was renamed to {moved}"
-    )

@@ -40,7 +40,8 @@ from pipeline.export.adapter_files import (
     exports_adapters_alone,
     is_peft_model,
 )
-from pipeline.export.directory import is_exported_file, replace_export
+from pipeline.export.directory import WEIGHTS_FILE as WEIGHTS_FILE
+from pipeline.export.directory import is_exported_file, make_directory_of, replace_export
 from pipeline.export.final_weights import IS_NONE, like, put_missing_state, values_by_id
 from pipeline.models.layered import LayeredModel, owner_of
 from pipeline.models.libraries import is_diffusers_model
@@ -52,9 +53,6 @@ from pipeline.models.tensor_subclasses import dequantised, flattened, is_wrapper
 from pipeline.stage.state_dict import EXTRA_STATE, packed
 
 logger = get_logger(__name__)
-
-WEIGHTS_FILE = "model.safetensors"
-
 
 _FILES = {"config": "config.json", "generation_config": "generation_config.json"}  # the model's attribute -> file name
 
@@ -273,11 +271,10 @@ def write_file(state: Mapping[str, Tensor], target: Path, metadata: Mapping[str,
 def write_directory(
     save: Callable[[Path], object], target: Path, init: str | None = None, processing_class: Any = None
 ) -> Path:
-    """Save into a temporary directory and rename it. An earlier export is replaced, and other files are kept."""
+    """Save into a temporary directory and rename it. Files of the same names are replaced, and no others."""
     if target.exists() and not target.is_dir() and not is_exported_file(target):
         raise UserError(f"export to {target}: that is a file, and this model is saved as a directory; use another path")
-    exists = target.is_dir()
-    parent = target if exists else target.parent
+    parent = target if target.is_dir() else target.parent
     unfinished = parent / f".{target.name}.tmp-{secrets.token_hex(8)}"
     try:
         unfinished.mkdir(parents=True)
@@ -288,10 +285,12 @@ def write_directory(
         for file in filter(Path.is_file, unfinished.rglob("*")):
             with open(file, "rb") as opened:
                 os.fsync(opened.fileno())
-        if exists:
+        if target.is_file():
+            make_directory_of(target)
+        if target.is_dir():
             replace_export(unfinished, target, init=init)
         else:
-            target.unlink(missing_ok=True)
+            target.unlink(missing_ok=True)  # a broken link
             unfinished.rename(target)
         fsync_directory(unfinished.parent)
     except (OSError, SafetensorError) as error:

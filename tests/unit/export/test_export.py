@@ -72,16 +72,32 @@ EARLIER = {
 
 @pytest.mark.parametrize("earlier", EARLIER)
 @pytest.mark.parametrize("make", [gpt2, adapter, plain])
-def test_an_export_replaces_an_earlier_one_of_any_kind_and_no_other_file(make, earlier):
+def test_an_export_replaces_files_of_its_own_names_and_sets_those_of_another_model_aside(make, earlier, capfd):
     write("tuned", OWN)
     EARLIER[earlier]("tuned")
+    before = {name: Path("tuned", name).read_bytes() for name in files("tuned") - OWN.keys()}
     Path("fresh").mkdir()
     model = make()
     export(model, "fresh")
     export(model, "tuned")
-    assert files("tuned") == files("fresh") | OWN.keys()
+    export(model, "tuned")
+    aside = files("tuned/previous-1")
+    assert files("tuned") == files("fresh") | OWN.keys() | {f"previous-1/{name}" for name in aside}
     assert all(Path("tuned", name).read_bytes() == Path("fresh", name).read_bytes() for name in files("fresh"))
     assert all(Path("tuned", name).read_text() == text for name, text in OWN.items())
+    assert aside >= before.keys() - files("fresh")
+    assert all(Path("tuned/previous-1", name).read_bytes() == before[name] for name in aside)
+    assert "".join(capfd.readouterr()).count("to tuned/previous-1") == bool(before.keys() - files("fresh"))
+
+
+def test_each_model_that_is_set_aside_loads_from_a_subdirectory_of_its_own():
+    sharded = hf.GPT2LMHeadModel(hf.GPT2Config(vocab_size=30, n_positions=8, n_embd=4, n_layer=2, n_head=2))
+    sharded.save_pretrained("tuned", max_shard_size=1000)
+    exported = export(gpt2(), "tuned")
+    export(adapter(), "tuned")
+    for number, weights in enumerate([dict(sharded.named_parameters()), exported], start=1):
+        loaded = hf.AutoModelForCausalLM.from_pretrained(f"tuned/previous-{number}")
+        torch.testing.assert_close(dict(loaded.named_parameters()), weights)
 
 
 @pytest.mark.parametrize(("umask", "mode"), [(0o022, 0o644), (0o077, 0o600)])
@@ -102,7 +118,7 @@ def test_an_edited_model_card_and_a_foreign_config_are_kept():
     export(adapter(), "tuned")
     assert all(Path("tuned", name).read_text() == text for name, text in texts.items())
     export(gpt2(), "tuned")
-    assert [Path("tuned", name).read_text() for name in ("README.md", "config.json.1")] == list(texts.values())
+    assert [Path("tuned", name).read_text() for name in ("README.md", "previous-1/config.json")] == list(texts.values())
 
 
 @pytest.mark.parametrize("by_init", [False, True])
@@ -114,9 +130,11 @@ def test_an_adapter_leaves_its_own_base_model_in_place(by_init):
     assert files("tuned") > before
 
 
-def test_a_directory_replaces_an_exported_file_but_no_other():
-    export(plain(), "tuned")
+def test_a_directory_takes_the_place_of_an_exported_file_but_of_no_other():
+    weights = export(plain(), "tuned")
     export(gpt2(), "tuned")
+    torch.testing.assert_close(load_file("tuned/previous-1/model.safetensors"), weights)
+    assert os.listdir() == ["tuned"]
     assert "config.json" in files("tuned")
     Path("notes").write_text("mine")
     with pytest.raises(UserError, match="that is a file"):
