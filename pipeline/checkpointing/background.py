@@ -228,7 +228,7 @@ class BackgroundWrite:
         stages = range(self._stages)
 
         def stages_have_finished() -> bool:
-            return not any(_writing(directory, stage).exists() for stage in stages)
+            return not any(_is_writing(directory, stage) for stage in stages)
 
         def replicas_have_finished() -> bool:
             return not unfinished_replica_checkpoints(request.directory, request.step, request.writer())
@@ -270,6 +270,14 @@ class BackgroundWrite:
 
 def _writing(directory: Path, stage: int) -> Path:
     return directory / f"stage-{stage}.writing"
+
+
+def _is_writing(directory: Path, stage: int) -> bool:
+    try:
+        with open(_writing(directory, stage), "rb"):  # opening makes a network file system ask its server
+            return True
+    except OSError as error:
+        return error.errno not in (errno.ENOENT, errno.ESTALE)
 
 
 def _result(directory: Path, stage: int) -> Path:

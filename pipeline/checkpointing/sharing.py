@@ -1,24 +1,51 @@
-"""Find out whether all hosts see the same checkpoint directory, by a file that one rank puts there."""
+"""Find out whether all hosts see the same checkpoint directory, by a file that one rank puts there.
+
+Without a shared directory, a job can save if its first pipeline has one disk, but it cannot resume. So it is refused
+unless it can save and is not set up to resume, and then it gets a warning. --replan needs no shared directory.
+"""
 
 from __future__ import annotations
 
+import os
 import secrets
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Annotated, NamedTuple
+from time import sleep
+from typing import Annotated, Any, NamedTuple
 
 from pipeline.cluster.world import World
 from pipeline.core.agreement import Fold
+from pipeline.core.extra_arguments import COMPARES
 from pipeline.core.log import get_logger
 from pipeline.core.resume_rule import SHARED_DIRECTORY
+from pipeline.core.startup import report_progress
+from pipeline.errors import UserError
 from pipeline.replicas.collectives import Collectives
 
 logger = get_logger(__name__)
 
+CACHE_S = 60  # by default, an NFS client remembers for up to this long that a directory is missing
+POLL_S = 2
 
-class _Hosts(NamedTuple):
-    names: Annotated[frozenset[str], Fold.UNION]
+
+class _Sightings(NamedTuple):
+    """The hosts on which a rank does not see the marker, and the pipelines in which a rank does and does not.
+
+    Attributes:
+        restarts: whether the job runs under --max-restarts, which only some of its ranks are told.
+    """
+
+    hosts_without: Annotated[frozenset[str], Fold.UNION] = frozenset()
+    pipelines_with: Annotated[frozenset[int], Fold.UNION] = frozenset()
+    pipelines_without: Annotated[frozenset[int], Fold.UNION] = frozenset()
+    restarts: Annotated[bool, Fold.ANY] = False
+
+    @property
+    def splits_writer(self) -> bool:
+        """Whether the stages of the first pipeline, which writes the checkpoints, see different directories."""
+        writer = min(self.pipelines_with | self.pipelines_without)
+        return writer in self.pipelines_with & self.pipelines_without
 
 
 def spans_hosts(world: World) -> bool:
@@ -27,7 +54,7 @@ def spans_hosts(world: World) -> bool:
 
 
 @contextmanager
-def marker_in(directory: str | None) -> Iterator[str]:
+def _marker_in(directory: str | None) -> Iterator[str]:
     """Create a marker file in `directory` for the body, and yield its name. With None, no file is made."""
     name = f".shared-{secrets.token_hex(8)}"
     if directory is None:
@@ -44,45 +71,82 @@ def marker_in(directory: str | None) -> Iterator[str]:
             marker.unlink()
 
 
-def hosts_without_marker(directory: str | None, name: str, collectives: Collectives) -> list[str]:
-    """Return the hosts that have no file of this name in their `directory`. All ranks call it."""
-    sees_marker = False
-    with suppress(OSError):
-        sees_marker = directory is not None and Path(directory, Path(name).name).exists()
-    own = _Hosts(frozenset() if sees_marker else frozenset({collectives.world.host}))
-    return sorted(collectives.agree(own, if_cut_off=own).names)
+def _look_for(name: str, directories: list[str | None], collectives: Collectives) -> _Sightings:
+    """Return which ranks have a file of this name in one of their `directories`. All ranks call it."""
+    world = collectives.world
+    markers = [Path(directory, Path(name).name) for directory in directories if directory is not None]
+    if any(map(os.path.exists, markers)):
+        own = _Sightings(pipelines_with=frozenset({world.pipeline}))
+    else:
+        own = _Sightings(frozenset({world.host}), pipelines_without=frozenset({world.pipeline}))
+    own = own._replace(restarts=COMPARES in os.environ)
+    return collectives.agree(own, if_cut_off=own)
 
 
 def hosts_without(directory: str | None, collectives: Collectives) -> list[str]:
     """Return the hosts whose `directory` is not the leader's. A rank that joins late gets the result from start-up."""
     collectives.connect()
     makes_marker = collectives.is_leader and not collectives.joined_late
-    with marker_in(directory if makes_marker else None) as own_name:
+    with _marker_in(directory if makes_marker else None) as own_name:
         name = collectives.broadcast_from_zero(own_name)
         hosts = None
         if not collectives.joined_late:
-            hosts = hosts_without_marker(directory, name, collectives)
+            hosts = sorted(_look_for(name, [directory], collectives).hosts_without)
         return list(collectives.broadcast_from_zero(hosts) or ())
 
 
-def warn_unless_shared(directory: str, collectives: Collectives, *, option: str) -> None:
-    """Warn at the start if the job's hosts do not share the directory of `option`. All ranks call it."""
-    if not spans_hosts(collectives.world):
-        return
-    hosts = hosts_without(directory, collectives)
-    if collectives.is_leader and not collectives.joined_late:
-        report_sharing(directory, hosts, collectives.world, option=option)
+def check_shared(
+    directory: str,
+    collectives: Collectives,
+    *,
+    option: str,
+    is_main: bool,
+    of_main: Callable[[Any], Any],
+    resumes: bool = False,
+    stages_save: bool = True,
+) -> None:
+    """Check that all hosts see the main rank's `directory`, and tell the launcher if they do. All ranks call it.
 
+    Args:
+        option: what the user calls the directory.
+        of_main: returns the main rank's JSON value on all ranks.
+        resumes: whether the command resumes from the directory when it is repeated.
+        stages_save: whether each stage writes its own part of a checkpoint.
 
-def report_sharing(directory: str, hosts: Sequence[str], world: World, *, option: str) -> None:
-    """On the rank that made the marker: warn of the `hosts` that lack it, or tell the launcher that all see it."""
-    if world.host in hosts:
+    Raises:
+        UserError: on all ranks, if the directory is not shared, and the job cannot save or is set up to resume.
+    """
+    world = collectives.world
+    if not spans_hosts(world):
         return
-    if hosts:
-        logger.warning(
-            f"WARNING: {option} {directory} is not shared: what {world.host} writes there is not visible on "
-            f"{', '.join(hosts)}, so the job cannot resume its checkpoints; use a directory on a file system that all "
-            "hosts mount, or use heturun --replan, whose hosts copy their snapshots to each other"
-        )
-    elif world.control is not None:
-        world.control.publish(SHARED_DIRECTORY, directory)
+    with _marker_in(directory if is_main else None) as own_name:
+        main_host, main_directory, name = of_main([world.host, os.path.abspath(directory), own_name])
+        if collectives.joined_late:
+            return
+        for waited_s in range(0, CACHE_S + 2 * POLL_S, POLL_S):
+            if waited_s:
+                report_progress()
+                sleep(POLL_S)
+            seen = _look_for(name, [directory, main_directory], collectives)
+            if main_host in seen.hosts_without:  # the check of the output paths reports why it cannot write
+                return
+            cannot_save = stages_save and seen.splits_writer
+            is_fatal = bool(seen.hosts_without) and (cannot_save or resumes or seen.restarts)
+            if not is_fatal:
+                break
+            if is_main and not waited_s:
+                logger.info(f"waiting up to {CACHE_S} s for {directory} to become visible on all hosts")
+    if not seen.hosts_without:
+        if is_main and world.control is not None:
+            world.control.publish(SHARED_DIRECTORY, directory)
+        return
+    problem = (
+        f"{option} {directory} is not shared: what {main_host} writes there is not visible on "
+        f"{', '.join(sorted(seen.hosts_without))}, so the job cannot {'write' if cannot_save else 'resume'} its "
+        "checkpoints; use a directory on a file system that all hosts mount, or use heturun --replan, whose hosts copy "
+        "their snapshots to each other"
+    )
+    if is_fatal:
+        raise UserError(problem)
+    if is_main:
+        logger.warning(f"WARNING: {problem}")

@@ -299,7 +299,8 @@ class Checkpoints:
             return
         self._has_checked_output_dir = True
         if self._snapshots is None:
-            self._jobs.running.peers.warn_unless_shared(os.fspath(args.output_dir), option="output_dir")
+            peers = self._jobs.running.peers
+            peers.check_shared(os.fspath(args.output_dir), option="output_dir", stages_save=not args.save_only_model)
         if self._jobs.world.rank == 0 and self.shares_output_dir and not args.save_only_model:
             check_can_publish(Path(args.output_dir), "output_dir")
 

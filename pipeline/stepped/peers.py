@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from pipeline.checkpointing.sharing import hosts_without_marker, marker_in, report_sharing, spans_hosts
+from pipeline.checkpointing.sharing import check_shared
 from pipeline.core.agreement import Fold, Record
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.log import get_logger, logging_rank
@@ -152,17 +152,17 @@ class Peers:
                     f"pipeline {self._world.pipeline} was declared lost, and cannot rejoin a Trainer"
                 )
 
-    def warn_unless_shared(self, directory: str, *, option: str) -> None:
-        """Warn if a host does not see the main rank's `directory`. Any pipeline may have been lost by now."""
-        if not spans_hosts(self._world):
-            return
-        is_main = self._is_main()
-        with marker_in(directory if is_main else None) as own_name:
-            main_directory, name = self.of_main([directory, own_name])
-            with self._failing_if_cut_off():
-                hosts = hosts_without_marker(main_directory, name, self._collectives)
-        if is_main:
-            report_sharing(directory, hosts, self._world, option=option)
+    def check_shared(self, directory: str, *, option: str, stages_save: bool = True) -> None:
+        """Check that all hosts see the main rank's `directory`, as `sharing.check_shared` does and raises."""
+        with self._failing_if_cut_off():
+            check_shared(
+                directory,
+                self._collectives,
+                option=option,
+                is_main=self._is_main(),
+                of_main=self.of_main,
+                stages_save=stages_save,
+            )
 
     def are_alike(self, value: Any) -> bool:
         """Return whether all ranks have the same JSON value."""

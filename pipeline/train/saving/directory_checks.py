@@ -10,7 +10,7 @@ from pipeline.checkpointing.directory import check_can_publish
 from pipeline.checkpointing.job_link import warning_from_link
 from pipeline.checkpointing.last_save import check_on_sharing_host, check_visible, last_save_before_start
 from pipeline.checkpointing.lock import wait_for_ending_job
-from pipeline.checkpointing.sharing import warn_unless_shared
+from pipeline.checkpointing.sharing import check_shared, spans_hosts
 from pipeline.core.extra_arguments import started_for
 from pipeline.core.log import get_logger
 from pipeline.errors import attempt
@@ -21,11 +21,12 @@ logger = get_logger(__name__)
 
 
 def check_checkpoint_directory(settings: Settings, collectives: Collectives) -> None:
-    """Warn if the hosts do not share the directory, and wait for an earlier job that is still saving there.
+    """Check that the hosts share the directory, and wait for an earlier job that is still saving there.
 
     Raises:
-        UserError: this is a restart, and the leader or a host that has shared the directory cannot see the job's last
-            checkpoint; or, under --replan, the launcher's host could not publish the final checkpoint.
+        UserError: as `check_shared`; or this is a restart, and the leader or a host that has shared the directory
+            cannot see the job's last checkpoint; or, under --replan, the launcher's host could not publish the final
+            checkpoint.
     """
     world = collectives.world
     is_hidden = started_for(os.environ).get("checkpoint", "") is None  # the launcher has not seen the directory
@@ -47,7 +48,16 @@ def check_checkpoint_directory(settings: Settings, collectives: Collectives) -> 
             wait_for_ending_job(directory, clock=monotonic, sleep=sleep)
             problem = attempt(lambda: check_visible(last_save_before_start(world), world.host))
         collectives.broadcast_from_zero(problem)
-    warn_unless_shared(settings.checkpoint, collectives, option="--checkpoint")
+    if spans_hosts(world):
+        collectives.connect()
+        check_shared(
+            settings.checkpoint,
+            collectives,
+            option="--checkpoint",
+            is_main=collectives.is_leader and not collectives.joined_late,
+            of_main=collectives.broadcast_from_zero,
+            resumes=settings.resume is not None,
+        )
 
 
 def _warn_of_snapshots(settings: Settings) -> None:

@@ -1,4 +1,4 @@
-"""Warnings of what would keep a job on two hosts from resuming: a directory of one host, and an ssh agent."""
+"""What would keep a job on two hosts from saving or resuming: a directory of one host, and an ssh agent."""
 
 from __future__ import annotations
 
@@ -15,7 +15,25 @@ from tests.helpers.heturun_jobs import HETURUN, LIMIT_S, clean_environment, prog
 from tests.helpers.netns import TwoHosts, two_hosts
 
 HOSTS = "nodes: [{host: w0, workers: 1, chief: true}, {host: w1, workers: 1}]"
-LAYOUT = 'from pipeline.placement import rcpu\ntwo = [[rcpu("w0", 0), rcpu("w1", 0)]]\n'
+LAYOUT = """
+from heturun import rcpu
+two = [[rcpu("w0", 0), rcpu("w1", 0)]]
+stages = [[rcpu("w0", 0)], [rcpu("w1", 0)]]
+"""
+FITTING = """
+import os, sys, threading, heturun, torch
+from pipeline.checkpointing import sharing
+directory, late_s = sys.argv.pop(1), float(sys.argv.pop(1))
+if late_s:  # the second host sees the directory only after a while, as through NFS's cache
+    os.makedirs("shared", exist_ok=True)
+    link = lambda: os.symlink(os.path.abspath("shared"), directory)
+    link() if os.environ["RANK"] == "0" else threading.Timer(late_s, link).start()
+else:
+    sharing.CACHE_S = 0
+torch.manual_seed(0)
+model = torch.nn.Sequential(torch.nn.Linear(6, 6), torch.nn.Linear(6, 3))
+heturun.fit(model, (torch.randn(16, 6), torch.arange(16) % 3), checkpoint=directory, no_plots=True)
+"""
 SAVING = """
 import os, sys, heturun, torch, transformers
 private = sys.argv.pop(1)
@@ -37,14 +55,46 @@ for directory in ("shared", private):
 """
 
 
-def run_job(net: TwoHosts, folder: Path, words: list[str], *, prefix: tuple[str, ...] = ()) -> str:
+def run_job(net: TwoHosts, folder: Path, words: list[str], *, prefix: tuple[str, ...] = (), status: int = 0) -> str:
     (folder / "hosts.yml").write_text(HOSTS)
     command = net.command("w0", [*prefix, *HETURUN, "-c", "hosts.yml", *words])
     done = subprocess.run(
         command, cwd=folder, env=clean_environment(), capture_output=True, text=True, timeout=4 * LIMIT_S
     )
-    assert done.returncode == 0, done.stdout + done.stderr
+    assert done.returncode == status, done.stdout + done.stderr
     return done.stdout + done.stderr
+
+
+def run_fit(folder: Path, launcher: list[str], flags: list[str], *, late_s: float = 0, status: int = 0) -> str:
+    (folder / "train.py").write_text(FITTING)
+    (folder / "layout.py").write_text(LAYOUT)
+    with two_hosts(private=True) as net:
+        script = [sys.executable, "train.py", f"{net.local}/ck", str(late_s), *flags]
+        return run_job(net, folder, ["-i", str(net.key), *launcher, *script], status=status)
+
+
+@thorough(except_cases=["stages"])
+@pytest.mark.parametrize(
+    ("launcher", "flags", "action"),
+    [
+        pytest.param([], ["--placement", "layout.py:stages"], "write", id="stages"),
+        pytest.param([], ["--placement", "layout.py:two", "--resume", "--preduce"], "resume", id="resume"),
+        pytest.param(["--max-restarts", "1"], ["--placement", "layout.py:two"], "resume", id="restarts"),
+    ],
+)
+def test_a_directory_of_one_host_is_refused_if_the_job_would_lose_its_work(
+    tmp_path: Path, launcher: list[str], flags: list[str], action: str
+) -> None:
+    output = run_fit(tmp_path, launcher, flags, status=2)
+    assert f"is not visible on w1, so the job cannot {action} its checkpoints" in output
+    assert not re.search(r"step \d+/\d+", output)
+
+
+@thorough
+def test_a_directory_that_becomes_visible_late_takes_the_checkpoints(tmp_path: Path) -> None:
+    output = run_fit(tmp_path, [], ["--placement", "layout.py:stages"], late_s=10)
+    assert "is not shared" not in output
+    assert list(tmp_path.glob("shared/step-*"))
 
 
 @thorough
