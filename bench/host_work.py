@@ -97,6 +97,7 @@ def report_waits() -> None:
     from tests.simulated_gpu.jobs import arguments
 
     job = "--model resnet50 --image-size 32 --batch-size 2 --partition 12,4 --pipeline pipedream --preduce"
+    job += " --no-predict-weights"
     job += f" --max-steps {UPDATES}"
     job += " --disp-batches 1000 --validate-every 0 --heartbeat-timeout 60"
     for more in ("--no-overlap-sync", "--overlap-sync"):

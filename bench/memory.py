@@ -46,9 +46,9 @@ JOBS = (  # model, options of both runs, options that the baseline does not get
     ("resnet50", "--placement 1x2 --pipeline dp --preduce", ""),
     ("resnet50", "--placement 1x4 --pipeline dp --sync parallel_choco", ""),
     ("resnet50", "--placement 2x1 --pipeline gpipe", "--partition 12,6"),
-    ("resnet50", "--placement 2x2 --pipeline pipedream --preduce", "--partition 12,6"),
+    ("resnet50", "--placement 2x2 --pipeline pipedream --no-predict-weights --preduce", "--partition 12,6"),
     ("bert", "--placement 2x1 --pipeline 1f1b", "--partition 4,2"),
-    ("bert", "--placement 2x1 --pipeline pipedream", "--partition 5,1"),
+    ("bert", "--placement 2x1 --pipeline pipedream --no-predict-weights", "--partition 5,1"),
     ("bert", "--placement 1x2 --pipeline dp --local-sgd", ""),
 )
 

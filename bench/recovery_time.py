@@ -56,7 +56,7 @@ def job(
         options = [
             "--emulate", f"{step_ms / 2:g},{step_ms / 2:g},1", "--batch-size", "1", "--epochs", "1", "--max-steps",
             str(ENDLESS), "--pipeline", "pipedream" if stages > 1 else "dp", "--disp-batches", "1000",
-            "--heartbeat-timeout", f"{heartbeat_s:g}", *sync,
+            "--no-predict-weights", "--heartbeat-timeout", f"{heartbeat_s:g}", *sync,
         ]  # fmt: skip
         launcher_options = ["-s", str(servers)] if servers else []
         with FaultyJob(

@@ -59,17 +59,18 @@ TRACE = "trace"  # subdirectory of the run
 MAX_PROCESSES = 8  # each of which loads torch
 BANDWIDTH = "100Mbit"
 CLUSTER = "nodes: [{host: w0, workers: 2, chief: true}, {host: w1, workers: 2}]"
+PIPEDREAM = "--pipeline pipedream --no-predict-weights"
 SETTINGS: tuple[str, ...] = (  # layout, schedule, synchroniser and machines
     "--placement 4x2 --pipeline 1f1b",
     "--placement 4x2 --pipeline gpipe --preduce --no-overlap-sync",
-    "--placement 4x2 --pipeline pipedream --preduce --no-overlap-sync --hetero slow:pipeline=1,factor=2",
-    "--placement 4x2 --pipeline pipedream --adpsgd --hetero random:probability=0.1,seconds=0.5",
-    "--placement 4x2 --pipeline pipedream --hetero slow:stage=2,factor=1.5",
+    f"--placement 4x2 {PIPEDREAM} --preduce --no-overlap-sync --hetero slow:pipeline=1,factor=2",
+    f"--placement 4x2 {PIPEDREAM} --adpsgd --hetero random:probability=0.1,seconds=0.5",
+    f"--placement 4x2 {PIPEDREAM} --hetero slow:stage=2,factor=1.5",
     "--placement 4x2 --pipeline interleaved --local-sgd",
-    "--placement 4x4 --pipeline pipedream",
+    f"--placement 4x4 {PIPEDREAM}",
     "--placement 4x4 --pipeline 1f1b --hetero slow:pipeline=3,factor=2",
-    "--placement 4x4 --pipeline pipedream --preduce --hetero slow:pipeline=3,factor=3",
-    "--placement 4x4 --pipeline pipedream --local-sgd --hetero random:probability=0.1,seconds=0.5",
+    f"--placement 4x4 {PIPEDREAM} --preduce --hetero slow:pipeline=3,factor=3",
+    f"--placement 4x4 {PIPEDREAM} --local-sgd --hetero random:probability=0.1,seconds=0.5",
     "--placement 4x4 --pipeline hetpipe --hetero slow:pipeline=0,factor=1.5",
     "--placement 1x8 --pipeline dp",
     "--placement 1x8 --pipeline dp --preduce --hetero slow:pipeline=7,factor=5",
@@ -78,8 +79,7 @@ SETTINGS: tuple[str, ...] = (  # layout, schedule, synchroniser and machines
     "--placement 1x8 --pipeline dp --preduce --no-overlap-sync --hetero random:probability=0.1,seconds=0.5",
     "--placement 1x8 --pipeline dp --sync d_psgd",
     f"--placement host_each_2x2 --pipeline 1f1b --emulate {EMULATE},10 --bandwidth {BANDWIDTH}",
-    f"--placement host_each_2x2 --pipeline pipedream --preduce --no-overlap-sync --emulate {EMULATE},10 "
-    f"--bandwidth {BANDWIDTH}",
+    f"--placement host_each_2x2 {PIPEDREAM} --preduce --no-overlap-sync --emulate {EMULATE},10 --bandwidth {BANDWIDTH}",
 )
 BLOCKS = "--emulate 20,40,0.1 --emulate-blocks 6 --pipeline 1f1b"  # every micro-batch has 2 samples
 ALONE = ("--placement 1x1 --batch-size 8 --microbatches 4", "--placement 3x1 --batch-size 20 --microbatches 10")
@@ -98,7 +98,7 @@ REAL: tuple[str, ...] = tuple(
         "--placement 2x1 --pipeline 1f1b",
         "--placement 2x1 --pipeline gpipe",
         "--placement 2x1 --pipeline gpipe --recompute",
-        "--placement 2x1 --pipeline pipedream",
+        f"--placement 2x1 {PIPEDREAM}",
         "--placement 1x2 --pipeline dp",
     )
 )

@@ -43,10 +43,11 @@ MAX_ERROR = 0.1
 SIMULATED_BATCHES = 400  # so that filling and draining the pipelines is negligible
 WARM_UP = 1 / 3  # of the updates; partial reduce takes about ten to learn how long to wait
 WORKER = ROOT / "bench" / "sixteen_gpus_worker.py"
-PLAIN = "--pipeline pipedream --preduce"
+PIPEDREAM = "--pipeline pipedream --preduce"
+PLAIN = f"{PIPEDREAM} --no-predict-weights"
 RING = "--pipeline dp --global-batch 2048 --no-shared-memory"  # as NCCL; CPU workers would first sum within each host
-README = f"{PLAIN} --global-batch 2048 --overlap-sync --extra-in-flight 2 --predict-weights"  # as in the presets
-STALLS = f"{PLAIN} --accumulate 12 --overlap-sync --in-flight 13 --predict-weights"
+README = f"{PIPEDREAM} --global-batch 2048 --overlap-sync --extra-in-flight 2 --predict-weights"  # as the presets
+STALLS = f"{PIPEDREAM} --accumulate 12 --overlap-sync --in-flight 13 --predict-weights"
 
 
 class Case(NamedTuple):

@@ -30,7 +30,6 @@ HETURUN = (sys.executable, "-m", "heturun")
 SLOWDOWN = 5
 STRAGGLERS = (f"slow:pipeline=0,factor={SLOWDOWN}", f"turns:factor={SLOWDOWN},lasts=10")
 
-# All of them run under the scripts' default schedule, PipeDream.
 VARIANTS = {
     "all-reduce": "--sync allreduce",
     "partial reduce": "--sync preduce --overlap-sync",
@@ -48,7 +47,7 @@ RECIPE = (
     "--placement 2x3 --heartbeat-timeout 120 "  # six workers share two cores, so that a heartbeat can be late
     "--dataset bench/fashion_models.py:images --model bench/fashion_models.py:paced_perceptron --partition 1,1 "
     "--batch-size 128 --epochs 6 --learning-rate 0.05 --nesterov --lr-schedule linear --warmup-epochs 0.5 "
-    "--weight-decay 0 --eval-steps 0.05 --pipeline pipedream"
+    "--weight-decay 0 --eval-steps 0.05 --pipeline pipedream --no-predict-weights"
 )
 
 

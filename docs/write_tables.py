@@ -206,6 +206,8 @@ def measured_layout(row: Mapping[str, str]) -> str:
         return f"1 stage on {row['replicas']} hosts"
     if row["schedule"] == "2bw":
         return f"{layout}, 2BW"
+    if row["schedule"] == "pipedream" and row["extra_in_flight"] == "0":
+        return f"{layout}, no preset" if row["predict_weights"] == "1" else f"{layout}, no preset or prediction"
     if row["schedule"] == "dp" or row["predict_weights"] == "1":
         return layout
     if row["accumulate"] == "1":

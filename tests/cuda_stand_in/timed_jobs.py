@@ -183,7 +183,7 @@ def _train(job: TimedJob, folder: Path) -> RankResult:
         return torch.utils.data.default_collate(samples)
 
     rows = job.replicas * job.batches * BATCH_SIZE
-    schedule = "dp" if job.stages == 1 else "pipedream"
+    schedule = "dp" if job.stages == 1 else "pipedream --no-predict-weights"
     layout = f"--placement {job.stages}x{job.replicas} --pipeline {schedule} --partition {','.join('1' * job.stages)}"
     heturun.fit(
         model,

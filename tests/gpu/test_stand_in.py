@@ -39,6 +39,7 @@ stages = [[gpu(index)] for index in {GPUS}]
 replicas = [[gpu(index) for index in {GPUS}]]
 """
 FLAGS = "--placement layouts.py:stages --device cuda --pipeline pipedream --extra-in-flight 1 --no-plots"
+FLAGS += " --no-predict-weights"
 BATCH = 4
 BATCHES = 60
 STEADY = range(18, 39)

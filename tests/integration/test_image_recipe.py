@@ -168,7 +168,7 @@ def two_stages(tmp_path_factory):
         flags(directory, "whole"),
         flags(directory, "resumed", "--max-steps", 5),
         flags(directory, "resumed", "--resume", "--partition", "2,1"),
-        flags(directory, "pipedream", "--pipeline", "pipedream", "--microbatches", 1),
+        flags(directory, "pipedream", "--pipeline", "pipedream", "--no-predict-weights", "--microbatches", 1),
         flags(directory, "damaged", *SKIPPING, data="damaged"),
         flags(directory, "too_many", "--skip-damaged", 2, data="damaged"),
     ]

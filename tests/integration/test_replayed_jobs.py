@@ -137,6 +137,16 @@ def test_by_default_four_stages_extrapolate_two_steps_over_their_delays(optimize
 
 
 @scenario("2x2")
+def test_a_predicting_job_resumes_as_if_it_had_not_stopped():
+    job = unaccumulated("adamw", stages=4, batches=24)
+    whole = job.train("--checkpoint-every 9 --checkpoint whole")
+    job.train("--checkpoint-every 9 --checkpoint parts --max-steps 9")
+    resumed = job.train("--checkpoint-every 9 --checkpoint parts --resume")
+    if resumed.is_main:
+        assert largest_difference(resumed.weights, whole.weights) == 0
+
+
+@scenario("2x2")
 @pytest.mark.parametrize("sync", ["preduce", "overlapped_preduce", "adpsgd"])
 def test_the_extrapolated_steps_lack_what_a_round_has_added(sync):
     assert_averages_as_recorded(unaccumulated("sgd", in_flight=(3, 1)), AVERAGING[sync])

@@ -21,6 +21,7 @@ from pipeline.cli import parse_bert, parse_resnet
 from pipeline.core.target import Target
 from pipeline.hetero.parse import parse_profile
 from pipeline.sync.factory import staleness_bound
+from pipeline.train.choices.prediction import decide_prediction
 from tests.conftest import ROOT, thorough
 from tests.helpers.heturun_jobs import HETURUN, JOB_LIMIT_S, clean_environment
 from tests.project.test_docs import code_lines
@@ -113,7 +114,7 @@ def test_sdpipes_comparison_updates_after_every_batch_with_sdpipes_rules():
     assert set(trials) == {"allreduce", "preduce", "adpsgd", "hetpipe"}
     for trial in trials.values():
         assert (trial.accumulate, trial.extra_in_flight, trial.amp) == (1, 0, "off")
-        assert not trial.predict_weights and not trial.overlap_sync
+        assert not decide_prediction(trial, {}).predicts and not trial.overlap_sync
         assert (trial.lr_schedule, trial.momentum, trial.learning_rate) == ("reference", 0.9, 0.01)
     assert trials["preduce"].wait == "reference"
     assert trials["adpsgd"].adpsgd_matching == "sync"

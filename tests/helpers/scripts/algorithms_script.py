@@ -148,7 +148,9 @@ ALGORITHMS = {
     "interleaved": Algorithm("--pipeline interleaved"),
     "zb-h1": Algorithm("--pipeline zb-h1"),
     "1f1b-v": Algorithm("--pipeline 1f1b-v"),
-    "pipedream": Algorithm("--pipeline pipedream --partition 2,2", partial(two_by_two, in_flight=(2, 1))),
+    "pipedream": Algorithm(
+        "--pipeline pipedream --no-predict-weights --partition 2,2", partial(two_by_two, in_flight=(2, 1))
+    ),
     "2bw": Algorithm("--pipeline 2bw --partition 2,2 --microbatches 2", partial(two_by_two, in_flight=(2, 2))),
     "local_sgd": Algorithm("--local-sgd --local-steps 4", partial(two_by_two, local_steps=4)),
     "ef_sgd": Algorithm("--sync ef_sgd --compressor sign", partial(two_by_two, sync=ScaledSign)),

@@ -109,6 +109,8 @@ def test_the_lower_of_two_models_counts_and_at_most_one():
         ("--extra-in-flight 2", [4], {"extra_in_flight": 2, "accumulate": 1}),
         ("--predict-weights", [4] * 4, {**TYPED, "predict_weights": 1, "sync": "allreduce"}),
         ("--pipeline pipedream --no-predict-weights", [4] * 4, {**TYPED, "predict_weights": 0, "sync": "allreduce"}),
+        ("--predict-weights --preduce --overlap-sync", [4] * 4, {**TYPED, "predict_weights": 1, "sync": "preduce"}),
+        ("--pipeline pipedream --preduce --overlap-sync", [4] * 4, {**TYPED, "predict_weights": 0, "sync": "preduce"}),
     ],
 )
 def test_a_measured_setting_gets_its_row(flags, depths, row):
