@@ -839,6 +839,7 @@ class ElasticReplicas:
             "distance": self.distance,
             "mixed_bytes": self._group.sent.frames,
             "payload_bytes": self._group.sent.payload,
+            "bytes_between_hosts": self._group.sent.between_hosts,
             "broken": stats.broken,
             "lost": len(self.lost),
             **{name: number for name, number in self.sync.notes().items() if name in ("lacked", "allowed")},

@@ -633,6 +633,7 @@ CUMULATIVE = (
     "replicas_s",
     "mixed_bytes",
     "payload_bytes",
+    "bytes_between_hosts",
     "broken",
 )  # prefixes of the cumulative statistics
 

@@ -188,7 +188,7 @@ class NcclRound:
             if self.completed and (outgoing.numel() or incoming.numel()):
                 try:
                     pending[peer] = self._table.held[self._keys[peer]].swap(outgoing, incoming)
-                    self._p2p.count_sent(outgoing.numel())
+                    self._p2p.count_sent(outgoing.numel(), to=peer)
                 except RuntimeError as error:
                     self._fail(peer, self._describe(peer, first_line(error)))
         began = self._p2p.now()

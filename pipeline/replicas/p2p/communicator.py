@@ -137,9 +137,13 @@ class Communicator(ABC):
     def _rpc_at(self, peer: Peer, address: str) -> AbstractContextManager[RpcConnection]:
         """Like `_rpc`, but open a single-use connection to an address that need not be a known peer's."""
 
-    def count_sent(self, nbytes: int, *, metadata: int = 0) -> None:
-        """Count, as this replica's traffic, the bytes of tensors and of `metadata` that another carrier has sent."""
-        self._count(SentBytes(nbytes + metadata, nbytes))
+    def count_sent(self, nbytes: int, *, metadata: int = 0, to: Peer | None = None) -> None:
+        """Count, as this replica's traffic, the bytes of tensors and of `metadata` that another carrier has sent.
+
+        Args:
+            to: their receiver, if that may be on another host.
+        """
+        self._count_to(self.pipeline if to is None else to, SentBytes(nbytes + metadata, nbytes))
 
     def generation_of(self, peer: Peer) -> int:
         """Return the newest known generation of a peer, or of this replica."""
@@ -148,6 +152,10 @@ class Communicator(ABC):
     def is_gone(self, peer: Peer) -> bool:
         """Whether a peer, or this replica, was declared lost, has left, or has a broken connection."""
         return self._mailbox.is_gone(peer)
+
+    def _count_to(self, peer: Peer, sent: SentBytes) -> None:
+        leaves_host = not is_server(peer) and self.is_remote(peer)
+        self._count(sent._replace(between_hosts=sent.frames) if leaves_host else sent)
 
     def _count(self, sent: SentBytes) -> None:
         self.sent = self.sent.plus(sent)

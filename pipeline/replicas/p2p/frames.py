@@ -83,13 +83,16 @@ _MIN_RTT = struct.Struct("=148xI")  # tcpi_min_rtt of Linux' tcp_info, in micros
 
 
 class SentBytes(NamedTuple):
-    """Bytes sent: `frames` in total, of which `payload` is tensor data."""
+    """Bytes sent: `frames` in total, of which `payload` is tensor data, and `between_hosts` for remote replicas."""
 
     frames: int = 0
     payload: int = 0
+    between_hosts: int = 0
 
     def plus(self, other: SentBytes) -> SentBytes:
-        return SentBytes(self.frames + other.frames, self.payload + other.payload)
+        return SentBytes(
+            self.frames + other.frames, self.payload + other.payload, self.between_hosts + other.between_hosts
+        )
 
 
 def tensor_bytes(payload: Iterable[View | bytes]) -> int:

@@ -163,7 +163,7 @@ class TcpCommunicator(Communicator):
                     wire = using.enter_context(link.use())
                 wire.slow_link = self._outgoing
                 reply_link = self._from_servers if is_server(peer) else None
-                connection = SocketRpcConnection(wire, blaming, self._count, reply_link)
+                connection = SocketRpcConnection(wire, blaming, partial(self._count_to, peer), reply_link)
                 yield using.enter_context(contextlib.closing(connection))
         except Exception:  # the rest of an unread reply would be mistaken for the next reply
             self._drop(peer, purpose, link)
@@ -192,7 +192,7 @@ class TcpCommunicator(Communicator):
         try:
             with link.use() as wire:
                 wire.slow_link = self._outgoing
-                self._count(frames.send_frame(wire, header, *payload))
+                self._count_to(peer, frames.send_frame(wire, header, *payload))
         except TimeoutError as error:
             self._drop(peer, "parts", link)
             raise PeerLost(
@@ -299,7 +299,7 @@ class TcpCommunicator(Communicator):
                 frames.set_deadline(sock, self.timeout_s, receiving=False)  # an idle connection must not time out
                 wire, hello = server_wire(sock, keys)
                 wire.slow_link = self._outgoing
-                with ReplySender(wire, self._count) as replies:
+                with ReplySender(wire, partial(self._count_to, hello.sender)) as replies:
                     while (header := frames.receive_header(wire)).kind != FrameKind.BYE:
                         caller.record_header(header)
                         self._take(header, wire, replies)

@@ -155,6 +155,13 @@ def test_the_bytes_between_hosts_shrink(codec, share, hosts):
         assert share - 0.02 < sum(p2p.sent.payload for p2p in members.p2ps) / exact - 1 < share
 
 
+@pytest.mark.parametrize(("hosts", "vectors"), [("aa", 0), ("ab", 2), ("aab", 2)])
+def test_only_what_leaves_a_host_counts_as_between_hosts(hosts, vectors):
+    with members_on(hosts) as members:
+        one_round(contexts_of(members, None, shared_memory=False), weights(len(hosts)))
+        assert sum(p2p.sent.between_hosts for p2p in members.p2ps) == pytest.approx(vectors * 4 * SIZE, rel=0.02)
+
+
 @thorough(except_cases=["aab-int8"])
 @pytest.mark.parametrize("codec", STEPS)
 @pytest.mark.parametrize("hosts", ["aab", "abbc"])
