@@ -200,6 +200,9 @@ def main(argv: Sequence[str]) -> int:
 
         print(table(plan), flush=True)
         return memory(plan)
+    from heturun.launch.script_check import check_built_in_script
+
+    check_built_in_script(plan)
     if options.replan:
         from heturun.replan.relaunch import relaunch_job
 

@@ -13,6 +13,7 @@ class DatasetEntry(RegistryEntry):
     """A registered data set. `imagenet_style` files get loader processes and ImageNet's LR schedule."""
 
     imagenet_style: bool = False
+    needs_directory: bool = False  # it cannot be loaded without --data
 
 
 CIFAR = "`--data DIR` with torchvision's `cifar-10-batches-py` or `cifar-100-python`"
@@ -20,8 +21,12 @@ SYNTHETIC_HELP = "generated images or tokens, for benchmarks"
 
 DATASETS: Mapping[str, dict[str, DatasetEntry]] = {  # kind of sample -> name -> entry
     "images": {
-        "cifar10": DatasetEntry(entry_point="pipeline.datasets.vision.cifar:load_cifar10", help=CIFAR),
-        "cifar100": DatasetEntry(entry_point="pipeline.datasets.vision.cifar:load_cifar100", help=CIFAR),
+        "cifar10": DatasetEntry(
+            entry_point="pipeline.datasets.vision.cifar:load_cifar10", help=CIFAR, needs_directory=True
+        ),
+        "cifar100": DatasetEntry(
+            entry_point="pipeline.datasets.vision.cifar:load_cifar100", help=CIFAR, needs_directory=True
+        ),
         "imagenet": DatasetEntry(
             entry_point="pipeline.datasets.vision.imagenet:load",
             help="`--data DIR` with class directories, the official tars, Kaggle's download, the Hub's Parquet files "
@@ -32,17 +37,20 @@ DATASETS: Mapping[str, dict[str, DatasetEntry]] = {  # kind of sample -> name ->
             entry_point="pipeline.datasets.vision.imagenet_lmdb:load",
             help="`--data DIR` with `train.lmdb` and `val.lmdb`, in the tensorpack format that ChocoSGD uses",
             imagenet_style=True,
+            needs_directory=True,
         ),
         "imagefolder": DatasetEntry(
             entry_point="pipeline.datasets.vision.imagefolder:load",
             help="`--data DIR` with `train/` and `val/` (or `test/`), or shards; for your own images, of any size",
             imagenet_style=True,
+            needs_directory=True,
         ),
         "recordio": DatasetEntry(
             entry_point="pipeline.datasets.recordio.images:load",
             help="`--data DIR` with MXNet's `*train*.rec` and `*val*.rec`, or `--data FILE.rec`; "
             "`examples/mxnet/im2rec.py` creates them from directories",
             imagenet_style=True,
+            needs_directory=True,
         ),
         "digits": DatasetEntry(
             entry_point="pipeline.datasets.vision.digits:load",
@@ -60,14 +68,17 @@ DATASETS: Mapping[str, dict[str, DatasetEntry]] = {  # kind of sample -> name ->
         "wiki": DatasetEntry(
             entry_point="pipeline.datasets.nlp.bert_shards:load",
             help="`--data DIR` with HDF5 shards in the format of NVIDIA's DeepLearningExamples",
+            needs_directory=True,
         ),
         "wikitext2": DatasetEntry(
             entry_point="pipeline.datasets.nlp.language_modeling:load_wikitext2",
             help="for an lstm: `--data DIR` with `wiki.train.tokens` and `wiki.valid.tokens`, or torchtext's directory",
+            needs_directory=True,
         ),
         "ptb": DatasetEntry(
             entry_point="pipeline.datasets.nlp.language_modeling:load_ptb",
             help="for an lstm: `--data DIR` with the Penn Treebank's `ptb.train.txt` and `ptb.valid.txt`",
+            needs_directory=True,
         ),
     },
 }
