@@ -29,17 +29,21 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import lru_cache
 from itertools import accumulate, chain, islice, pairwise, tee
 
 from pipeline.core.actions import Action, Op
+from pipeline.core.io.formatting import plural
 from pipeline.core.plugins import is_plugin, load_object
 from pipeline.errors import UserError
+from pipeline.schedules.order_check import fault_in
 from pipeline.schedules.pipedream import pipedream
 from pipeline.schedules.pipedream import pipedream_window as pipedream_window
 from pipeline.schedules.pipeline_spec import PipelineSpec
 
 Program = Iterator[Action]
+CHECKED_DEPTHS = 4  # a user's order without a flush is checked on this many times the batches that fill the pipeline
 
 
 @dataclass(frozen=True)
@@ -349,4 +353,25 @@ def schedule_of(name: str) -> Schedule:
     plugin = load_object(name, option="--pipeline")
     if not isinstance(plugin, Schedule):
         raise UserError(f"--pipeline {name}: expected a Schedule (see schedules/orders.py), but got {plugin!r:.60}")
-    return plugin
+    if any((known.order, known.flushes) == (plugin.order, plugin.flushes) for known in SCHEDULES.values()):
+        return replace(plugin, name=name)
+    return replace(plugin, name=name, order=_checked_order(name, plugin))
+
+
+def _checked_order(name: str, plugin: Schedule) -> Callable[[int, PipelineSpec, Iterable[int]], Program]:
+    """Return a user's order, which is checked for each spec. If it promises a flush, it gets one batch at a time."""
+
+    @lru_cache
+    def check(spec: PipelineSpec) -> None:
+        batches = 1 if plugin.flushes else CHECKED_DEPTHS * spec.depth
+        feed = range(batches * spec.microbatches)
+        fault = fault_in([list(plugin.order(worker, spec, feed)) for worker in range(spec.workers)], spec, feed)
+        if fault:
+            raise UserError(f"--pipeline {name} on {plural(spec.workers, 'worker')}: {fault}")
+
+    def order(worker: int, spec: PipelineSpec, feed: Iterable[int]) -> Program:
+        check(spec)
+        for part in _batches(feed, spec) if plugin.flushes else [feed]:
+            yield from plugin.order(worker, spec, part)
+
+    return order
