@@ -39,6 +39,14 @@ ATTENTION = ("sdpa", "eager")
 TUNABLE_FIELDS = ("hidden_dropout_prob", "attention_probs_dropout_prob", "initializer_range", "pad_token_id")
 
 
+class _Bert(LayeredModel):
+    """Embeddings, equal layers, and the head."""
+
+    @override
+    def repeated_block(self, index: int) -> int | None:
+        return self.stem if self.stem < index < self.stem + self.num_body else None
+
+
 def configured(name: str, *, config: str | None = None, **options: Any) -> LayeredModel:
     """Build BERT from `config` (a name, a JSON file or JSON text), or from `name` if there is none."""
     return bert(name, read_shape(config or name), **options)
@@ -70,7 +78,7 @@ def bert(
     if attention not in ATTENTION:
         raise UserError(f"unknown attention {attention!r}; choose from {list(ATTENTION)}")
     config = transformers_config(shape, tied=tied, attention=attention)
-    return LayeredModel(
+    return _Bert(
         name,
         _blocks(config, predictions),
         stem=1,

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import math
+import time
+from dataclasses import replace
 
 import pytest
 import torch
@@ -20,8 +22,9 @@ from pipeline.models import (
     load_full_state,
     named_parameters,
 )
+from pipeline.models.profiler import profile_blocks
 from pipeline.zoo import make_model
-from pipeline.zoo.bert import TIES, reference_cut, transformers_config
+from pipeline.zoo.bert import TIES, configured, reference_cut, transformers_config
 from pipeline.zoo.bert_config import NAMED, BertShape, read_shape
 
 SIZES = {
@@ -206,3 +209,18 @@ def test_integer_is_accepted_for_a_float_config_field():
 def test_an_unknown_attention_is_refused():
     with pytest.raises(UserError, match="unknown attention 'flash'; choose from"):
         tiny(attention="flash")
+
+
+def test_the_equal_layers_are_timed_once() -> None:
+    shape = {
+        "vocab_size": 50,
+        "hidden_size": 8,
+        "num_hidden_layers": 4,
+        "num_attention_heads": 2,
+        "intermediate_size": 8,
+    }
+    model = configured("bert-base", config=json.dumps(shape), seq_length=8)
+    embeddings, *layers, head = profile_blocks(model, batch=2, device="cpu", clock=time.perf_counter)
+    assert [layer.name for layer in layers] == [f"layer.{index}" for index in range(4)]
+    assert len({replace(layer, name="") for layer in layers}) == 1
+    assert len({cost.forward_s for cost in (embeddings, layers[0], head)}) == 3
