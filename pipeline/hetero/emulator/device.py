@@ -17,8 +17,13 @@ from dataclasses import dataclass
 from math import inf
 
 from pipeline.core.actions import BACKWARD_SHARES, Action, Handlers, Op
+from pipeline.core.log import get_logger
 from pipeline.hetero.emulator.precise_sleep import DeadlineClock
 
+logger = get_logger(__name__, rank_zero_only=True)
+
+JUDGED_S = 2.0  # lateness is judged over operations that last this long together
+MAX_LATE_SHARE = 0.2
 MAX_RUN_AHEAD_S = 0.01  # host time between two operations that the device's queue hides
 NO_WAIT_S = 1e-4  # a shorter wait means that the message had already arrived
 Durations = Mapping[Op, float]
@@ -45,6 +50,31 @@ class EmulatedHost:
     blocked_until: float = -inf
 
 
+class _Lateness:
+    """Warns once if operations overrun their times in two successive periods; the first may include a warm-up."""
+
+    def __init__(self) -> None:
+        self._due_s = 0.0
+        self._late_s = 0.0
+        self._was_late = False
+        self._has_warned = False
+
+    def add(self, *, due_s: float, late_s: float) -> None:
+        self._due_s += due_s
+        self._late_s += late_s
+        if self._has_warned or self._due_s + self._late_s < JUDGED_S:
+            return
+        is_late = self._late_s > MAX_LATE_SHARE * self._due_s
+        if is_late and self._was_late:
+            self._has_warned = True
+            logger.warning(
+                f"warning: the cores, and not the times of --emulate, set this job's pace: passes of {self._due_s:.1f} "
+                f"s took {self._due_s + self._late_s:.1f} s; use longer times, fewer workers or an idle machine"
+            )
+        self._was_late = is_late
+        self._due_s = self._late_s = 0.0
+
+
 class EmulatedDevice:
     """Stretches operations to the durations in `durations`. It is also the `Clock` of a simulated straggler.
 
@@ -65,6 +95,7 @@ class EmulatedDevice:
         self._clock = clock
         self._host = host or EmulatedHost()
         self._free_at = inf  # when the device finishes its queued work; unknown at first
+        self._lateness = _Lateness()
 
     def wrap(self, handlers: Handlers) -> Handlers:
         """Return the handlers with emulated timing."""
@@ -93,8 +124,10 @@ class EmulatedDevice:
         def act(action: Action) -> None:
             began = self.now()
             handler(action)
-            self._free_at = began + self._by_stage.get(action.stage, self._durations)[op]
+            due_s = self._by_stage.get(action.stage, self._durations)[op]
+            self._free_at = began + due_s
             self._clock.wait_until(self._free_at)
+            self._lateness.add(due_s=due_s, late_s=max(0.0, self._clock.now() - self._free_at - MAX_RUN_AHEAD_S))
 
         return act
 

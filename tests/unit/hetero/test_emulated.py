@@ -270,3 +270,20 @@ def test_an_emulated_stage_lasts_as_long_as_its_blocks() -> None:
     for stage, expected in ((0, 0.010), (3, 0.014)):
         forward[Op.FORWARD](Action(Op.FORWARD, 0, stage))
         assert clock.time_s == pytest.approx(expected)
+
+
+@pytest.mark.parametrize(
+    ("host_s", "warnings"),
+    [([0.05] * 300, 1), ([3.0] + [0.001] * 1000, 0), ([0.015] * 1000, 0)],
+    ids=["overloaded", "a_slow_first_pass", "within_the_emulated_time"],
+)
+def test_a_host_that_keeps_overrunning_the_emulated_times_warns_once(capsys, host_s, warnings) -> None:
+    watch = FakeClock()
+
+    def compute(action: Action) -> None:
+        watch.time_s += host_s[action.microbatch]
+
+    forward = EmulatedDevice({Op.FORWARD: 0.02}, watch).wrap({Op.FORWARD: compute})[Op.FORWARD]
+    for number in range(len(host_s)):
+        forward(Action(Op.FORWARD, number))
+    assert capsys.readouterr().err.count("the cores, and not the times of --emulate") == warnings
