@@ -33,6 +33,7 @@ WARNING = re.compile(r"\b(?:warning|[A-Z]\w*Warning): (.*\S)")
 GROUPS = "groups_of_"  # prefix of the group-size counters in a summary
 OF_UPDATES = ("global_batch", "gradient_age", "weight_lag")  # fields in the record of a run's start
 MANY_WINDOWS = 10
+SHORT_WINDOW = 0.25  # as a share of the samples of the window before
 RECENT = 0.1  # the loss at time t is averaged over this last fraction of t
 TOTALS = ("trained_s", "trained_samples", "attempt")  # fields in every record
 # Numeric fields of a validation's record that are not metrics.
@@ -77,9 +78,10 @@ class RunMetrics:
         replica_bytes: the part of `sent_bytes` that went to replicas, or to and from parameter servers.
         validation: the last validation loss.
         curve: (training time in seconds, loss).
+        curve_samples: the samples behind each of its points; empty if they are unknown.
         global_batch: samples per update.
         gradient_age: the most updates that a pipeline makes between a batch's forward and its own update.
-        weight_lag: how far the servers' weights may lag behind other pipelines, in words.
+        weight_lag: how far a pipeline's weights may lag behind the others', in words.
         traffic_curve: (bytes sent between replicas, loss).
         settings: the options in effect, and what start-up has decided.
         warnings: the warnings in the run's log, and notes on whatever else limits its figures.
@@ -99,6 +101,7 @@ class RunMetrics:
     peak_bytes: float | None = None
     validation: float | None = None
     curve: Curve = ()
+    curve_samples: Sequence[float] = ()
     validations: Sequence[Validation] = ()
     global_batch: int | None = None
     gradient_age: int | None = None
@@ -141,9 +144,10 @@ class RunMetrics:
     @classmethod
     def from_values(cls, values: Mapping[str, Any]) -> RunMetrics:
         """Rebuild the fields that results.json stores."""
-        curves = {}
+        curves: dict[str, Any] = {}
         for name in ("curve", "traffic_curve"):
             curves[name] = tuple((at, _number(loss)) for at, loss in values.get(name, ()))
+        curves["curve_samples"] = tuple(values.get("curve_samples", ()))
         validations = tuple(
             Validation(seconds, samples, sent_bytes, {name: _number(metrics[name]) for name in metrics}, *position)
             for seconds, samples, sent_bytes, metrics, *position in values.get("validations", ())
@@ -189,15 +193,21 @@ def without_numbers(warning: str) -> str:
     return re.sub(r"\d[\d.,]*", "#", warning)
 
 
-def loss_at(curve: Curve, seconds: float) -> float | None:
+def loss_at(curve: Curve, seconds: float, samples: Sequence[float] = ()) -> float | None:
     """Return the mean loss over the last tenth of `seconds`, or the last earlier loss if that interval has none.
 
-    >>> loss_at([(1, 9.0), (9.5, 2.0), (10, 1.0), (20, 0.0)], 10)
-    1.5
+    The points are weighted by their `samples`, if these are given.
+
+    >>> loss_at([(1, 9.0), (9.5, 2.0), (10, 1.0), (20, 0.0)], 10, [4, 3, 1, 4])
+    1.75
     """
-    until = [point for point in curve if point[0] <= seconds]
-    recent = [loss for at, loss in until if at > (1 - RECENT) * seconds]
-    return mean(recent) if recent else next((loss for _, loss in reversed(until)), None)
+    weights = samples or [1.0] * len(curve)
+    until = [(at, loss, weight) for (at, loss), weight in zip(curve, weights, strict=True) if at <= seconds]
+    recent = [point for point in until if point[0] > (1 - RECENT) * seconds] or until[-1:]
+    if not recent:
+        return None
+    _, losses, weights = zip(*recent, strict=True)
+    return float(np.average(losses, weights=weights))
 
 
 def value_at_samples(validations: Sequence[Validation], metric: str, samples: float) -> float | None:
@@ -233,24 +243,52 @@ def _from_history(history: History, warmup: int) -> dict[str, Any]:
     if settings.get("emulate"):
         found["curve"] = ()  # this also discards the curves from the summary and the log
     else:
-        found["curve"] = tuple((window["trained_s"], _number(window.get("loss"))) for window in windows) or None
+        points = _loss_points(windows)
+        found["curve"] = tuple((point.seconds, point.loss) for point in points) or None
+        found["curve_samples"] = tuple(point.samples for point in points)
         found["validations"] = _validations(history)
-        found["traffic_curve"] = _traffic_curve(history)
+        found["traffic_curve"] = _traffic_curve(history, points)
     return found
 
 
-def _traffic_curve(history: History) -> Curve:
+class _LossPoint(NamedTuple):
+    """The mean loss of some samples, and the update and the training time at their end."""
+
+    update: int
+    seconds: float
+    samples: float
+    loss: float
+
+
+def _loss_points(windows: Sequence[Record]) -> list[_LossPoint]:
+    """Return the windows' losses. A window of very few samples, as at an epoch's end, joins the one before it."""
+    points: list[_LossPoint] = []
+    trained = 0.0
+    previous_samples = 0.0
+    for window in windows:
+        samples = max(1.0, window.get("samples") or window["trained_samples"] - trained)
+        trained = window["trained_samples"]
+        point = _LossPoint(window["update"], window["trained_s"], samples, _number(window.get("loss")))
+        if samples < SHORT_WINDOW * previous_samples:
+            earlier = points.pop()
+            total = earlier.samples + samples
+            point = point._replace(samples=total, loss=(earlier.samples * earlier.loss + samples * point.loss) / total)
+        previous_samples = samples
+        points.append(point)
+    return points
+
+
+def _traffic_curve(history: History, points: Sequence[_LossPoint]) -> Curve:
     """Return the losses against the bytes sent, which are recorded at sync points and interpolated in between."""
     updates = [0]
     sent_bytes = [0.0]
-    windows = history.of_kind("window")
     for sent in history.one_per_update("sent"):
         updates.append(sent["update"])
         sent_bytes.append(sent["bytes"])
     curve = []
-    for window in windows:
-        if window["update"] <= updates[-1]:
-            curve.append((float(np.interp(window["update"], updates, sent_bytes)), _number(window.get("loss"))))
+    for point in points:
+        if point.update <= updates[-1]:
+            curve.append((float(np.interp(point.update, updates, sent_bytes)), point.loss))
     return tuple(curve)
 
 

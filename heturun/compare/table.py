@@ -93,7 +93,9 @@ def _aggregate(label: str, first: str, here: Sequence[Result], target: Target | 
     base = shown[first]
     all_figures = rounds.values()
     finished = {number: figures for number, figures in rounds.items() if not figures.is_unfinished}
-    equal_losses = _known({number: loss_at(finished[number].curve, _first_end(here, number)) for number in finished})
+    equal_losses = _known(
+        {number: loss_at(run.curve, _first_end(here, number), run.curve_samples) for number, run in finished.items()}
+    )
     # A band would mistake an interrupted curve for a finished curve.
     drawn = [result.figures for result in results if result.has_ended] or [result.figures for result in results]
     to_target = None
@@ -107,7 +109,7 @@ def _aggregate(label: str, first: str, here: Sequence[Result], target: Target | 
         speed_by_round=_known({number: figures.samples_per_s for number, figures in rounds.items()}),
         equal_loss_by_round=equal_losses,
         speed_up=_median(_ratio(rounds[number], base[number]) for number in rounds if number in base),
-        loss=_median(loss_at(figures.curve, figures.curve[-1][0]) for figures in finished.values() if figures.curve),
+        loss=_median(loss_at(run.curve, run.curve[-1][0], run.curve_samples) for run in finished.values() if run.curve),
         equal_loss=_median(equal_losses.values()),
         equal_samples=_at_equal_samples(label, shown),
         curves=tuple(figures.curve for figures in drawn if figures.curve),
@@ -156,6 +158,7 @@ def _medians(runs: Sequence[RunMetrics]) -> RunMetrics:
     descriptions = ("settings", *OF_UPDATES)
     others = (
         "curve",
+        "curve_samples",
         "traffic_curve",
         "validations",
         "warnings",

@@ -3,6 +3,7 @@
 preduce                        --sync preduce
 preduce:no-overlap-sync        --sync preduce --no-overlap-sync
 hetpipe:staleness=1,wave=2     --sync hetpipe --staleness 1 --wave 2
+mine.py:Ring:accumulate=2      --sync mine.py:Ring --accumulate 2
 LABEL: --any --flags           --any --flags
 """
 
@@ -15,9 +16,10 @@ from typing import NamedTuple
 
 from heturun.compare.scenarios import ALL, scenario_name, scenario_options
 from pipeline.core.options.flags import option
+from pipeline.core.plugins import PLUGIN_SYNTAX, is_plugin, split_plugin
 from pipeline.core.registry import did_you_mean
 from pipeline.errors import UserError
-from pipeline.sync.registry import SYNCHRONISERS, canonical_sync_name, sync_option
+from pipeline.sync.registry import CORE, SYNCHRONISERS, canonical_sync_name, sync_option
 
 SET_HERE = {
     "--out": "put it before --",
@@ -70,9 +72,13 @@ def parse_variant(text: str) -> Variant:
     if colon:
         return Variant(label.strip(), _split_flags(text, flags))
     name, _, rest = text.partition(":")
-    if canonical_sync_name(name) not in SYNCHRONISERS:
+    if is_plugin(text):
+        file, plugin, rest = split_plugin(text)
+        name = f"{file}:{plugin}"
+    elif canonical_sync_name(name) not in SYNCHRONISERS:
         raise UserError(
-            f"--run {text}: choose from {', '.join(SYNCHRONISERS)}, or write 'LABEL: --any --flags'"
+            f"--run {text}: choose from {', '.join(dict.fromkeys((*CORE, *SYNCHRONISERS)))}, or write {PLUGIN_SYNTAX} "
+            "or 'LABEL: --any --flags'"
             f"{did_you_mean(canonical_sync_name(name), SYNCHRONISERS)}"
         )
     arguments = ["--sync", sync_option(name)]

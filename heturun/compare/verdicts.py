@@ -26,7 +26,7 @@ from heturun.compare.table import Aggregate
 from heturun.compare.units import Units
 from pipeline.core.io.formatting import with_current_plurals
 from pipeline.core.target import Target
-from pipeline.sync.registry import MIXING
+from pipeline.sync.registry import DRIFT, MIXING
 
 ONE_ROUND = "One round cannot rank the runs, since it gives no estimate of the noise."
 UNRANKED = "cannot be ranked"
@@ -134,8 +134,8 @@ def _staleness(ages_differ: bool, figures: RunMetrics) -> str:
         causes.append("1 update" if figures.gradient_age == 1 else f"{figures.gradient_age} updates")
     if figures.weight_lag:
         causes.append(with_current_plurals(figures.weight_lag))
-    elif figures.settings.get("synchroniser") in MIXING:
-        causes.append("replicas that drift apart between averaging rounds")
+    elif figures.settings.get("synchroniser") in MIXING:  # a simulated run, or the file of an earlier release
+        causes.append(DRIFT)
     return " and ".join(causes)
 
 

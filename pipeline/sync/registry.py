@@ -17,6 +17,7 @@ from pipeline.core.plugins import is_plugin, read_constant, search_directories
 from pipeline.core.registry import FilteredNames, RegistryEntry
 
 ALLREDUCE = "allreduce"
+DRIFT = "replicas that drift apart between averaging rounds"  # what makes the weights stale if they are mixed
 DEFAULT_TREE = "chain"  # default topology of algorithms that need a tree
 AVERAGING = Footprint(3, 3, 4)  # stateless averaging of a copy of the weights
 IN_PLACE = Footprint(0.2, 0.2, 1.2)  # averaging of the live weights: the mean replaces the freed gradients
@@ -367,6 +368,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         footprint=Footprint(4.2, 6.2, 7.9),
     ),
 }
+CORE = (ALLREDUCE, "preduce", "adpsgd", "local_sgd", "hetpipe", "ef_sgd")
 EF_SIGN_SGD = "ef_sign_sgd"  # ef_sgd with momentum before compression
 CHOCOSGD_NAMES = {"sgd": "d_psgd", EF_SIGN_SGD: "ef_sgd"}  # ChocoSGD's names
 ABBREVIATIONS = {"choco": "parallel_choco"}
@@ -450,8 +452,8 @@ def sync_option(given: str) -> str:
 
 
 def sync_choices(task: str) -> tuple[str, ...]:
-    """Return the values of `--sync`, which are the same for every task."""
-    return (*SYNCHRONISERS, EF_SIGN_SGD)
+    """Return the values of `--sync`, the core ones first. They are the same for every task."""
+    return tuple(dict.fromkeys((*CORE, *SYNCHRONISERS, EF_SIGN_SGD)))
 
 
 def momentum_order(given: Given) -> str:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from math import ceil
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -16,12 +17,17 @@ from pipeline.core.config.base import TASKS
 from pipeline.core.io.atomic_write import atomic_replace
 from pipeline.core.io.formatting import human_bytes, noun_for, numbered
 from pipeline.core.log import get_logger
+from pipeline.core.plugins import is_plugin
 from pipeline.errors import Fenced, UserError
 from pipeline.models.partition import stage_ranges
 from pipeline.replicas.collectives import Collectives
+from pipeline.schedules.program import max_in_flight
 from pipeline.schedules.staleness import gradient_age
 from pipeline.stage.stage import Stage
+from pipeline.sync import make_synchroniser
 from pipeline.sync.factory import staleness_bound
+from pipeline.sync.protocol import mixes_weights
+from pipeline.sync.registry import DRIFT
 from pipeline.train.plan import RunPlan
 from pipeline.train.profiling.device_survey import RankDevice, rank_device
 from pipeline.train.profiling.memory_check import KnownMemory, known_memory
@@ -51,7 +57,12 @@ def describe_updates(plan: RunPlan, depths: Sequence[int]) -> dict[str, int | st
             weight_lag += f" (--wave {settings.wave})"
     elif len(depths) > 1 and settings.synchroniser == "dist_async":
         weight_lag = "no bound between pipelines"
+    elif len(depths) > 1 and mixes_weights(make_synchroniser(settings)):
+        weight_lag = DRIFT
     age = gradient_age(settings, stages=max(depths))
+    if is_plugin(settings.pipeline) and not plan.schedule.flushes:
+        in_flight = max(max_in_flight(plan.schedule, plan.spec, 0).values())
+        age = 1 if plan.schedule.delayed else ceil((in_flight - 1) / settings.accumulate)
     return {"global_batch": plan.global_batch, "gradient_age": age, "weight_lag": weight_lag}
 
 

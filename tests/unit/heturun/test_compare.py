@@ -60,7 +60,7 @@ def test_any_flags_may_have_a_label() -> None:
     ("text", "said"),
     [
         ("preduse", "did you mean preduce"),
-        ("ring.py:Ring", "or write 'LABEL: --any --flags'"),
+        ("ring.py", "local_sgd, hetpipe, ef_sgd, .* or write FILE.py:NAME or 'LABEL: --any --flags'"),
         ("a: --data 'my", "No closing quotation"),
     ],
 )
@@ -308,6 +308,23 @@ def test_loss_curve_uses_cumulative_training_time() -> None:
     curve = extract_metrics(events=WINDOWS, warmup=10).curve
     assert [at for at, _ in curve] == pytest.approx([50, 52, 58]) and [loss for _, loss in curve][:2] == [3.0, 2.0]
     assert math.isnan(curve[-1][1])
+
+
+def test_losses_are_weighted_by_their_samples() -> None:
+    samples_and_losses = [(160, 1.0)] * 38 + [(80, 4.0), (160, 1.0), (2, 82.0)]
+    events = [
+        record("window", number, number, samples=samples, loss=loss)
+        for number, (samples, loss) in enumerate(samples_and_losses, start=1)
+    ]
+    figures = RunMetrics.from_values(json.loads(json.dumps(extract_metrics(events=events, warmup=0).to_values())))
+    assert figures.curve[-2:] == ((39, 4.0), (41, 2.0))
+    assert loss_at(figures.curve, 41, figures.curve_samples) == pytest.approx((320 + 320 + 160 + 164) / 562)
+
+
+def test_a_plugin_needs_no_label_and_the_options_after_it_are_flags() -> None:
+    assert parse_variant("a/mine.py:HalfWay").options == ("--sync", "a/mine.py:HalfWay")
+    assert parse_variant("mine.py:Ring:accumulate=2").options == ("--sync", "mine.py:Ring", "--accumulate", "2")
+    assert parse_variant("a: --sync mine.py:Ring:alpha=0.3").options == ("--sync", "mine.py:Ring:alpha=0.3")
 
 
 def test_emulated_computing_has_no_loss() -> None:
