@@ -32,7 +32,6 @@ from pipeline.analysis.stage_costs import Seconds, StageCosts, check_model, inpu
 from pipeline.core.all_reduce_codecs import CODECS, INT8
 from pipeline.core.config.base import FIT
 from pipeline.core.options.flags import option
-from pipeline.core.plugins import is_plugin
 from pipeline.core.training_script import TrainingScript, as_training_script
 from pipeline.errors import UserError, attempt
 from pipeline.models.min_batch_size import has_batch_norm
@@ -71,8 +70,6 @@ from pipeline.simulation.perf.job import TimedJob
 from pipeline.simulation.perf.network import LinkSpeed
 from pipeline.simulation.perf.prediction import predict_job
 from pipeline.stage.memory_estimate import WorkerMemory
-from pipeline.sync import make_synchroniser
-from pipeline.sync.protocol import is_asynchronous
 from pipeline.sync.registry import ASYNCHRONOUS, FOR_TRAINER
 from pipeline.train.choices.layout_costs import allows_nccl, strategy_of
 from pipeline.train.choices.overlap import predicted_rounds, with_least_memory
@@ -456,8 +453,6 @@ def _completed(settings: Settings, devices: Sequence[tuple[Device, int]], strate
         return None
     overlapped, _ = predicted_rounds(chosen)
     completed = strategy_of(overlapped)
-    if is_plugin(chosen.synchroniser):  # a plugin has no entry in the registry
-        completed = replace(completed, shared=not is_asynchronous(make_synchroniser(chosen)))
     on_gpu = all(device.kind == "gpu" for device, _ in devices)
     return replace(
         completed,

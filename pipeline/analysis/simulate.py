@@ -152,8 +152,9 @@ def _report(started: _Started, prediction: Prediction, notes: Sequence[str], *, 
     placement = started.attempt.placement
     efficiency = efficiency_of(settings, placement, prediction)
     shortage = _memory_shortage(prediction, started.attempt.memory_bytes)
+    partition = _partition_text(started.attempt)
     if as_json:
-        remarks = {"fits": not shortage, "notes": notes}
+        remarks = {"partition": partition, "fits": not shortage, "notes": notes}
         return json.dumps(prediction.to_values() | _progress_values(prediction, efficiency) | remarks)
     title = (
         f"{settings.pipeline}, {placement.shape_text}, "
@@ -162,16 +163,20 @@ def _report(started: _Started, prediction: Prediction, notes: Sequence[str], *, 
     if settings.global_batch is not None:
         title += f", --accumulate {settings.accumulate}"
     by_worker = prediction.is_unequal or bool(settings.microbatch_counts)
-    report = format_prediction(
-        prediction, title, by_worker=by_worker, below_speed=_progress_lines(prediction, efficiency)
-    )
+    lines = [*_progress_lines(prediction, efficiency), f"partition              {partition}   (blocks per stage)"]
+    report = format_prediction(prediction, title, by_worker=by_worker, below_speed=lines)
     return "\n".join(filter(None, [report, *notes, shortage]))
+
+
+def _partition_text(attempt: Attempted) -> str:
+    """Return the run's partition as a value of --partition."""
+    pipelines = range(attempt.placement.num_pipelines if attempt.costs.unequal else 1)
+    return format_partitions([tuple(attempt.costs.of(pipeline).counts) for pipeline in pipelines])
 
 
 def _describe_relaunch(attempt: Attempted) -> str:
     pipelines = range(attempt.placement.num_pipelines)
-    partitions = [tuple(attempt.costs.of(pipeline).counts) for pipeline in pipelines]
-    blocks = format_partitions(partitions if attempt.costs.unequal else partitions[:1])
+    blocks = _partition_text(attempt)
     sizes = ",".join(str(attempt.settings.batch_size_of(pipeline)) for pipeline in pipelines)
     return f"this is the speed after --replan's relaunch, with the partition {blocks} and batch sizes {sizes}"
 

@@ -18,17 +18,8 @@ from pipeline.planning.problem import MIN_GAIN, SHORTEST_S, DeviceKind, Problem,
 from pipeline.settings import Settings
 from pipeline.sync import make_synchroniser
 from pipeline.sync.config import SPARSELOCO_DENSITY
-from pipeline.sync.registry import (
-    ASYNCHRONOUS,
-    GOSSIPING,
-    MIXING,
-    OVERLAPPING,
-    SECTIONED,
-    SERVED,
-    SYNCHRONISERS,
-    WEIGHTED,
-    resolve_local_steps,
-)
+from pipeline.sync.protocol import is_asynchronous, mixes_weights
+from pipeline.sync.registry import SECTIONED, SYNCHRONISERS, WEIGHTED, resolve_local_steps
 from pipeline.train.checks.unequal import allows_unequal
 from pipeline.train.choices.measured_options import has_linear_updates, is_variant
 from pipeline.train.prediction_rules import suits_second_order
@@ -40,7 +31,8 @@ def strategy_of(settings: Settings) -> Strategy:
     """Return the schedule and the synchroniser of a run."""
     name = settings.synchroniser
     registered = SYNCHRONISERS.get(name)
-    local_steps = 1
+    sync = make_synchroniser(settings)
+    local_steps = sync.every if registered is None else 1
     if registered is not None and registered.local:
         local_steps = resolve_local_steps(name, settings.local_steps)
     has_compressor = settings.compressor is not None or (registered is not None and registered.compresses)
@@ -50,15 +42,15 @@ def strategy_of(settings: Settings) -> Strategy:
         settings.pipeline,
         settings.num_microbatches,
         name,
-        shared=name not in ASYNCHRONOUS,
+        shared=not is_asynchronous(sync),
         local_steps=local_steps,
         compressed=has_compressor and not settings.takes_codecs,
         codec=settings.codec or "",
         stages_per_worker=settings.num_stages_per_worker,
-        overlap=int(settings.overlap_sync or name in OVERLAPPING),
-        in_background=name in ASYNCHRONOUS and make_synchroniser(settings).timing == "background",
-        combines_hosts=name in MIXING and name not in GOSSIPING and not settings.streams,
-        uses_servers=name in SERVED,
+        overlap=int(sync.timing != "blocking" or sync.uses_servers),
+        in_background=is_asynchronous(sync) and sync.timing == "background",
+        combines_hosts=mixes_weights(sync) and not sync.gossips and not settings.streams,
+        uses_servers=sync.uses_servers,
         in_waves=registered is not None and registered.servers and bool(registered.schedule),
         extra_in_flight=settings.extra_in_flight,
         in_flight=settings.in_flight or 0,
@@ -180,7 +172,7 @@ def own_partitions(
         return None
     _, common = balance(None)
     balanced = [balance(pipeline) for pipeline in range(placement.num_pipelines)]
-    together: Callable[[list[float]], float] = sum if settings.synchroniser in ASYNCHRONOUS else min
+    together: Callable[[list[float]], float] = min if strategy_of(settings).shared else sum
     own_speed = together([1 / max(costs.batch_s(counts), SHORTEST_S) for costs, counts in balanced])
     common_speed = together([1 / max(costs.batch_s(common), SHORTEST_S) for costs, _ in balanced])
     partitions = tuple(counts for _, counts in balanced)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from heturun.__main__ import main
 from heturun.launch.cluster_config import this_machine
 from heturun.launch.process_plan import plan_job
 from pipeline.analysis.plan import build_problem, propose
@@ -26,7 +28,7 @@ from pipeline.sync.protocol import BaseSynchroniser, is_asynchronous
 from pipeline.sync.registry import SYNCHRONISERS, SynchroniserEntry
 from pipeline.train.checks.unequal import check_unequal
 from pipeline.train.choices.layout_costs import strategy_of
-from tests.conftest import ROOT
+from tests.conftest import ROOT, thorough
 from tests.helpers.threaded_jobs import train_here
 from tests.unit.simulation.test_prediction import predicted
 from tests.unit.train.test_replanning import relaunched
@@ -166,3 +168,44 @@ def test_messages_do_not_call_a_new_user_of_servers_a_kvstore(declare):
     declare(servers=True)
     assert selecting_option("half_way") == "--sync half_way"
     assert selecting_option("dist_async") == "--kvstore dist_async"
+
+
+IMITATIONS = """
+from pipeline.sync.comm_ops import average, unless_broken
+from pipeline.sync.protocol import BaseSynchroniser
+
+
+class Mean(BaseSynchroniser):
+    def __init__(self, **traits):
+        vars(self).update(traits)
+
+    def mix(self, x, step, group, *, learning_rate=1.0):
+        return (yield from unless_broken(average(group, x), x))
+"""
+
+
+@thorough(except_cases=["local_sgd"])
+@pytest.mark.parametrize(
+    ("built_in", "traits"),
+    [
+        ("--local-sgd", "every=4,partners='all',equal_batches=True"),
+        ("--local-sgd --local-steps 1", "partners='all',equal_batches=True"),
+        ("--preduce --no-overlap-sync", "timing='blocking'"),
+        ("--preduce", "timing='background'"),
+        ("--adpsgd --adpsgd-matching sync", "partners='matching',equal_batches=True"),
+    ],
+    ids=["local_sgd", "every_step", "blocking", "overlapped", "matching"],
+)
+def test_a_plugin_with_a_built_ins_timing_gets_its_partition_and_speed(built_in, traits, tmp_path, capsys):
+    (tmp_path / "mine.py").write_text(IMITATIONS)
+    situations = ROOT / "bench/situations"
+    command = f"simulate --json -c {situations}/older.yml --profile {situations}/resnet50-older.json -- "
+    command += f"{ROOT}/train_resnet.py --model resnet50 --dataset synthetic --image-size 224 --batch-size 64 "
+    command += "--placement 4x4 --pipeline pipedream --max-steps 40"
+    results = []
+    for flags in (built_in, f"--sync {tmp_path}/mine.py:Mean:{traits}"):
+        assert main([*command.split(), *flags.split()]) == 0
+        results.append(json.loads(capsys.readouterr().out))
+    expected, found = results
+    assert found["partition"] == expected["partition"]
+    assert found["samples_per_s"] == pytest.approx(expected["samples_per_s"], rel=0.05)
