@@ -362,6 +362,7 @@ class Worker(ABC):
         if count is not None:
             stats = {**stats, "updates_per_round": count.updates_per_round}
         reducer = self.replicas.reducer
+        reduced_between_hosts = reducer.bytes_between_hosts if isinstance(reducer, GradientReducer) else 0
         return RankReport(
             rank=self.world.rank,
             host=self.world.host,
@@ -375,7 +376,7 @@ class Worker(ABC):
             versions=self.stage.weights.versions,
             peak_bytes=peak_memory_bytes(str(self.world.device)),
             bytes_sent=self.transport.bytes_sent + reducer.bytes_sent + int(stats.get("mixed_bytes", 0)),
-            bytes_between_hosts=reducer.bytes_between_hosts if isinstance(reducer, GradientReducer) else 0,
+            bytes_between_hosts=int(stats.get("bytes_between_hosts", reduced_between_hosts)),
             mixing={**stats, "lost": list(self.replicas.lost)} if stats else None,
             stretches=tuple((begin + unix_offset, end + unix_offset) for begin, end in self._intervals),
             spans=tuple(shift(self.recorder.spans(steps=steps), unix_offset)),
