@@ -21,5 +21,6 @@ def main(argv: Sequence[str]) -> int:
     """Print the analysis."""
     parser = subcommand_parser("trace", usage=USAGE, about=__doc__, epilog=EPILOG)
     parser.add_argument("folders", nargs="+", type=Path, metavar="DIR", help="the --trace directory of a run")
-    print(load(ANALYSER)(parser.parse_args(argv).folders))
+    folders = parser.parse_args(argv).folders
+    print(load(ANALYSER)(folders))
     return 0

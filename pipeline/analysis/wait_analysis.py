@@ -28,6 +28,7 @@ from pipeline.schedules.validator import MessageKey, WorkerId, collective_key, m
 
 MAX_MICROBATCHES = 500  # micro-batches analysed
 NOISE = 0.01  # fraction of the total time attributed to clock error and noise
+NO_WAIT_S = 1e-4  # a GPU records a shorter span for an action that does nothing
 AVERAGING = "replicas look for partners, or average weights"
 
 
@@ -78,11 +79,16 @@ def analyse_spans(spans: Iterable[Span], *, is_unequal: bool = False) -> History
     for span in spans:
         action = parse(str(span.action))[0]
         action = action._replace(op=Op.WAIT) if is_unequal and action.op is Op.REDUCE else action
+        if action.op.traits.is_exchange:  # its number counts exchanges, and is no micro-batch's
+            if not done.get(span[:2]):
+                continue
+            action = action._replace(microbatch=done[span[:2]][-1].action.microbatch)
         if not (is_unequal and action.op is Op.OPEN_REDUCE):
             done[span[:2]].append(span._replace(action=action))
     over = {(worker_id, one.action): other.start for worker_id, spans in done.items() for one, other in pairwise(spans)}
     complete = _with_both_ends(_whole(done))
     sent = _sent(complete)
+    is_nccl = any(span.action.op.traits.is_exchange for _, span in _all(complete))
     typical = _typical_travel(complete, sent)
     met_at: defaultdict[object, list[tuple[float, WorkerId]]] = defaultdict(list)
     for worker_id, span in _all(complete):
@@ -93,10 +99,14 @@ def analyse_spans(spans: Iterable[Span], *, is_unequal: bool = False) -> History
         _, _, action, start, end = span
         traits = action.op.traits
         timed = TimedAction(action, start, end, over.get((worker_id, action), end), start, start)
+        if traits.is_exchange:  # the device idles while its host waits for the peer's header
+            return timed._replace(over=end, peer=(worker_id[0], action.peer), left=end, until=end)
         if (worker_id, action) in sent:
             peer, left, channel = sent[worker_id, action]
             travel = max(0.0, end - left)
-            if start >= left:  # the message may have arrived long before
+            # NCCL's receive takes no time unless it waits, whereas a CPU copies a message that came long before.
+            has_waited = is_nccl and bool(traits.receives) and end - start > NO_WAIT_S
+            if start >= left and not has_waited:
                 travel = min(travel, typical[channel])
             early = action.op is Op.REDUCE
             return timed._replace(peer=peer, left=left, travel=travel, until=min(end, left + travel), early=early)
@@ -129,9 +139,18 @@ def _sent(done: Mapping[WorkerId, Sequence[Span]]) -> dict[tuple[WorkerId, Actio
     """Map each receive, lagged norm and early all-reduce to what it waits for."""
     messages = {}
     opened = defaultdict[object, list[tuple[float, WorkerId]]](list)
+    unlaunched = defaultdict[tuple[WorkerId, int], list[tuple[MessageKey, int]]](list)  # by sender and receiver
+    receivers = {
+        _message(worker_id, span.action): worker_id[1]
+        for worker_id, span in _all(done)
+        if span.action.op.traits.receives
+    }
     for worker_id, span in _all(done):
         if span.action.op.traits.sends:
             messages[_message(worker_id, span.action)] = (worker_id, span.end)
+            unlaunched[worker_id, receivers[_message(worker_id, span.action)]].append(_message(worker_id, span.action))
+        elif span.action.op.traits.launches_sends:  # under NCCL, a message leaves with the next exchange
+            messages |= dict.fromkeys(unlaunched.pop((worker_id, span.action.peer), ()), (worker_id, span.end))
         elif span.action.op is Op.OPEN_REDUCE:
             opened[_sum_of(worker_id, span.action)].append((span.start, worker_id))
         elif span.action.op is Op.SEND_NORM:

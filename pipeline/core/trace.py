@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 from pipeline.core.actions import Op
 
 COMPUTE = frozenset(op.value for op in Op if op.traits.computes)
+_WITHOUT_STAGE = frozenset(op.value for op in Op if op.traits.is_exchange or op.traits.is_tied)
 _TEXT = re.compile(r"(\d*)(\D*)(\d*)")  # parts of an action's text: stage, letters, micro-batch
 
 
@@ -92,8 +93,9 @@ def number(action: Any) -> str:
 
 
 def stage_of(action: Any) -> int | None:
-    """Return the stage of an action: 5 for `5SA3`, None for `SA3`."""
-    return int(stage) if (stage := _parts(action)[0]) else None
+    """Return the stage of an action: 5 for `5SA3`, None for `SA3`, or if the number is a peer's or a link's."""
+    stage, letters, _ = _parts(action)
+    return int(stage) if stage and letters not in _WITHOUT_STAGE else None
 
 
 def _parts(action: Any) -> tuple[str, str, str]:

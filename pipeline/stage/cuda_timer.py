@@ -136,6 +136,7 @@ class CudaTimer:
         self._is_recorded = True  # whether `record` gets the spans of the step being queued
         self._finished_steps = 0
         self._unfinished: deque[Action] = deque()  # the timed actions whose spans have not been collected
+        self._exchanges_s = 0.0  # spans of NCCL's exchanges, which count towards the next action's recent span
         self._recent_spans_s = defaultdict[tuple[Op, int | None], tuple[float, ...]](tuple)  # by operation and stage
 
     def begin(self) -> None:
@@ -268,8 +269,12 @@ class CudaTimer:
         self._advance_to(event)
         span_s = self._time_s - start
         self._unfinished.popleft()
-        kind = action.op, action.stage
-        self._recent_spans_s[kind] = (*self._recent_spans_s[kind], span_s)[-RECENT_SPANS:]
+        if action.op.traits.is_exchange:
+            self._exchanges_s += span_s
+        else:
+            kind = action.op, action.stage
+            self._recent_spans_s[kind] = (*self._recent_spans_s[kind], self._exchanges_s + span_s)[-RECENT_SPANS:]
+            self._exchanges_s = 0.0
         if action.op.traits.computes:
             computed_s = self._backwards.computed_s(action, span_s, overlaps_reduce=is_reducing)
             self._busy_s += computed_s

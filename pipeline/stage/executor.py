@@ -157,6 +157,7 @@ class Executor:
             Op.RECV_TIED_GRADIENT: self._recv_tied_gradient,
             Op.SEND_TIED_WEIGHT: self._send_tied_weight,
             Op.RECV_TIED_WEIGHT: self._recv_tied_weight,
+            **{op: self._exchange for op in Op if op.traits.is_exchange},
         }
 
     def run(self, program: Program, hand_back: HandBack | None = None, *, spec: PipelineSpec | None = None) -> None:
@@ -213,7 +214,8 @@ class Executor:
         update = Op.UPDATE  # an enum lookup is slow in older versions of Python
         begin = self.flight_recorder.started.append
         slow_s = self._slow_passes.slow_s
-        actions = self._run_exchanges(program) if self._ordered else self._post_receives(program)
+        # Under NCCL, reading ahead may wait for a batch index that the first stage sends only after an exchange.
+        actions = program if self._ordered else self._post_receives(program)
         for action in actions:
             op = action.op
             start = perf_counter()
@@ -249,21 +251,6 @@ class Executor:
         in_flight = self.stage.in_flight
         buffered = {name: numbers for buffers in self._buffers.values() for name, numbers in buffers.pending().items()}
         return buffered | ({"in flight": in_flight} if in_flight else {})
-
-    def _run_exchanges(self, program: Program) -> Program:
-        """Launch the NCCL exchanges of an ordered program, which traces omit, and yield the program's other actions.
-
-        Reading ahead could deadlock: it may wait for a batch index that the first stage sends only after an exchange.
-        """
-        for action in program:
-            traits = action.op.traits
-            if traits.is_exchange:
-                self.flight_recorder.started.append((action, perf_counter()))
-                self._before_exchange(action.peer)
-                with profiler_range("exchange_with_stage"):
-                    self.transport.exchange(action.peer, sends=traits.launches_sends, receives=traits.launches_receives)
-            else:
-                yield action
 
     def _post_receives(self, program: Program) -> Program:
         """Yield the same actions, reading ahead to post the receives early."""
@@ -345,6 +332,11 @@ class Executor:
         op, microbatch, stage = action
         to, channel, buffer = self._buffers[stage].routes[op]
         self.transport.send(to, channel, microbatch, buffer.pop(microbatch))
+
+    def _exchange(self, action: Action) -> None:
+        traits = action.op.traits
+        self._before_exchange(action.peer)
+        self.transport.exchange(action.peer, sends=traits.launches_sends, receives=traits.launches_receives)
 
     def _forward(self, action: Action, *, is_skipped: bool = False) -> None:
         _, microbatch, stage = action

@@ -5,6 +5,8 @@ from statistics import median
 
 import pytest
 
+from pipeline.analysis.trace_report import read_run
+from pipeline.core.trace import stages_held
 from pipeline.settings import Settings
 from pipeline.train.profiling.sync_memory import sync_footprint
 from tests.conftest import thorough
@@ -54,3 +56,14 @@ def test_the_estimate_covers_the_memory_that_adpsgd_reserves(tmp_path_factory):
     reserved = [run_job(job, tmp_path_factory.mktemp("job")).reserved_bytes for job in (alone, swapping)]
     copies = round((reserved[1] - reserved[0]) / 100e6)
     assert 2 <= copies <= sync_footprint(Settings(sync="adpsgd"), 4, moments=1, on_gpu=True).kept
+
+
+@thorough
+def test_a_trace_has_nccls_exchanges_as_waits(tmp_path):
+    run_job(TimedJob(flags="--trace traced", stages=2, replicas=1, pass_s=0.03, batches=12), tmp_path)
+    run = read_run(tmp_path / "traced")
+    assert stages_held(run.spans) == {(0, 0): [0], (0, 1): [1]}
+    for (_, stage), entries in run.history.items():
+        exchanges = [entry for entry in entries if entry.action.op.traits.is_exchange]
+        assert len(exchanges) >= 12
+        assert {(entry.peer, entry.compute_s) for entry in exchanges} == {((0, 1 - stage), 0.0)}

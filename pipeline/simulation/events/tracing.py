@@ -42,13 +42,19 @@ def recording(
 
 
 def recorded(handlers: Handlers, recorder: Recorder, *, now: Callable[[], float]) -> Handlers:
-    """Wrap handlers so that each action is recorded as a span; an update ends a step."""
+    """Wrap handlers so that each action is recorded as a span; an update ends a step.
+
+    A simulated GPU learns of an exchange when it has waited for it, so that span begins where the last one has ended.
+    """
+    last_end: float | None = None
 
     def timed(handler: Callable[[Action], object]) -> Callable[[Action], object]:
         def act(action: Action) -> None:
-            start = now()
+            nonlocal last_end
+            start = last_end if action.op.traits.is_exchange and last_end is not None else now()
             handler(action)
-            recorder.record(action, start, now())
+            last_end = now()
+            recorder.record(action, start, last_end)
             if action.op is Op.UPDATE:
                 recorder.end_step()
 

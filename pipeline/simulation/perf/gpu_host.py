@@ -71,8 +71,9 @@ class GpuHost:
         self._codec_s = codec_s
         self._is_slowed = job.hetero.slows(place)
         self._began = inf  # when the first pass was launched; the times of --hetero count from there
-        # The work queued for the device, each item with the time at which its launch ends.
-        self._queue = deque[tuple[Action | _Transfer | None, float]]()
+        # The work queued for the device, each item with the time at which its launch ends, and the exchange before it.
+        self._queue = deque[tuple[Action | _Transfer | None, float, Action | None]]()
+        self._last_exchange: Action | None = None  # the exchange in which the host has waited since its last launch
         self._queued_forwards = 0
         self._sms = SharedSms(self._engine)
         # Under --nccl-duplex, a receive that overtakes a pass that needs all SMs may hang the job: nothing to predict.
@@ -83,14 +84,21 @@ class GpuHost:
         self.busy_s = 0.0
 
     def on_device(self, program: Program) -> Program:
-        """Launch a program, and yield its actions when the device may begin them; the caller is the device."""
+        """Launch a program, and yield its actions when the device may begin them; the caller is the device.
+
+        An exchange is yielded when the host has finished it, so that a trace can show how long the device has idled.
+        """
         engine = self._engine
         engine.spawn(self._machine, partial(self._launch_all, program))
         while True:
             while not self._queue:
                 self._finished.notify_all()
                 self._launched.wait()
-            work, launched_at = self._queue[0]
+            work, launched_at, exchange = self._queue[0]
+            if isinstance(work, _Transfer) and launched_at > engine.now:
+                engine.busy_until(launched_at)
+            if exchange is not None:
+                yield exchange
             if isinstance(work, Action) and work.op.traits.computes:
                 self._sms.begin_computation(needs_all=self._needs_all_sms and work.op in LAUNCH_SHARES)
                 yield work
@@ -123,6 +131,7 @@ class GpuHost:
         elif action.op.traits.receives:
             source = self._spec.partner(action, self._place.stage)
             if source is not None:
+                self._last_exchange = Action(Op.EXCHANGE_RECV, action.microbatch, source.worker)
                 self._pipe.lane(source.worker, self._place.stage).wait_for_header()
         pause_s = 0.0
         is_stretched = False
@@ -153,6 +162,7 @@ class GpuHost:
 
     def _exchange(self, action: Action) -> None:
         """Launch the transfers with a peer, as `transport/nccl.py` does."""
+        self._last_exchange = action
         traits = action.op.traits
         worker = self._place.stage
         outgoing = self._pipe.lane(worker, action.peer)
@@ -168,6 +178,7 @@ class GpuHost:
         if traits.launches_sends and worker < action.peer:
             self._enqueue(_Transfer(self._kernel(outgoing), outgoing), self._costs.message_s)
         if traits.launches_receives:
+            self._last_exchange = self._last_exchange or action._replace(op=Op.EXCHANGE_RECV)
             incoming.wait_for_layouts()
             self.busy_s += self._costs.message_s
             self._engine.sleep(self._costs.message_s)
@@ -184,7 +195,8 @@ class GpuHost:
 
     def _enqueue(self, work: Action | _Transfer | None, launch_s: float, *, pause_s: float = 0.0) -> None:
         launched_at = self._engine.now + pause_s + launch_s
-        self._queue.append((work, launched_at))
+        self._queue.append((work, launched_at, self._last_exchange))
+        self._last_exchange = None
         self._launched.notify_all()
         self.busy_s += launch_s
         self._engine.busy_until(launched_at)

@@ -291,6 +291,7 @@ class TimedWorker(VirtualWorker):
     def _timed(self, handlers: Handlers) -> Handlers:
         timed = handlers | {op: self._in_time(handlers[op]) for op in handlers if op not in LOCAL_OPS}
         timed |= {Op.LOAD: self._load} | self._computing(handlers) | self._messages()
+        timed |= {op: lambda action: None for op in Op if op.traits.is_exchange}  # the host has made them
         if self.job.gpu_peak_bytes:
             timed[Op.MIX] = partial(self._mix_and_upload, timed[Op.MIX])
         if self.job.hetero.slows(self.place):
