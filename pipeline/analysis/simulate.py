@@ -488,8 +488,8 @@ def _read_profile_file(settings: Settings, file: Path | None) -> Profile | None:
         return None
     if path is None:
         raise UserError(
-            "no block timings; pass --profile FILE (written by heturun profile, or by a run with --profile FILE "
-            "--partition balanced) or --emulate FORWARD_MS,BACKWARD_MS"
+            "no block timings; pass --profile FILE or --emulate FORWARD_MS,BACKWARD_MS. heturun profile measures "
+            "such a file, and heturun init writes config/profiles/resnet50.json and config/profiles/bert-base.json"
         )
     return read_profile_file(path)
 

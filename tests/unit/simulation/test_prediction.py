@@ -231,8 +231,8 @@ def test_preemption_without_an_elastic_synchroniser_is_rejected() -> None:
 def test_a_predicted_run_leaves_the_trace_that_a_real_one_does(
     sync: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    words = f"{EMULATED} 30 --placement 2x2 --microbatches 1 --sync {sync} --hetero slow:pipeline=1,factor=3"
-    words += f" --trace {tmp_path}"
+    words = f"{EMULATED} 30 --placement 2x2 --sync {sync} --hetero slow:pipeline=1,factor=3"
+    words += f" --pipeline pipedream --no-predict-weights --trace {tmp_path}"
     assert main(["simulate", "--json", "--", "train_resnet.py", *words.split()]) == 0
     found = json.loads(capsys.readouterr().out)
     assert main(["trace", str(tmp_path)]) == 0
