@@ -29,6 +29,7 @@ from pipeline.core.extra_arguments import (
     NO_ENCRYPTION,
     NO_STANDBY,
     REQUIRE_ENCRYPTION,
+    START_AFRESH,
     USER_ARGS,
     arguments_in,
 )
@@ -307,6 +308,8 @@ def launcher_options(argv: Sequence[str]) -> argparse.Namespace:
         options.env = [*options.env, f"{NO_ENCRYPTION}=1"]
     if options.no_standby:
         options.env = [*options.env, f"{NO_STANDBY}=1"]
+    if options.start_afresh:
+        options.env = [*options.env, f"{START_AFRESH}=1"]
     return options
 
 

@@ -256,9 +256,9 @@ def newest_first(directory: Path) -> list[Path]:
     return list(dict.fromkeys(candidates))  # each checkpoint at its first position
 
 
-def set_aside(checkpoint: Path) -> Path:
-    """Rename a damaged checkpoint, so that no run resumes or removes it; return its new path."""
-    name = f"damaged-{checkpoint.name}"
+def set_aside(checkpoint: Path, why: str = "damaged") -> Path:
+    """Put `why` before a checkpoint's name, so that no run resumes or removes it; return its new path."""
+    name = f"{why}-{checkpoint.name}"
     target = checkpoint.with_name(name)
     copy = 1
     while target.exists():

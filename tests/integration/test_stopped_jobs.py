@@ -368,7 +368,7 @@ def test_a_script_that_numbers_its_directory_runs_once_and_the_link_follows_its_
     hosts.script[1:2] = [str(script), "--snapshot-every", "1s"]
     first = hosts.start("home", "-w", "1", "--replan", *hosts.script)
     wait_until(lambda: read_link(hosts.folder / "run0"))
-    assert [run.name for run in hosts.folder.glob("run?")] == ["run0"]
+    assert [run.name for run in hosts.folder.glob("run[0-9]")] == ["run0"]
     assert " is new" in (hosts.folder / "run0/journal.txt").read_text()
 
     os.kill(int((hosts.folder / "pid").read_text()), signal.SIGKILL)

@@ -225,7 +225,10 @@ def test_the_same_command_continues_a_replanned_job_of_0_11_0_from_its_newest_sn
     with killed_tally(job, tmp_path), local_hosts(tmp_path, [], **tally_variables(kind)) as hosts:
         launcher = hosts.start("home", *tally_command(kind, sys.executable, hosts.port))
         launcher.ends_with(0)
-    assert int(launcher.wait_for(RESUMED)[1]) == step
+    if kind == "replan_trainer":
+        assert int(launcher.wait_for(r"step (\d+): loss")[1]) == step + 1
+    else:
+        assert int(launcher.wait_for(RESUMED)[1]) == step
     weights, released = (load_file(folder / "finished.safetensors") for folder in (tmp_path, job))
     torch.testing.assert_close(weights, released, rtol=0, atol=1e-6)
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from time import monotonic, sleep
 
 from pipeline.checkpointing.directory import check_can_publish
-from pipeline.checkpointing.job_link import warning_from_link
+from pipeline.checkpointing.job_link import check_link, warning_from_link
 from pipeline.checkpointing.last_save import check_on_sharing_host, check_visible, last_save_before_start
 from pipeline.checkpointing.lock import wait_for_ending_job
 from pipeline.checkpointing.sharing import check_shared, spans_hosts
@@ -24,14 +24,14 @@ def check_checkpoint_directory(settings: Settings, collectives: Collectives) -> 
     """Check that the hosts share the directory, and wait for an earlier job that is still saving there.
 
     Raises:
-        UserError: as `check_shared`; or this is a restart, and the leader or a host that has shared the directory
-            cannot see the job's last checkpoint; or, under --replan, the launcher's host could not publish the final
-            checkpoint.
+        UserError: as `check_shared` and `check_link`; or this is a restart, and the leader or a host that has shared
+            the directory cannot see the job's last checkpoint; or, under --replan, the launcher's host could not
+            publish the final checkpoint.
     """
     world = collectives.world
     is_hidden = started_for(os.environ).get("checkpoint", "") is None  # the launcher has not seen the directory
-    if world.rank == 0 and settings.attempt is None and (world.control is None or is_hidden):
-        _warn_of_snapshots(settings)
+    if settings.attempt is None and (world.control is None or is_hidden):
+        _check_snapshots(settings, warns=world.rank == 0)
     if settings.checkpoint is None:
         return
     directory = Path(settings.checkpoint)
@@ -60,9 +60,16 @@ def check_checkpoint_directory(settings: Settings, collectives: Collectives) -> 
         )
 
 
-def _warn_of_snapshots(settings: Settings) -> None:
-    """Warn if a --replan job has snapshots newer than the checkpoint. The launcher checks a directory that it sees."""
+def _check_snapshots(settings: Settings, *, warns: bool) -> None:
+    """Refuse to go on from before a --replan job's snapshots in its directory, and warn if the run only reads there.
+
+    The launcher checks a directory that it sees.
+    """
     directory = settings.resume_directory or settings.checkpoint
-    warning = None if directory is None else warning_from_link(Path(directory))
+    if directory is None:
+        return
+    if directory == settings.checkpoint:
+        check_link(Path(directory), os.environ)
+    warning = warning_from_link(Path(directory)) if warns else None
     if warning is not None:
         logger.warning(warning)
