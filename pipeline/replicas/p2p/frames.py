@@ -11,7 +11,6 @@ import ipaddress
 import json
 import socket
 import struct
-import sys
 import time
 from collections.abc import Callable, Iterable, Mapping
 from enum import IntEnum
@@ -226,10 +225,9 @@ def set_deadline(sock: socket.socket, timeout_s: float, *, receiving: bool = Tru
 
 def round_trip_s(sock: socket.socket) -> float:
     """Return the connection's minimum round-trip time as the kernel measured it, or inf if that is unavailable."""
-    if sys.platform == "linux":
-        with contextlib.suppress(OSError, struct.error):
-            info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _MIN_RTT.size)
-            return float(_MIN_RTT.unpack(info)[0]) / 1e6 or inf
+    with contextlib.suppress(OSError, struct.error):
+        info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _MIN_RTT.size)
+        return float(_MIN_RTT.unpack(info)[0]) / 1e6 or inf
     return inf
 
 

@@ -48,11 +48,13 @@ class TcpCommunicator(Communicator):
         address: the IP address of the interface to listen on.
         timeout_s: the deadline of every operation.
         encrypt: encrypt the connections that this endpoint opens to other hosts.
-        on_broken: called on a reader thread with a pipeline whose connection broke.
         pin_memory: receive into pinned buffers, for a replica on a GPU.
         parallel_sends: `send_all` uses a thread per peer. That needs idle cores, which a replica on CPUs lacks.
         waiter: waits for copies from and to a GPU.
         slow_link: the emulated link that this endpoint's frames and the servers' replies take.
+
+    Attributes:
+        on_broken: called on a reader thread with a pipeline whose connection broke.
     """
 
     def __init__(
@@ -63,7 +65,6 @@ class TcpCommunicator(Communicator):
         address: str = "127.0.0.1",
         timeout_s: float,
         encrypt: bool = True,
-        on_broken: Callable[[int], object] = lambda pipeline: None,
         pin_memory: bool = False,
         parallel_sends: bool = False,
         waiter: DeviceWaiter = DEFAULT_WAITER,
@@ -74,7 +75,7 @@ class TcpCommunicator(Communicator):
             self.memory = PinnedPool()
         self._parallel_sends = parallel_sends
         self._senders: dict[Peer, SenderThread] = {}
-        self.on_broken = on_broken
+        self.on_broken: Callable[[int], object] = lambda pipeline: None
         self._key = frames.p2p_key(key)
         self._encrypt = encrypt
         self._outgoing = None if slow_link is None else slow_link.outgoing
