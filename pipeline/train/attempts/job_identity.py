@@ -329,6 +329,8 @@ def _note_frozen_weights(model: nn.Module) -> None:
 def _forward_of(task: Task, count: int, *, skip_damaged: int) -> Forward:
     """Return the task's model and loss on its first `count` training samples; damaged samples are replaced."""
     keys = [(0, index) for index in range(count)]
+    if getattr(task.training_data, "bucket_size", None):  # neighbours may differ in shape, and the order between hosts
+        keys = keys[:1] * count
     if skip_damaged:
         stand_ins = WithStandIns(task.training_data.inputs, skip_damaged)
         distances = [int(stand_ins[key][-1]) for key in keys]

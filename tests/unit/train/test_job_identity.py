@@ -63,6 +63,20 @@ def changed(change: Callable[[Tied], object]) -> Tied:
     return model
 
 
+def test_the_computation_is_compared_although_the_batches_differ_in_shape(compare: Compare) -> None:
+    samples = [torch.ones(length, 4) for length in (3, 5) * 8]
+    order = [*range(0, 16, 2), *range(1, 16, 2)]
+
+    def with_loss(power: int) -> Callable[[], object]:
+        def loss(model: nn.Module, batch: torch.Tensor) -> torch.Tensor:
+            return model(batch).pow(power).mean()
+
+        return fit(nn.Linear(4, 4), samples, val=None, sampler=order, batch_size=8, loss=loss)
+
+    assert compare(with_loss(2), with_loss(2))["problem"] is None
+    assert compare(with_loss(2), with_loss(4))["problem"] is not None
+
+
 def test_other_paths_layouts_and_random_weights_are_admitted_and_measured(compare: Compare) -> None:
     answer = compare(
         fit(pipeline="gpipe", sync="allreduce"), fit(checkpoint="b", out="c", microbatches=2, workers=0, device="cpu")
