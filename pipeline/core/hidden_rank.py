@@ -215,8 +215,10 @@ def _note_question(subject: str, source: str) -> None:
     if frame is None or is_in(frame, rank_reads.FRAMEWORKS):
         return
     _streams.asked[subject] = source
-    # Unless the program can have learnt the world size, a number that equals it is a coincidence.
-    if subject == "rank" and (source == _GROUP or rank_reads.size_read()):
+    # Unless the program has learnt the world size, a number that equals it is a coincidence. A program for torchrun
+    # may have learnt it from its own process group, which is not recorded.
+    has_own_group = source == _GROUP and true_value("TORCHELASTIC_RUN_ID") is not None
+    if subject == "rank" and (has_own_group or rank_reads.size_read()):
         _streams.size_in_use = rank_reads.size_in_use()
 
 

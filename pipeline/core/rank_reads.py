@@ -228,10 +228,12 @@ def size_in_use() -> str | None:
 
 
 def _values_in_use(frame: FrameType) -> Iterator[tuple[str, Any]]:
-    """Yield a frame's locals and globals, and those of their attributes and entries that its code names."""
+    """Yield a frame's arguments, closure and globals, and the attributes and entries of these that its code names."""
     code = frame.f_code
     names = [name for name in (*code.co_names, *code.co_consts) if isinstance(name, str)]
-    values = {name: frame.f_globals[name] for name in code.co_names if name in frame.f_globals} | dict(frame.f_locals)
+    given = (*code.co_varnames[: code.co_argcount + code.co_kwonlyargcount], *code.co_freevars)
+    values = {name: frame.f_globals[name] for name in code.co_names if name in frame.f_globals}
+    values |= {name: value for name, value in frame.f_locals.items() if name in given}
     for _ in range(_DEEPEST_ATTRIBUTE):
         yield from values.items()
         values = {

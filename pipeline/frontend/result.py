@@ -23,6 +23,7 @@ from pipeline.frontend.generation import Generation
 from pipeline.models.layered import LayeredModel, owner_of
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.units import named_state
+from pipeline.models.shared import with_all_ties
 from pipeline.settings import Settings
 from pipeline.stage.state_dict import unpacked
 
@@ -176,7 +177,8 @@ class Result:
 def _with_tied_names(model: nn.Module | LayeredModel, weights: Mapping[str, Any]) -> dict[str, Any]:
     """Return `weights` with each tied weight under all its names."""
     if isinstance(model, LayeredModel):
-        return {**weights, **{name: weights[owner_of(model, name)] for name in model.ties}}
+        tied = with_all_ties(model)
+        return {**weights, **{name: weights[owner_of(tied, name)] for name in tied.ties}}
     state = dict(named_state(model))
     values = {id(tensor): weights[name] for name, tensor in state.items() if name in weights}
     return {**weights, **{name: values[id(tensor)] for name, tensor in state.items() if id(tensor) in values}}

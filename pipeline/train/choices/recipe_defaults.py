@@ -19,7 +19,6 @@ from pipeline.core.log import get_logger
 from pipeline.core.options.flags import as_typed
 from pipeline.core.options.piecewise_lr import parse_lr_pieces
 from pipeline.core.options.presets import read_preset
-from pipeline.preset_defaults import preset_values
 from pipeline.settings import Settings, default_settings
 from pipeline.train.decisions import Decided, Decisions
 
@@ -72,8 +71,8 @@ def _decay_epochs(settings: Settings, stored: Mapping[str, Any]) -> Decided:
     misses_milestone = bool(milestones and milestones[-1] >= settings.epochs)
     if not misses_milestone and not (pieces and pieces[-1].end > settings.epochs):
         return Decided()
-    of_preset = preset_values(read_preset(settings.preset, os.environ), settings.task)
-    share = min(1, settings.epochs / of_preset.get("epochs", default_settings(settings.task).epochs))
+    meant_for = read_preset(settings.preset, os.environ).flags.get("--epochs") or default_settings(settings.task).epochs
+    share = min(1, settings.epochs / float(meant_for))
     kept = stored if stored.get("epochs") == settings.epochs else {}
     if milestones:
         shrunk = sorted({max(1, round(share * epoch)) for epoch in milestones})

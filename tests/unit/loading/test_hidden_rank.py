@@ -242,7 +242,8 @@ def rank_after_collectives():
 
 
 @pytest.mark.parametrize("ask", [get_rank, guarded_rank, lambda: dist.group.WORLD.rank(), rank_after_collectives])
-def test_a_stream_that_has_stored_its_size_and_asks_the_group_is_refused(ask):
+def test_a_stream_that_has_stored_its_size_and_asks_the_group_is_refused(ask, monkeypatch):
+    monkeypatch.setenv("TORCHELASTIC_RUN_ID", "job")
     reader = StreamReader(StoresItsSize(ask), seed=0)
     for _ in range(2):  # a check at start-up may ignore the first error
         with pytest.raises(UserError, match=r"stored the world size \(self.options.gpus is 4\)"):
@@ -250,7 +251,13 @@ def test_a_stream_that_has_stored_its_size_and_asks_the_group_is_refused(ask):
     assert validation_samples(iter(ALL), seed=0) == ALL
 
 
+def test_it_only_gets_a_warning_if_nothing_can_have_told_it_the_size(capsys):
+    StreamReader(StoresItsSize(guarded_rank), seed=0).read(0, 0)
+    assert "warning: a stream queried torch.distributed for its rank" in capsys.readouterr().err
+
+
 def test_it_is_refused_before_the_group_exists():
+    assert os.environ["WORLD_SIZE"] == "4"
     with without_group(), pytest.raises(UserError, match=r"queries torch\.distributed for its rank"):
         StreamReader(StoresItsSize(guarded_rank), seed=0).read(0, 0)
 
