@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from typing import Any
 
 from pipeline.checkpointing.resume import MUST_MATCH
@@ -25,8 +25,13 @@ _WITHOUT_EFFECT = (
 )
 
 
-def changed_options(stored: Mapping[str, Any], settings: Settings) -> list[str]:
-    """Describe each option that matters to training and differs from the `stored`, migrated settings."""
+def changed_options(stored: Mapping[str, Any], settings: Settings, *, among: Container[str] | None = None) -> list[str]:
+    """Describe each option that matters to training and differs from the `stored`, migrated settings.
+
+    Args:
+        among: the fields to compare; by default all.
+    """
+    compared = {flag.field for flag in FLAGS if among is None or flag.field in among}
     ignored = {flag.field for config in _OF_THE_JOB for flag in flags_of(config)} - {"activation_compression"}
     ignored |= {*_WITHOUT_EFFECT, *MUST_MATCH, *SYNC_FIELDS}
     if settings.steps_set_length:  # --epochs follows from --max-steps
@@ -39,13 +44,17 @@ def changed_options(stored: Mapping[str, Any], settings: Settings) -> list[str]:
     now = _as_given(settings.to_values())
 
     changes = []
-    if chosen(stored.get) != settings.synchroniser:
+    if compared & SYNC_FIELDS and chosen(stored.get) != settings.synchroniser:
         changes.append(f"--sync {settings.synchroniser} (was {chosen(stored.get)})")
     for flag in FLAGS:
         name = flag.field
-        if name not in ignored and before[name] != now[name]:
+        if name in compared and name not in ignored and before[name] != now[name]:
             changes.append(_describe(name, before[name], now[name]))
-    if settings.scale_lr == stored["scale_lr"] != "none" and settings.rate_batch != stored["rate_batch"]:
+    if (
+        among is None
+        and settings.scale_lr == stored["scale_lr"] != "none"
+        and settings.rate_batch != stored["rate_batch"]
+    ):
         changes.append(f"--scale-lr relative to {_batch(settings.rate_batch)} (was {_batch(stored['rate_batch'])})")
     return changes
 

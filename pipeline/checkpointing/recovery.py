@@ -1,7 +1,10 @@
-"""When a --replan job also writes a snapshot's state to --checkpoint, so that it survives the loss of all hosts' disks.
+"""When a job writes a recovery checkpoint, which bounds the work that it can lose.
 
-Such a recovery checkpoint waits for a snapshot, since a sync point of its own would change the weights of PipeDream and
-of the relaxed synchronisers. `directory.py` removes it when the run has a later checkpoint.
+Without --replan it is written after 30 minutes without a checkpoint (`train/loop/session.py`). Under --replan it
+holds a snapshot's state, so that this survives the loss of all hosts' disks, and `RecoveryClock` times it.
+
+A recovery checkpoint gets no sync point of its own where that would change the weights, as under PipeDream and the
+relaxed synchronisers. `directory.py` removes it when the run has a later checkpoint.
 """
 
 from __future__ import annotations

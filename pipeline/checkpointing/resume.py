@@ -85,7 +85,7 @@ MAY_CHANGE: Mapping[tuple[str, ...], str] = MappingProxyType(  # fields -> the e
         ): "the new synchroniser loads the state that it recognises; `--initial-steps` count from the run's start",
         ("compressor",): "it applies from the next update",
         ("data",): "the number of training samples must stay the same; "
-        "[other samples](../guides/checkpoints.md#other-data) give a warning",
+        "a bare `--resume` refuses [other samples](../guides/checkpoints.md#other-data)",
         ("image_size", "fast_decode", "vocab"): "the samples are then compared only by their number",
         ("shuffle",): "unless you set it, the checkpoint's order is kept; changing it within an epoch gives a warning",
     }
@@ -98,6 +98,7 @@ class ResumeState:
 
     Attributes:
         damaged: the damaged checkpoints that were skipped, which the job sets aside.
+        init_checksum: stands for the run's initial weights in its further checkpoints; None if they are unknown.
     """
 
     folder: str
@@ -105,6 +106,7 @@ class ResumeState:
     updates: int
     settings: Mapping[str, Any] = dataclasses.field(default_factory=dict, compare=False)  # stored settings, migrated
     damaged: tuple[str, ...] = ()
+    init_checksum: str | None = None
 
     def to_values(self) -> dict[str, Any]:
         return {
@@ -113,13 +115,15 @@ class ResumeState:
             "updates": self.updates,
             "settings": dict(self.settings),
             "damaged": list(self.damaged),
+            "init_checksum": self.init_checksum,
         }
 
     @classmethod
     def from_values(cls, values: Mapping[str, Any]) -> ResumeState:
         position = DataPosition.of(*values["position"])
         damaged = tuple(values.get("damaged", ()))
-        return cls(values["folder"], position, values["updates"], values.get("settings", {}), damaged)
+        settings = values.get("settings", {})
+        return cls(values["folder"], position, values["updates"], settings, damaged, values.get("init_checksum"))
 
 
 class Batching(NamedTuple):

@@ -422,7 +422,7 @@ class CheckpointStore:
             return
         if kind == RECOVERY:
             if is_first_stage:
-                logger.warning("WARNING: recovery checkpoint failed: %s; this step is saved only in snapshots", reason)
+                logger.warning("WARNING: recovery checkpoint failed: %s; retrying at the next one", reason)
             return
         if step == self._saved_step:  # the disk may have room for only one checkpoint
             if is_first_stage:

@@ -39,6 +39,7 @@ class DurationForecast:
 
     Args:
         info, warning: each logs a line.
+        has_recovery: whether recovery checkpoints bound the time between two saves.
     """
 
     def __init__(
@@ -48,12 +49,14 @@ class DurationForecast:
         *,
         info: Callable[[str], object],
         warning: Callable[[str], object],
+        has_recovery: bool = False,
         now: Callable[[], float] = perf_counter,
     ) -> None:
         self._schedule = schedule
         self._saving = saving
         self._info = info
         self._warning = warning
+        self._has_recovery = has_recovery
         self._now = now
         self._start: tuple[float, int] | None = None  # the time of the first update, and the batches done then
         self._has_reported = False
@@ -76,7 +79,7 @@ class DurationForecast:
             self._info(f"at this speed, training will take another {human_duration(left_s)}")
         schedule = self._schedule
         is_saved_by_time = self._saving.snapshot_every is not None or self._saving.checkpoint_interval_s is not None
-        if is_saved_by_time or left_s < LONG_S:
+        if is_saved_by_time or self._has_recovery or left_s < LONG_S:
             return
         if schedule.checkpoint_every is None:
             self._warning(

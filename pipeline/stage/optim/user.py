@@ -26,6 +26,7 @@ REPLACED_OPTIONS = (
     *("no_decay_norm_bias", "macrobatch_size", "warmup_strategy", "scale_lr", "warmup_epochs", "warmup_steps"),
     *("warmup_ratio", "warmup_from", "lr_milestones", "lr_factor", "lr_patience", "lr_pieces", "lr_power"),
 )
+HYPERPARAMETERS = ("lr", "weight_decay", "momentum", "betas", "eps")
 
 
 class UserOptimizer:
@@ -66,7 +67,7 @@ class UserOptimizer:
             )
         self.optimizer = optimizer
         self.scheduler = scheduler
-        self._as_built = configured_options(optimizer)
+        self._as_built = _chosen_options(optimizer, scheduler)
         self._model = model
         self._unclipped = frozenset(unclipped)
         self._known: set[nn.Parameter] = set()
@@ -136,6 +137,19 @@ class UserOptimizer:
             unclipped=unclipped,
             as_built=self._as_built,
         )
+
+
+def _chosen_options(optimizer: Optimizer, scheduler: LRScheduler | None) -> list[dict[str, str]]:
+    """Return the `configured_options` that are the script's choice, without those that earlier steps may have set."""
+    groups = configured_options(optimizer)
+    has_stepped = any(isinstance(state, dict) and state for state in optimizer.state.values())
+    if has_stepped:  # some optimisers keep their counters and estimates in their groups
+        groups = [{name: group[name] for name in HYPERPARAMETERS if name in group} for group in groups]
+    if isinstance(scheduler, ReduceLROnPlateau) and scheduler.last_epoch > 0:
+        for options, group, rate in zip(groups, optimizer.param_groups, scheduler.get_last_lr(), strict=False):
+            if "initial_lr" not in group and group["lr"] == rate:
+                del options["lr"]
+    return groups
 
 
 def _check_scheduler(scheduler: object) -> None:

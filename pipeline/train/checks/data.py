@@ -21,6 +21,7 @@ import torch
 from torch import Tensor
 from typing_extensions import override
 
+from pipeline.core.host_data import is_host_data
 from pipeline.core.log import get_logger
 from pipeline.core.rank_reads import size_read, size_read_by_constructor
 from pipeline.core.startup import report_progress
@@ -31,6 +32,7 @@ from pipeline.loading.read_once import reading_microbatch
 from pipeline.loading.read_retry import read_sample
 from pipeline.models.sample_walker import SampleWalker, is_path
 from pipeline.replicas.collectives import Collectives
+from pipeline.train.checks.data_sketch import resemble, sketch_row
 from pipeline.train.plan import Split, Task, is_stream
 
 logger = get_logger(__name__)
@@ -73,6 +75,9 @@ class DataFingerprint(NamedTuple):
     digest: str
     checksum: float
     magnitude: float
+
+
+_FIELDS = len(DataFingerprint._fields)
 
 
 def fingerprint(split: Split | None) -> DataFingerprint:
@@ -266,22 +271,29 @@ def _difference(
     return None
 
 
-def stored_fingerprint(train: Split, samples: int | None = None) -> StoredFingerprint | None:
+def stored_fingerprint(train: Split, samples: int | None = None, *, sketched: bool = False) -> StoredFingerprint | None:
     """Return the fingerprint of the training data for checkpoints, or None if one of its samples cannot be read.
 
     Args:
         samples: the number of samples to cover, in place of the split's size.
+        sketched: whether each column of indexed data ends with its `Sketch`, unless heturun has derived the column.
     """
     size = train.size if samples is None else samples
     if is_stream(train):
         size = min(size, STORED_STREAM_SAMPLES)
 
-    def read(index: int) -> list[DataFingerprint]:
+    sketches_inputs = sketched and not is_stream(train)
+    sketches_targets = sketches_inputs and not isinstance(train.targets, Comparable)  # else they are counts
+
+    def read(index: int) -> list[tuple[DataFingerprint, list[float] | None]]:
         report_progress()
         with reading_microbatch([(0, index)]):
             inputs = train.inputs.unmarked(index) if isinstance(train.inputs, Marked) else train.inputs[0, index]
-            tensors = (*inputs, *train.targets[0, index])
-        return [_summarise(1, [(index, tensor)]) for tensor in tensors]
+            targets = train.targets[0, index]
+        rows = [sketch_row(tensor) if sketches_inputs and not is_host_data(tensor) else None for tensor in inputs]
+        rows += [sketch_row(tensor) if sketches_targets else None for tensor in targets]
+        parts = [_summarise(1, [(index, tensor)]) for tensor in (*inputs, *targets)]
+        return list(zip(parts, rows, strict=True))
 
     # Reading twice shows which tensors are not repeatable, as under random augmentation.
     try:
@@ -295,10 +307,13 @@ def stored_fingerprint(train: Split, samples: int | None = None) -> StoredFinger
     second_columns = zip(*second_reading, strict=False)
     fingerprints: StoredFingerprint = []
     for column, repeated in zip(first_columns, second_columns, strict=False):
-        if column == repeated:
-            fingerprints.append(list(_combined(column)))
-        else:
+        parts, sketch = zip(*column, strict=True)
+        if column != repeated:
             fingerprints.append(None)
+        elif None in sketch:
+            fingerprints.append(list(_combined(parts)))
+        else:
+            fingerprints.append([*_combined(parts), list(sketch)])
     return fingerprints
 
 
@@ -394,14 +409,18 @@ def note_trained_data(run: str, data: StoredFingerprint | None) -> None:
 
 
 def check_resumed_data(
-    stored: StoredFingerprint | None, data: StoredFingerprint | None, *, directory: str, run: str
+    stored: StoredFingerprint | None, data: StoredFingerprint | None, *, directory: str, run: str, ways_out: str = ""
 ) -> None:
     """Warn if the checkpoint `directory` of `run` was trained on different data, or log that this is unknown.
 
     A fingerprint is None if its samples could not be read, and in old checkpoints.
 
+    Args:
+        ways_out: if given, data whose sketches differ are refused with this remedy.
+
     Raises:
-        UserError: this process itself has trained the run on the checkpoint's different data, as in a loop over folds.
+        UserError: the data are refused; or this process itself has trained the run on the checkpoint's different data,
+            as in a loop over folds.
     """
     if data is None:
         logger.warning(
@@ -419,10 +438,34 @@ def check_resumed_data(
             "directory for each run (pass checkpoint= in the script instead of --checkpoint), or pass init= to start "
             "from the earlier run's weights"
         )
+    if ways_out and _sketches_differ(stored, data):
+        raise UserError(
+            f"{directory} was trained on other data than this run's; if they should be the same, seed whatever "
+            f"creates, splits or shuffles them; {ways_out}"
+        )
     logger.warning(
         f"warning: the training data differ from the data used for checkpoint {directory}; training resumes at the "
         "saved position, but in the new data; to load only the weights, use --init instead"
     )
+
+
+def _sketches_differ(one: StoredFingerprint, other: StoredFingerprint) -> bool:
+    """Whether each fingerprint has a sketched column that is like none of the other's, in whatever order they come."""
+
+    def has_unlike_column(own: StoredFingerprint, theirs: StoredFingerprint) -> bool:
+        unlike = [column for column in _sketched(own) if not any(_alike(column, each) for each in _sketched(theirs))]
+        newly_random = max(0, theirs.count(None) - own.count(None))
+        return len(unlike) > newly_random
+
+    return has_unlike_column(one, other) and has_unlike_column(other, one)
+
+
+def _sketched(columns: StoredFingerprint) -> list[list[Any]]:
+    return [column for column in columns if column is not None and len(column) > _FIELDS]
+
+
+def _alike(column: list[Any], other_column: list[Any]) -> bool:
+    return _same_columns([column], [other_column]) or resemble(column[-1], other_column[-1])
 
 
 def same_samples(one: StoredFingerprint, other: StoredFingerprint) -> bool:
@@ -439,6 +482,6 @@ def _same_columns(one: StoredFingerprint, other: StoredFingerprint) -> bool:
     for column, other_column in zip(one, other, strict=False):
         if column is None or other_column is None:
             continue
-        if not same_labels(DataFingerprint(*column), DataFingerprint(*other_column)):
+        if not same_labels(DataFingerprint(*column[:_FIELDS]), DataFingerprint(*other_column[:_FIELDS])):
             return False
     return True

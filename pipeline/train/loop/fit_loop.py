@@ -100,12 +100,14 @@ class FitLoop(Worker):
         super().build()
         self.stage.name_of = lambda microbatch: self.assignment.name(microbatch)
         self.checkpoints.best_steps = self.monitor.best_steps
+        self.checkpoints.ends_run = lambda: self.monitor.ends_run
         self.session = Session(self)
         self._forecast = DurationForecast(
             self.step_schedule,
             self.settings,
             info=logger.debug if self.settings.logs_steps else self.log.info,  # progress lines show the time left
             warning=self.log.warning,
+            has_recovery=self.session.pauses_for_recovery,
         )
         self._interrupts = Interrupts(
             self.step_schedule,
@@ -324,8 +326,8 @@ class FitLoop(Worker):
         pipelines, index = self.replicas.size_and_index()
         asked = monitor.agree(TrainerControl())
         validates = schedule.validates(batches) or (asked.should_training_stop and schedule.validate_every > 0)
-        if self.settings.snapshot_every:
-            # Most segments that end early do so for a snapshot, and need no checkpoint.
+        if self.settings.snapshot_every or self.session.pauses_for_recovery:
+            # Most segments that end early do so for a snapshot or a recovery checkpoint.
             is_due = schedule.checkpoints(batches)
         else:
             is_due = self.segments.checkpoints(segment)
@@ -348,8 +350,8 @@ class FitLoop(Worker):
         if is_wanted or is_due:
             self.session.save(batches, stopping=stopping or monitor.awaits_checkpoints, unvalidated=vote.unvalidated)
             asked = monitor.saved(batches, asked, self.checkpoints.find)
-        elif vote.snapshot_due and vote.recovery_due:
-            self.checkpoints.save_recovery(batches)
+        elif vote.recovery_due:
+            self.session.save_recovery(batches, unvalidated=vote.unvalidated)
         self.session.stop_if_signalled(vote, live=pipelines, progress=f"{schedule.updates_after(batches)} updates")
         if asked.should_training_stop:
             self._end_after(segment + 1)

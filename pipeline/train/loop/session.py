@@ -19,6 +19,7 @@ from typing import Annotated, Any, NamedTuple
 
 import torch
 
+from pipeline.checkpointing import recovery
 from pipeline.cluster.signals import current_watch
 from pipeline.cluster.standby.recorder import end_recording
 from pipeline.core.agreement import Fold
@@ -55,7 +56,7 @@ class Vote(NamedTuple):
         signal: the number of the signal that a rank has received.
         leaving: the pipelines that were signalled.
         whole_job: whether the signal is for all pipelines.
-        recovery_due: whether the next snapshot needs a recovery checkpoint.
+        recovery_due: whether a recovery checkpoint is due; under --replan, only together with a snapshot.
     """
 
     calls: Annotated[Mapping[str, int], Fold.SUM] = {}
@@ -137,7 +138,11 @@ class _LoopState(ValuesOnly):
 
 
 class Session:
-    """One worker's votes, signals, clocks and saving. Unless noted, all live ranks call each method."""
+    """One worker's votes, signals, clocks and saving. Unless noted, all live ranks call each method.
+
+    Attributes:
+        pauses_for_recovery: whether a recovery checkpoint ends a segment early, instead of waiting for a sync point.
+    """
 
     def __init__(self, worker: Worker) -> None:
         end_recording()  # start-up is over, so all imports are done
@@ -147,6 +152,13 @@ class Session:
         self._snapshots: Snapshots | None = None
         self._checkpoint_clock = SaveClock()
         self._snapshot_clock = SaveClock()
+        self._recovery_clock = SaveClock()  # runs only without --replan
+        settings = worker.settings
+        has_interval = bool(settings.checkpoint_every) or settings.is_chosen("checkpoint_every")
+        is_unbounded = settings.checkpoint is not None and not has_interval and settings.snapshot_every is None
+        self._needs_recovery = is_unbounded and worker.plan.step_schedule is not None
+        pause_changes_nothing = worker.plan.schedule.flushes and not worker.collectives.is_elastic
+        self.pauses_for_recovery = self._needs_recovery and pause_changes_nothing
 
     # --- clocks; they need no other rank
 
@@ -155,6 +167,8 @@ class Session:
         settings = self._worker.settings
         if settings.checkpoint is not None:
             self._checkpoint_clock.start(settings.checkpoint_interval_s)
+        if self._needs_recovery:
+            self._recovery_clock.start(recovery.RECOVERY_INTERVAL_S)
         self._snapshots = snapshots
         if snapshots is not None:
             self._snapshot_clock.start(duration_s(snapshots.interval))
@@ -162,6 +176,7 @@ class Session:
     def is_time_to_vote(self) -> bool:
         """Return whether a clock asks for a save; safe to call from any thread."""
         is_ringing = self._checkpoint_clock.is_ringing or self._snapshot_clock.is_ringing
+        is_ringing |= self.pauses_for_recovery and self._recovery_clock.is_ringing
         return is_ringing and self._keeps_time()
 
     def _keeps_time(self) -> bool:
@@ -178,10 +193,12 @@ class Session:
         """
         local_vote = self._with_signal(of_loop)
         if self._keeps_time():
+            snapshot_due = self._snapshot_clock.vote()
+            recovery_due = self._recovery_clock.vote()
+            if self._snapshots is not None:
+                recovery_due = snapshot_due and self._snapshots.recovery.is_due
             local_vote = local_vote._replace(
-                checkpoint_due=self._checkpoint_clock.vote(),
-                snapshot_due=self._snapshot_clock.vote(),
-                recovery_due=self._snapshots is not None and self._snapshots.recovery.is_due,
+                checkpoint_due=self._checkpoint_clock.vote(), snapshot_due=snapshot_due, recovery_due=recovery_due
             )
         return self._collectives.agree(local_vote, if_cut_off=of_loop)
 
@@ -276,6 +293,12 @@ class Session:
         self._checkpoint_clock.pause()
         self._worker.checkpoints.save(batches, stopping=stopping, unvalidated=unvalidated)
         self._checkpoint_clock.restart()
+        self._recovery_clock.restart()
+
+    def save_recovery(self, batches: int, *, unvalidated: bool) -> None:
+        """Add a recovery checkpoint to --checkpoint; see `CheckpointManager.save_recovery`."""
+        self._worker.checkpoints.save_recovery(batches, unvalidated=unvalidated)
+        self._recovery_clock.restart()
 
     def save_to(
         self, directory: Path, batches: int, values: Mapping[str, Any], *, fingerprint: list[Any] | None

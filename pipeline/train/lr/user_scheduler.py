@@ -11,7 +11,7 @@ continues at the job's position in the data:
     the script has resized the scheduler    the script's scheduler is stepped to that position
     the scheduler is the same as before     the stored scheduler continues, with as many steps per epoch as before
 
-With the same length, the stored scheduler always continues, and a warning names the arguments that were edited.
+With the same length, the stored scheduler continues, unless `train/saving/script_edits.py` applies an edit to it.
 """
 
 from __future__ import annotations
@@ -114,7 +114,7 @@ class UserLRScheduler(ValuesOnly):
         self._has_reported = False
         self._is_new = all(getattr(part, "last_epoch", 0) <= 0 for part in _nested(self._scheduler))
 
-        # Loading a checkpoint overwrites the script's schedule, which a resume with a new length may need again.
+        # Loading a checkpoint overwrites the script's schedule, which a resume may need again.
         group_options = []
         for group in self._optimizer.param_groups:
             group_options.append({key: group[key] for key in SCHEDULED_OPTIONS if key in group})
@@ -122,7 +122,6 @@ class UserLRScheduler(ValuesOnly):
         # The counters of a custom scheduler that has already made steps would pass for arguments.
         self._built_arguments = _arguments(self._scheduler, torch_only=not self._is_new)
         self._began_with = self._built_arguments
-        self._has_warned_of_edits = False
 
         self.stateful: list[Stateful] = [] if self._scheduler is None else [self]
         if isinstance(self._scheduler, ReduceLROnPlateau) and not plan.steps.validate_every:
@@ -240,26 +239,44 @@ class UserLRScheduler(ValuesOnly):
         if has_batches_left and stored_length != self._length and not isinstance(self._scheduler, ReduceLROnPlateau):
             self._follow_new_length(values, updates_per_epoch=stored_length[0])
         self._began_with = values.get(BUILT) or _arguments(self._scheduler, torch_only=True)
-        self._warn_of_edits()
 
-    def _warn_of_edits(self) -> None:
+    def edits(self) -> list[str]:
+        """Describe the script's arguments that differ from those that the run began with, and are not in effect."""
         in_effect = _arguments(self._scheduler)
         changes = []
         for name, value in self._built_arguments.items():
             if value not in (self._began_with.get(name, value), in_effect.get(name, value)):
                 changes.append(f"{name}={value} (the run began with {self._began_with[name]})")
-        if changes and not self._has_warned_of_edits:
-            self._has_warned_of_edits = True
-            logger.warning(
-                f"warning: the script builds its {type(self._scheduler).__name__} with {', '.join(changes)}, but the "
-                "stored values take precedence, as in torch; to apply the new ones, set the scheduler's attributes in "
-                "a one-off hook registered with optimizer.register_step_pre_hook"
-            )
+        return changes
+
+    def follow_script(self) -> None:
+        """Continue with the script's schedule, from the step that the stored one has reached."""
+        if self._is_new and not isinstance(self._scheduler, ReduceLROnPlateau):
+            self._restart_as_built()
+            self.advance(self._update)
+        else:  # the steps so far cannot be repeated
+            parts = _nested(self._scheduler)
+            stored = [dict(vars(part)) for part in parts]
+            decode(self._as_built[0], like=self._scheduler)
+            for part, fields in zip(parts, stored, strict=True):
+                progress = fields.keys() & {*PROGRESS_FIELDS, *PLATEAU_FIELDS}
+                vars(part).update({name: fields[name] for name in progress})
+            if isinstance(self._scheduler, ReduceLROnPlateau):
+                vars(self._scheduler)["_last_lr"] = self._group_rates()
+        self._began_with = self._built_arguments
+
+    def _restart_as_built(self) -> None:
+        built_state, built_groups = self._as_built
+        decode(built_state, like=self._scheduler)
+        for group, options in zip(self._optimizer.param_groups, decode(built_groups), strict=True):
+            group.update(options)
+        patches.SCHEDULER_ORDER.mark(self._optimizer, "_opt_called", reader=LRScheduler.step)
+        self._steps = 0
 
     def _follow_new_length(self, values: Mapping[str, Any], *, updates_per_epoch: int) -> None:
         """Bring the scheduler to the job's position in the data, in a run that had `updates_per_epoch` so far."""
         schedule = self._step_schedule
-        built_state, built_groups = self._as_built
+        built_state, _ = self._as_built
         ends_at_max_steps = schedule.total_updates == schedule.max_updates  # the scheduler may be sized for --max-steps
         epoch_has_changed = updates_per_epoch != schedule.updates_per_epoch
         assumed_functions = self._functions if ends_at_max_steps else None  # fallback for older checkpoints
@@ -268,11 +285,7 @@ class UserLRScheduler(ValuesOnly):
         if self._is_new:
             resized = not same_schedule(values["state"], built_state) or stored_functions != self._functions
         if resized:
-            decode(built_state, like=self._scheduler)
-            for group, options in zip(self._optimizer.param_groups, decode(built_groups), strict=True):
-                group.update(options)
-            patches.SCHEDULER_ORDER.mark(self._optimizer, "_opt_called", reader=LRScheduler.step)
-            self._steps = 0
+            self._restart_as_built()
             first_update = 0 if self._is_endless else schedule.shift
             self._progress = Pace(first_update)
         elif epoch_has_changed and not ends_at_max_steps:

@@ -71,11 +71,24 @@ from pipeline.stage.stage import Stage
 from pipeline.stage.weight_average import AVERAGE
 from pipeline.train.checks.data import StoredFingerprint, check_resumed_data, note_trained_data, stored_fingerprint
 from pipeline.train.checks.output_paths import rescue_weights
+from pipeline.train.decisions import Decisions
 from pipeline.train.plan import RunPlan, Task, batching_of, untrimmed_size
+from pipeline.train.saving.bare_resume import (
+    COMMAND,
+    changed_training_options,
+    check_same_init,
+    checksum_of_init,
+    command_values,
+    init_of,
+    is_bare_resume,
+    script_world_size,
+    ways_out,
+)
 from pipeline.train.saving.gather import gather_weights, run_on_main_pipeline
+from pipeline.train.saving.script_edits import ScriptEdits
 from pipeline.train.saving.stateful import OptimizerState, States, SynchroniserState, kind_of, weights_with_average
 from pipeline.train.saving.stream_state import stream_bookmark
-from pipeline.train.saving.user_optimizer import check_same_optimizer, overruled_options_warning, without_optimizer
+from pipeline.train.saving.user_optimizer import check_same_optimizer, without_optimizer
 
 logger = get_logger(__name__)
 rank_zero_logger = get_logger(__name__, rank_zero_only=True)
@@ -85,7 +98,7 @@ UNAVERAGED = "unaveraged."  # prefix of the tensors of `StaticReplicas.unaverage
 
 
 def broadcast_resume_state(
-    settings: Settings, collectives: Collectives, *, task: Task | None, fingerprint: StoredFingerprint | None = None
+    decisions: Decisions, collectives: Collectives, *, task: Task | None, fingerprint: StoredFingerprint | None = None
 ) -> ResumeState | None:
     """Return where the run resumes, or None for a new run. The leader reads it, so that all ranks agree.
 
@@ -94,14 +107,15 @@ def broadcast_resume_state(
         fingerprint: the fingerprint of the training data; only the leader needs it.
 
     Raises:
-        UserError: on all ranks, as `select_checkpoint`, `find_resume_state` and `check_resumed_data` raise it.
+        UserError: on all ranks, as `select_checkpoint`, `find_resume_state` and `bare_resume.py` raise it.
     """
+    settings = decisions.settings
     if settings.resume_directory is None:
         return None
     collectives.connect()
     resume_values: Any = None
     if collectives.is_leader and not collectives.joined_late:
-        resume_values = attempt(lambda: _find(settings, task, collectives.world.num_pipelines, fingerprint))
+        resume_values = attempt(lambda: _find(decisions, task, collectives.world.num_pipelines, fingerprint))
     resume_values = collectives.broadcast_from_zero(resume_values)
     if resume_values is None:
         return None
@@ -127,10 +141,9 @@ def _at_own_paths(resume: ResumeState, settings: Settings, *, is_own: bool) -> R
 
 
 def _find(
-    settings: Settings, task: Task | None, pipelines: int, fingerprint: StoredFingerprint | None
+    decisions: Decisions, task: Task | None, pipelines: int, fingerprint: StoredFingerprint | None
 ) -> dict[str, Any] | None:
-    from pipeline.checkpointing import dcp
-
+    settings = decisions.settings
     with startup_phase("looking for a checkpoint to resume"):
         path, damaged, warnings = select_checkpoint(settings)
     if path is None:
@@ -144,15 +157,47 @@ def _find(
         samples = untrimmed_size(task.training_data)
         batching = batching_of(settings, task)
         resume = find_resume_state(path, settings, samples=samples, pipelines=pipelines, batching=batching)
-        values = dcp.read_values(resume.folder)
-        # in checkpoints up to 0.2.0, the fingerprint covers only the samples that drop_last leaves
-        if values.get("samples", samples) != samples:
-            fingerprint = stored_fingerprint(task.training_data, values["samples"])
-        if all(resume.settings.get(name) == getattr(settings, name) for name in ("image_size", "fast_decode", "vocab")):
-            run = run_of(Path(resume.folder))
-            check_resumed_data(values.get("fingerprint"), fingerprint, directory=resume.folder, run=run)
-    is_own = settings.checkpoint is not None and Path(resume.folder).parent == Path(settings.checkpoint)
-    return replace(resume, damaged=damaged).to_values() | {"is_own": is_own}
+        init_checksum = _check_inputs(resume, decisions, task, fingerprint)
+        resume = replace(resume, init_checksum=init_checksum)
+    return replace(resume, damaged=damaged).to_values() | {"is_own": _is_own(resume, settings)}
+
+
+def _is_own(resume: ResumeState, settings: Settings) -> bool:
+    return settings.checkpoint is not None and Path(resume.folder).parent == Path(settings.checkpoint)
+
+
+def _check_inputs(
+    resume: ResumeState, decisions: Decisions, task: Task, fingerprint: StoredFingerprint | None
+) -> str | None:
+    """Compare the training data and the initial weights with the checkpoint's; return `ResumeState.init_checksum`."""
+    from pipeline.checkpointing import dcp
+
+    settings = decisions.settings
+    asked = decisions.asked
+    folder = Path(resume.folder)
+    values = dcp.read_values(folder)
+    is_bare = is_bare_resume(asked)
+    # in checkpoints up to 0.2.0, the fingerprint covers only the samples that drop_last leaves
+    if values["samples"] != untrimmed_size(task.training_data):
+        fingerprint = stored_fingerprint(task.training_data, values["samples"])
+    if all(resume.settings.get(name) == getattr(settings, name) for name in ("image_size", "fast_decode", "vocab")):
+        branches_off = bool(asked.resume) and settings.checkpoint is not None and not _is_own(resume, settings)
+        check_resumed_data(
+            values.get("fingerprint"),
+            fingerprint,
+            directory=str(asked.checkpoint) if local_snapshot(folder) and is_bare else resume.folder,
+            run="" if branches_off else run_of(folder),
+            ways_out=ways_out(asked) if is_bare else "",
+        )
+
+    stored: str | None = values.get(COMMAND, {}).get("init")
+    init = init_of(asked, task)
+    now = checksum_of_init(init) if is_bare or asked.resume else None
+    if init is None or now is None:
+        return stored
+    if is_bare:
+        check_same_init(init, now=now, stored=stored, folder=folder, asked=asked)
+    return now
 
 
 def _is_left_out(name: str, loaded: Mapping[str, torch.Tensor]) -> bool:
@@ -188,6 +233,7 @@ class CheckpointManager:
         unvalidated: whether the validation at the step of the checkpoint last loaded or saved is outstanding.
         trains_on: whether steps remain. If not, replicas keep the mean of their weights, which is the result.
         best_steps: returns the steps of the best checkpoint, which rotation spares, and of its predecessors.
+        ends_run: returns whether the last validation has ended the run.
         snapshots: takes the snapshots of --replan; None without that option.
         exports_into_out: whether the export goes into a new directory in --out, in place of --export.
     """
@@ -227,11 +273,26 @@ class CheckpointManager:
         self.unvalidated = False
         self.trains_on = True
         self.best_steps: Callable[[], tuple[int, ...]] = tuple
+        self.ends_run: Callable[[], bool] = bool
         self.snapshots: Snapshots | None = None
         self.exports_into_out = False
         self._resumed_has_average = False  # whether the resumed checkpoint has the moving average of --model-ema
         self._export_failure = ""
         self._rescue_note = ""  # says where the weights were rescued to after a failed write
+        schedule = plan.step_schedule  # None in a caller's own loop
+        self._has_batches_left = schedule is None or schedule.start < schedule.total_batches
+        world_size = None if schedule is None else script_world_size(self._world)
+        self._edits = ScriptEdits(states.members, world_size=world_size, trains=self._has_batches_left)
+        self._command = None if schedule is None else self._describe_command()
+
+    def _describe_command(self) -> dict[str, Any]:
+        asked = self._plan.decisions.asked
+        init_checksum = None
+        if self._plan.resume is not None:
+            init_checksum = self._plan.resume.init_checksum
+        elif self._world.stage == 0 and (asked.saves_state or self._settings.saves_state):
+            init_checksum = checksum_of_init(init_of(asked, self._task))
+        return command_values(asked, self._world, init_checksum=init_checksum)
 
     def use_snapshots(self, snapshots: Snapshots | None) -> None:
         """Set `snapshots`; they continue the run that is resumed, as checkpoints do. Needs no other rank."""
@@ -252,7 +313,8 @@ class CheckpointManager:
         """Load the checkpoint that the run resumes, else the weights of --init, if there are any.
 
         Raises:
-            UserError: the weights cannot be read, or do not fit the model.
+            UserError: the weights cannot be read, or do not fit the model; or a bare --resume finds a finished run that
+                had other training options.
         """
         if self._plan.resume is not None:
             self._resume(self._plan.resume)
@@ -301,6 +363,8 @@ class CheckpointManager:
         targets = self._states.load_targets(shapes, dcp.read_dtypes(resume.folder))
         dcp.load(resume.folder, targets, live=self._stage.model_state() | self._stage.borrowed_state())
         self._states.load(targets, values["states"])
+        self._edits.after_load(reports=True)
+        self._check_finished_run(values)
         self._stage.updates = resume.updates - self._stage.skipped_updates
         if values.get("pipelines") == self._world.num_pipelines:
             self._resumed_from = Path(resume.folder)
@@ -316,10 +380,6 @@ class CheckpointManager:
         sync_warning = synchroniser_warning(values["settings"], self._settings, origin=origin)
         if sync_warning and not self._settings.evaluate:
             rank_zero_logger.warning(sync_warning)
-        has_own_loop = self._plan.step_schedule is None
-        overruled = overruled_options_warning(values["states"], self._stage.user_optimizer, has_own_loop=has_own_loop)
-        if overruled:
-            rank_zero_logger.warning(overruled)
         threads = torch.get_num_threads()
         stored_threads = values.get("threads", threads)
         if self._world.device.type == "cpu" and stored_threads != threads:
@@ -327,6 +387,22 @@ class CheckpointManager:
                 f"the checkpoint was written with {plural(stored_threads, 'thread')} per process, but this run has "
                 f"{threads}, so results agree up to rounding, not bit for bit; set OMP_NUM_THREADS={stored_threads} "
                 "for exact results"
+            )
+
+    def _check_finished_run(self, values: Mapping[str, Any]) -> None:
+        """Refuse to return the weights of a finished run to a command that has changed its training options."""
+        asked = self._plan.decisions.asked
+        if self._command is None or self._settings.evaluate or not is_bare_resume(asked):
+            return
+        if self._has_batches_left and not self.ends_run():
+            return
+        changes = changed_training_options(values, self._plan, self._world) + self._edits.of_optimizer
+        if values.get("pipelines") == self._plan.pipelines:  # else a scheduler may have been sized for the layout
+            changes += self._edits.of_scheduler
+        if changes:
+            raise UserError(
+                f"the run in {asked.checkpoint} has nothing left to train, so {', '.join(changes)} would have no "
+                f"effect; {ways_out(asked)}"
             )
 
     def load_weights(self, folder: str) -> None:
@@ -344,9 +420,7 @@ class CheckpointManager:
         """Give this replica of a static job the running statistics that it had when the run was interrupted."""
         from pipeline.checkpointing import dcp
 
-        schedule = self._plan.step_schedule
-        is_complete = schedule is not None and schedule.start >= schedule.total_batches
-        trains = not self._settings.evaluate and not is_complete
+        trains = not self._settings.evaluate and self._has_batches_left
         if shapes and trains and isinstance(self._replicas, StaticReplicas):
             live = {UNAVERAGED + name: tensor for name, tensor in self._stage.model_state().items()}
             rows = {name: torch.empty(shapes[name], dtype=live[name].dtype) for name in shapes if name in live}
@@ -386,6 +460,7 @@ class CheckpointManager:
             others = {name: tensor for name, tensor in states.tensors().items() if not _is_left_out(name, loaded)}
             tensors = {**self._stage.copy_state(others), **loaded}
             states.copy_from(tensors, self._replica_values(dcp.read_values(folder)))
+            self._edits.after_load(reports=False)
         return True
 
     def _replica_values(self, stored: Mapping[str, Any]) -> dict[str, Any]:
@@ -424,18 +499,19 @@ class CheckpointManager:
         if self.snapshots is not None:
             self.snapshots.recovery.postpone()
 
-    def save_recovery(self, batches: int) -> None:
-        """Write what the snapshot of this sync point holds as a recovery checkpoint; a failure only warns.
+    def save_recovery(self, batches: int, *, unvalidated: bool) -> None:
+        """Write the shared state as a recovery checkpoint; a failure only warns.
 
         Raises:
             UserError, Fenced: as `save`, for an earlier checkpoint that was written in the background.
         """
-        assert self.snapshots is not None
+        self.unvalidated = unvalidated
         self._store.wait_for_writes(background=True)
         self.poll()
         log_state = self._log.gather_state()
         self._run_on_writer(batches, lambda: self._write_shared(batches, log_state, background=True, kind=RECOVERY))
-        self.snapshots.recovery.restart()
+        if self.snapshots is not None:
+            self.snapshots.recovery.restart()
 
     def finish_save(self, batches: int) -> None:
         """Wait until the last checkpoint is complete on all ranks, or its disk times out. Raises like `save`."""
@@ -627,6 +703,8 @@ class CheckpointManager:
             "threads": torch.get_num_threads(),
             "partition": list(self._plan.counts),
         }
+        if self._command is not None:
+            values[COMMAND] = self._command
         if self._plan.unequal:
             values["partitions"] = [list(counts) for counts in self._plan.unequal]
         values["pipelines"] = world.num_pipelines

@@ -6,17 +6,20 @@
     optim.<parameter>.values-json                  the other state, such as a step count that is an int, as UTF-8
 
 Only tensors are stored by every stage, so values-json is a tensor too. The groups' options are stored as values: both
-the present options and those that the script gave when the run began, so that a resume can detect an edit.
+the present options and those that the script gave when the run began, so that a resume can detect an edit
+(`script_edits.py`).
 """
 
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from pipeline.core.io.formatting import numbered
 from pipeline.core.log import get_logger
@@ -28,7 +31,7 @@ from pipeline.models.tensor_subclasses import describe_wrapper, inner_tensors, i
 from pipeline.settings import Settings
 from pipeline.stage.json_state import decode, encode
 from pipeline.stage.optim.base import OptimizerFactory
-from pipeline.stage.optim.bound import MEMBER_LISTS, BoundOptimizer, OptimizerBinder, configured_options
+from pipeline.stage.optim.bound import MEMBER_LISTS, BoundOptimizer, OptimizerBinder, configured_options, set_rate
 from pipeline.stage.optim.checks import ProbeFailed, check_independent_updates
 from pipeline.stage.optim.plugin import PluginOptimizer
 from pipeline.stage.optim.state import STEP, allocate_state
@@ -128,45 +131,26 @@ def check_same_optimizer(states: Mapping[str, Any], user: UserOptimizer | None, 
         )
 
 
-def overruled_options_warning(states: Mapping[str, Any], bound: BoundOptimizer | None, *, has_own_loop: bool) -> str:
-    """Return a warning if loading these `states` has replaced options that were edited in the script; else ""."""
-    began_with = states.get(UserOptimizerState.name, {}).get(BUILT)
-    if bound is None or bound.as_built is None or began_with is None:
-        return ""
-    in_effect = configured_options(bound.optimizer)
-    groups_of: dict[tuple[str, str, str], list[int]] = {}  # (option, new value, first value) -> numbers of groups
-    for number, (built, first, present) in enumerate(zip(bound.as_built, began_with, in_effect, strict=False)):
-        for name, value in built.items():
-            if value not in (first.get(name, value), present.get(name, value)):
-                groups_of.setdefault((name, value, first[name]), []).append(number)
-    if not groups_of:
-        return ""
-
-    changes = []
-    for (name, value, first_value), numbers in groups_of.items():
-        where = "" if len(numbers) == len(in_effect) else f" in {numbered('group', numbers)}"
-        changes.append(f"{name}={value}{where} (the run began with {first_value})")
-    place = "a one-off hook registered with optimizer.register_step_pre_hook"
-    if has_own_loop:
-        place = "your loop after pipe.load, or in a Trainer callback's on_train_begin"
-    remedy = f"set them in optimizer.param_groups in {place}"
-    has_new_rate = any(name == "lr" for name, _, _ in groups_of)
-    if has_new_rate and "initial_lr" in bound.optimizer.param_groups[0]:
-        remedy += ": scale each group's lr by the new rate over its initial_lr, then set initial_lr and the scheduler's"
-        remedy += " base_lrs to the new rate"
-    return (
-        f"warning: the script builds its optimiser with {', '.join(changes)}, but the stored values take precedence, "
-        f"as in torch; to apply the new ones, {remedy}"
-    )
-
-
 def without_optimizer(states: Mapping[str, Any]) -> dict[str, Any]:
     """Return a checkpoint's `states` without the states of a user's optimiser and scheduler."""
     return {name: state for name, state in states.items() if name not in (UserOptimizerState.name, "scheduler")}
 
 
+class Edit(NamedTuple):
+    """An option of a group that the script has changed; the values are those of `configured_options`."""
+
+    group: int
+    name: str
+    value: str
+    first_value: str
+
+
 class UserOptimizerState:
-    """The `Stateful` part for a user's optimiser: its state by parameter name, and the options of its groups."""
+    """The `Stateful` part for a user's optimiser: its state by parameter name, and the options of its groups.
+
+    Attributes:
+        world_size: the WORLD_SIZE at which the script gave the options that the run began with, if that is known.
+    """
 
     name = "optimizer"
     shared = False
@@ -183,6 +167,53 @@ class UserOptimizerState:
         self._configured: set[str] = set()
         if self._is_plugin:
             self._configured = {key for group in bound.optimizer.param_groups for key in group}
+        self._built_options = encode(self._options())
+        self._has_new_plateau = isinstance(bound.scheduler, ReduceLROnPlateau) and bound.scheduler.last_epoch == 0
+        self.world_size: int | None = None
+
+    def edits(self) -> list[Edit]:
+        """Return the script's options that differ from those that the run began with, and are not in effect."""
+        in_effect = configured_options(self._optimizer)
+        groups = zip(self._bound.as_built or (), self._began_with or (), in_effect, strict=False)
+        edits = []
+        for number, (built, first, present) in enumerate(groups):
+            if self._has_new_plateau:  # the rate may have decayed to the new value by chance
+                present["lr"] = first.get("lr", "")
+            for name, value in built.items():
+                if value not in (first.get(name, value), present.get(name, value)):
+                    edits.append(Edit(number, name, value, first[name]))
+        return edits
+
+    def describe(self, edits: Sequence[Edit]) -> list[str]:
+        """Return a phrase for each edit; groups with the same edit share one."""
+        groups_of: dict[tuple[str, str, str], list[int]] = {}
+        for edit in edits:
+            groups_of.setdefault((edit.name, edit.value, edit.first_value), []).append(edit.group)
+        phrases = []
+        for (name, value, first_value), numbers in groups_of.items():
+            where = "" if len(numbers) == len(self._optimizer.param_groups) else f" in {numbered('group', numbers)}"
+            phrases.append(f"{name}={value}{where} (the run began with {first_value})")
+        return phrases
+
+    def apply(self, edits: Sequence[Edit]) -> None:
+        """Put the script's values into effect; a new learning rate keeps the decay so far."""
+        built_groups = decode(self._built_options, like=self._options())
+        began_with = [dict(options) for options in self._began_with or ()]
+        for edit in edits:
+            group = self._optimizer.param_groups[edit.group]
+            built = built_groups[edit.group]
+            began_with[edit.group][edit.name] = edit.value
+            if edit.name != "lr" or "None" in (edit.value, edit.first_value):  # an optimiser may choose its own rate
+                group[edit.name] = built[edit.name]
+                continue
+            new_base = built.get("initial_lr", built["lr"])
+            old_base = float(group.get("initial_lr", edit.first_value))
+            has_decayed = old_base != 0 and not math.isclose(float(group["lr"]), old_base, rel_tol=1e-6)
+            decay = float(group["lr"]) / old_base if has_decayed else 1.0
+            set_rate(group, float(new_base) * decay)
+            if "initial_lr" in group:
+                group["initial_lr"] = new_base
+        self._began_with = began_with
 
     def tensors(self) -> dict[str, Tensor]:
         tensors = {}
@@ -223,6 +254,8 @@ class UserOptimizerState:
         values = {"kind": kind, "groups": encode(self._options()), "common": encode(common)}
         if self._began_with is not None:
             values[BUILT] = self._with_applied_edits(self._began_with)
+        if self.world_size is not None:
+            values["world_size"] = self.world_size
         return values
 
     def _with_applied_edits(self, began_with: Sequence[Mapping[str, str]]) -> list[dict[str, str]]:
@@ -300,6 +333,7 @@ class UserOptimizerState:
                 state[key] = rebuild_wrapper(description, state[key])
         if values:
             self._began_with = values.get(BUILT)
+            self.world_size = values.get("world_size")
             stored = decode(values["groups"], like=self._options(), device=device)
             for group, options in zip(self._optimizer.param_groups, stored, strict=False):
                 group.update(options)

@@ -1,4 +1,4 @@
-"""A resume warns if it overrules options that were edited in the script's optimiser, and its remedies work."""
+"""Under `fit`, a resume applies the options that were edited in the script's optimiser; elsewhere it warns."""
 
 import pytest
 import torch
@@ -29,7 +29,7 @@ def build(schedule="none", **options):
 
 
 def set_rate(optimizer, scheduler, rate):
-    """The manual's recipe."""
+    """Continue the schedule from a new base rate, as the manual describes it for a custom loop."""
     for group in optimizer.param_groups:
         group["lr"] *= rate / group.get("initial_lr", group["lr"])
         group["initial_lr"] = rate
@@ -71,34 +71,60 @@ def fit(model, optimizer, scheduler, steps):
 
 @thorough(except_cases=["warm-up"])
 @pytest.mark.parametrize("schedule", ["none", "warm-up", "exponential"])
-def test_every_resume_names_both_rates_until_a_hook_applies_the_new_one(warnings, schedule):
-    fit(*build(schedule), steps=2)
-    for steps in (3, 4):
-        weights = fit(*build(schedule, lr=0.003), steps=steps)
-        (warning,) = warnings()
-        assert "lr=0.003 (the run began with 0.5)" in warning and "register_step_pre_hook" in warning
-        assert ("base_lrs" in warning) == (schedule != "none")
-    torch.testing.assert_close(weights, plain_weights(schedule, [0.5] * 4))
-
-    for steps, warns in ((6, True), (7, False)):
-        model, optimizer, scheduler = build(schedule, lr=0.003)
-        set_rate_at_first_step(optimizer, scheduler, 0.003)
-        weights = fit(model, optimizer, scheduler, steps=steps)
-        assert bool(warnings()) == warns and not optimizer._optimizer_step_pre_hooks
-    torch.testing.assert_close(weights, plain_weights(schedule, [0.5] * 4 + [0.003] * 3))
-
-    fit(*build(schedule), steps=8)
-    assert "lr=0.5 (the run began with 0.003)" in warnings()[0]
-
-
-@thorough(except_cases=["plateau"])
-@pytest.mark.parametrize("schedule", ["plateau", "one cycle"])
-def test_only_the_edit_is_named_and_not_what_a_scheduler_has_changed(warnings, schedule):
-    fit(*build(schedule), steps=3)
-    fit(*build(schedule), steps=4)
+def test_a_new_rate_applies_once_and_keeps_the_decay_so_far(warnings, schedule):
+    for steps, rate in ((2, 0.5), (4, 0.03), (6, 0.03), (8, 0.5)):
+        weights = fit(*build(schedule, lr=rate), steps=steps)
+    torch.testing.assert_close(weights, plain_weights(schedule, [0.5] * 2 + [0.03] * 4 + [0.5] * 2))
     assert not warnings()
-    fit(*build(schedule, weight_decay=0.01), steps=5)
-    assert "optimiser with weight_decay=0.01 (the run began with 0), but" in warnings()[0]
+
+
+@thorough(except_cases=["0.125"])
+@pytest.mark.parametrize("rate", [0.02, 0.125])  # the second is the rate that the decay has reached
+def test_a_new_rate_keeps_the_decay_of_a_plateau(warnings, rate):
+    _, optimizer, _ = built = build("plateau")
+    fit(*built, steps=3)
+    assert optimizer.param_groups[0]["lr"] == 0.125
+    _, optimizer, _ = built = build("plateau", lr=rate)
+    fit(*built, steps=4)
+    assert optimizer.param_groups[0]["lr"] == pytest.approx(rate / 8)
+
+
+@thorough
+def test_the_decayed_rate_of_an_optimiser_that_is_used_again_is_no_edit(warnings):
+    built = build("plateau")
+    fit(*built, steps=3)
+    fit(*built, steps=4)
+    _, optimizer, _ = built = build("plateau")
+    fit(*built, steps=5)
+    assert optimizer.param_groups[0]["lr"] == 0.5 / 16
+
+
+def test_another_option_applies_and_leaves_the_schedule_as_it_is(warnings):
+    fit(*build("one cycle"), steps=3)
+    weights = fit(*build("one cycle", weight_decay=0.3), steps=6)
+    model, optimizer, scheduler = build("one cycle")
+    for step in range(6):
+        optimizer.param_groups[0]["weight_decay"] = 0.3 * (step >= 3)
+        optimizer.zero_grad()
+        F.cross_entropy(model(X), Y).backward()
+        optimizer.step()
+        scheduler.step()
+    torch.testing.assert_close(weights, model.state_dict())
+
+
+@thorough
+def test_a_run_that_records_no_world_size_is_warned_until_a_hook_applies_the_new_rate(warnings, monkeypatch):
+    values = UserOptimizerState.values
+    with monkeypatch.context() as older:
+        older.setattr(UserOptimizerState, "values", lambda self: values(self) | {"world_size": None})
+        fit(*build("exponential"), steps=2)
+    for steps, has_hook, warns in ((3, False, True), (4, True, True), (5, False, False)):
+        model, optimizer, scheduler = build("exponential", lr=0.003)
+        if has_hook:
+            set_rate_at_first_step(optimizer, scheduler, 0.003)
+        weights = fit(model, optimizer, scheduler, steps=steps)
+        assert ["lr=0.003 (the run began with 0.5)" in line for line in warnings()] == [True] * warns
+    torch.testing.assert_close(weights, plain_weights("exponential", [0.5] * 3 + [0.003] * 2))
 
 
 def test_a_run_that_an_older_release_began_gets_no_warning(warnings, monkeypatch):

@@ -1,4 +1,4 @@
-"""A resume warns if it overrules arguments that were edited in the script's scheduler, and its remedy works."""
+"""Under `fit`, a resume applies the arguments that were edited in the script's scheduler; elsewhere it warns."""
 
 import pytest
 import torch
@@ -8,6 +8,7 @@ from torch.optim import lr_scheduler as schedulers
 
 import heturun
 from pipeline.train.lr.user_scheduler import UserLRScheduler, restore_scheduler
+from pipeline.train.saving.user_optimizer import UserOptimizerState
 from tests.conftest import thorough
 
 X = torch.randn(8, 4, generator=torch.Generator().manual_seed(0))
@@ -32,21 +33,17 @@ def in_sequence(optimizer, eta_min):
     return schedulers.SequentialLR(optimizer, parts, [1])
 
 
-# name -> (scheduler of an optimiser and a value, first value, edited value, what the warning names)
+# name -> (scheduler of an optimiser and a value, first value, edited value)
 EDITS = {
-    "milestones": (schedulers.MultiStepLR, [1, 6], [1, 3], "milestones=[1, 3] (the run began with [1, 6])"),
-    "cosine": (schedulers.CosineAnnealingLR, 8, 9, "T_max=9 (the run began with 8)"),
-    "restarts": (lambda on, mult: schedulers.CosineAnnealingWarmRestarts(on, 1, mult), 2, 3, "T_mult=3 (the run"),
-    "cyclic": (lambda on, top: schedulers.CyclicLR(on, 0.1, top, 2), 0.5, 0.7, "max_lrs=[0.7] (the run began"),
-    "one cycle": (lambda on, up: schedulers.OneCycleLR(on, 0.1, 8, pct_start=up), 0.3, 0.5, "_schedule_phases=["),
-    "plateau": (
-        lambda on, factor: schedulers.ReduceLROnPlateau(on, "min", factor, 0, 0.9),
-        0.5,
-        0.2,
-        "factor=0.2 (the",
-    ),
-    "sequence": (in_sequence, 0.0, 0.1, "CosineAnnealingLR 2's eta_min=0.1 (the run began with 0.0)"),
-    "custom": (WarmUp, 0.9, 0.5, "after.gamma=0.5 (the run began with 0.9)"),
+    "milestones": (schedulers.MultiStepLR, [6], [2, 5]),
+    "cosine": (schedulers.CosineAnnealingLR, 8, 9),
+    "restarts": (lambda on, mult: schedulers.CosineAnnealingWarmRestarts(on, 1, mult), 2, 3),
+    "cyclic": (lambda on, top: schedulers.CyclicLR(on, 0.1, top, 2), 0.5, 0.7),
+    "one cycle": (lambda on, up: schedulers.OneCycleLR(on, 0.1, 8, pct_start=up), 0.3, 0.5),
+    "peak": (lambda on, top: schedulers.OneCycleLR(on, top, 8), 0.1, 0.5),
+    "plateau": (lambda on, factor: schedulers.ReduceLROnPlateau(on, "min", factor, 0, 0.9), 0.5, 0.2),
+    "sequence": (in_sequence, 0.0, 0.1),
+    "custom": (WarmUp, 0.9, 0.7),
 }
 
 
@@ -84,36 +81,39 @@ def warnings(capsys, tmp_path, monkeypatch):
     return lambda: [line for line in "".join(capsys.readouterr()).splitlines() if "the script builds its" in line]
 
 
+def options_of_steps(make, value):
+    """Return the learning rate and the momentum of each step in a plain loop."""
+    _, optimizer, scheduler = build(make, value)
+    options = []
+    for _ in range(8):
+        options.append({name: optimizer.param_groups[0][name] for name in ("lr", "momentum")})
+        optimizer.step()
+        scheduler.step()
+    return options
+
+
 @thorough(except_cases=["milestones", "custom"])
-@pytest.mark.parametrize("name", EDITS)
-def test_only_an_edit_is_named_and_not_what_the_steps_have_changed(warnings, name):
-    make, first, edited, named = EDITS[name]
-    fit(*build(make, first), stop=3)
-    fit(*build(make, first), stop=4)
-    assert not warnings()
-    fit(*build(make, edited), stop=5)
-    (warning,) = warnings()
-    assert f" with {named}" in warning and warning.count("the run began with") == 1
-
-
-@thorough
-def test_every_resume_warns_until_a_hook_applies_the_edit(warnings):
-    fit(*build(schedulers.ExponentialLR, 0.9), stop=2)
-    for stop, has_hook, warns in ((3, False, True), (4, False, True), (6, True, True), (8, False, False)):
-        model, optimizer, scheduler = build(schedulers.ExponentialLR, 0.5)
-        if has_hook:
-            optimizer.register_step_pre_hook(lambda *_, scheduler=scheduler: setattr(scheduler, "gamma", 0.5))
-        weights = fit(model, optimizer, scheduler, stop=stop)
-        assert len(warnings()) == warns
-
-    model, optimizer, scheduler = build(schedulers.ExponentialLR, 0.9)
-    for step in range(8):
-        scheduler.gamma = 0.9 if step < 4 else 0.5
+@pytest.mark.parametrize("name", [name for name in EDITS if name != "plateau"])
+def test_an_edited_schedule_applies_from_the_step_that_was_reached(warnings, name):
+    make, first, edited = EDITS[name]
+    for value, stop in ((first, 3), (edited, 5), (edited, 7)):
+        weights = fit(*build(make, value), stop=stop)
+    model, optimizer, _ = build(make, first)
+    for options in options_of_steps(make, first)[:3] + options_of_steps(make, edited)[3:7]:
+        optimizer.param_groups[0].update(options)
         optimizer.zero_grad()
         F.cross_entropy(model(X), Y).backward()
         optimizer.step()
-        scheduler.step()
     torch.testing.assert_close(weights, model.state_dict())
+    assert not warnings()
+
+
+def test_an_edited_plateau_keeps_its_history(warnings):
+    make, first, edited = EDITS["plateau"]
+    fit(*build(make, first), stop=3)
+    _, optimizer, _ = built = build(make, edited)
+    fit(*built, stop=4)
+    assert optimizer.param_groups[0]["lr"] == pytest.approx(0.5 * first * first * edited)
 
 
 @thorough
@@ -128,17 +128,19 @@ def test_a_scheduler_that_is_resized_with_the_run_applies_without_a_warning(warn
 @thorough
 @pytest.mark.parametrize(("name", "warns"), [("milestones", True), ("custom", False)])
 def test_of_an_older_release_s_run_only_torch_s_own_schedulers_are_compared(warnings, monkeypatch, name, warns):
-    make, first, edited, _ = EDITS[name]
+    make, first, edited = EDITS[name]
     values = UserLRScheduler.values
+    of_optimizer = UserOptimizerState.values
     with monkeypatch.context() as older:
         older.setattr(UserLRScheduler, "values", lambda self: {k: v for k, v in values(self).items() if k != "built"})
+        older.setattr(UserOptimizerState, "values", lambda self: of_optimizer(self) | {"world_size": None})
         fit(*build(make, first), stop=2)
     fit(*build(make, edited), stop=3)
     assert len(warnings()) == warns
 
 
 def test_a_loop_that_loads_its_scheduler_learns_of_edits_alone():
-    make, first, edited, _ = EDITS["plateau"]
+    make, first, edited = EDITS["plateau"]
     _, _, trained = build(make, first)
     for metric in (3.0, 2.0, 1.0):
         trained.step(metric)

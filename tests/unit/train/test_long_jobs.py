@@ -228,7 +228,7 @@ def test_replicas_keep_their_part_of_a_spared_checkpoint_and_survive_its_damage(
 
 @thorough(except_cases=["labels"])
 @pytest.mark.parametrize("other", [(X.flip(0), Y), (X, (Y + 1) % 3)], ids=["inputs", "labels"])
-def test_a_later_fit_resumes_only_on_the_same_data_and_a_new_process_warns(other, monkeypatch, capsys):
+def test_a_later_fit_resumes_only_on_the_same_data_unless_it_branches_off(other, monkeypatch, capsys):
     command = {"checkpoint": "ck", "resume": ""}
     fit(epochs=1, **command)
     with pytest.raises(UserError, match="an earlier run of this script, on different training data"):
@@ -239,9 +239,8 @@ def test_a_later_fit_resumes_only_on_the_same_data_and_a_new_process_warns(other
     fit(epochs=2, **command)  # the first fold of a requeued script has nothing left to save
     with pytest.raises(UserError, match="on different training data"):
         fit(data=other, **command)
-    monkeypatch.setattr(data_check, "_trained", {})
-    fit(data=other, **command)
-    assert "the training data differ" in printed(capsys) and steps() == [4, 8, 12]
+    fit(data=other, checkpoint="new", resume="ck")
+    assert "the training data differ" in printed(capsys) and steps("new") == [12]
 
 
 @pytest.mark.parametrize(("inputs", "warns"), [(X.clone(), False), (-X, True)], ids=["same", "other"])

@@ -139,7 +139,7 @@ def test_a_host_resumes_the_leaders_checkpoint_at_its_own_paths(monkeypatch, is_
     follower = SimpleNamespace(connect=lambda: None, is_leader=False, broadcast_from_zero=lambda _: found)
     settings = SimpleNamespace(resume="old", resume_directory="old", checkpoint="new", attempt=2)
     monkeypatch.setattr("pipeline.checkpointing.dcp.latest", lambda directory: f"{directory}/step-00000002")
-    resume = broadcast_resume_state(settings, follower, task=None)
+    resume = broadcast_resume_state(SimpleNamespace(settings=settings), follower, task=None)
     assert resume.folder == f"{'new' if is_own else 'old'}/step-00000002"
     assert resume.damaged == (("new/replica-1/step-00000002",) if is_own else ())
 
