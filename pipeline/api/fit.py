@@ -94,9 +94,9 @@ def fit(
         preprocess_logits_for_metrics: (logits, labels) of a micro-batch -> what is kept of the logits.
         label_names: the keys of the labels in a batch; by default the keys that contain "label".
         callbacks: objects with some of `on_train_begin`, `on_log`, `on_evaluate`, `on_save` and `on_train_end`.
-        loss: (model, batch) -> a scalar mean, or (scalar mean, {name: mean}). By default `model(**batch).loss` for a
+        loss: (model, batch) -> a scalar, or (scalar, {name: mean}). By default `model(**batch).loss` for a
             dict, and the cross-entropy for (input, label). For hand-written blocks, a `Criterion`.
-        count: batch -> the number of items that the batch's loss is a mean of.
+        count: batch -> the number of items that the batch's loss is a mean of; by default the loss is tested.
         collate: list of samples -> batch.
         sampler: the indices of an epoch, for all pipelines together; it is iterated once per epoch.
         processing_class: the tokenizer or processor for exports and checkpoints; by default the one in `collate`.

@@ -31,6 +31,7 @@ from pipeline.loading.split import Split
 from pipeline.loading.startup_process import end_startup_processes
 from pipeline.loading.user_batches import UserData, prepare_data, prepare_own_batches
 from pipeline.loading.user_data import Loaded, ignored_options, warn_of_ignored_options
+from pipeline.models.min_batch_size import INDEPENDENT
 from pipeline.models.replay.batch import Loss
 from pipeline.stepped.calls import JobCall
 from pipeline.stepped.job import SteppedJob
@@ -232,7 +233,8 @@ class LoopInputs:
             example=self._example,
             conditions=self._conditions,
         )
-        self._start(replace(prepared, own_batch_size=sum(sizes)))
+        coupling = INDEPENDENT if self.predicts_only else None  # without a loss, there is nothing to test
+        self._start(replace(prepared, own_batch=batch, own_batch_size=sum(sizes), coupling=coupling))
 
     def start_for_prediction(self, batch: Any) -> bool:
         """If this first batch has no labels, start the job on `example`, or else without a loss, and return True."""

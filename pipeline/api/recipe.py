@@ -12,7 +12,7 @@ from typing import Any
 from typing_extensions import override
 
 from pipeline import datasets
-from pipeline.api.recipe_loss import task_with_loss, task_with_module
+from pipeline.api.recipe_loss import task_with_blocks, task_with_module
 from pipeline.checkpointing.directory import find_latest
 from pipeline.cluster.snapshots.store import local_snapshot
 from pipeline.cluster.world import World, join_world, report_failures
@@ -30,7 +30,7 @@ from pipeline.settings import Settings
 from pipeline.train.attempts.attempt_settings import attempt_decisions
 from pipeline.train.attempts.job_identity import options_of_earlier_attempts
 from pipeline.train.choices.global_batch import with_global_batch
-from pipeline.train.choices.microbatches import preset_counts
+from pipeline.train.choices.microbatches import script_counts
 from pipeline.train.decisions import Decisions
 from pipeline.train.emulated import make_emulated
 from pipeline.train.loop.fit_loop import FitLoop
@@ -75,9 +75,9 @@ def run_recipe(
             max_depth = max(world.placement.depths)
             if not world.placement.is_rectangle and not settings.emulates_profile:  # all pipelines need the same blocks
                 decisions = decisions.add(emulate_blocks=settings.emulate_blocks or max_depth)
-            if settings.has_preset_batch_to_cut:  # the emulated times are per micro-batch
+            if settings.has_script_batch_to_cut:  # the emulated times are per micro-batch
                 accumulating = with_global_batch(decisions, pipelines=world.num_pipelines).settings
-                decisions = decisions.add(microbatches=preset_counts(accumulating, workers=max_depth)[0])
+                decisions = decisions.add(microbatches=script_counts(accumulating, workers=max_depth)[0])
             task = make_emulated(decisions.settings, stages=max_depth, pipelines=world.num_pipelines)
             train(decisions, task, world)
             return
@@ -186,11 +186,9 @@ def recipe_task(settings: Settings, splits: datasets.Splits, criterion: Criterio
         model = None
         module = uncut.module
     if model is None:
-        task = task_with_module(module, splits, criterion, settings.loss)
+        task = task_with_module(module, splits, criterion, settings)
     else:
-        task = Task(model=model, criterion=criterion, train=splits.train, val=splits.val)
-        if settings.loss is not None:
-            task = task_with_loss(task, settings.loss)
+        task = task_with_blocks(model, splits, criterion, settings)
     if settings.task != "resnet":
         return task
     from pipeline.datasets.batch_augmentation import BatchAugmentation

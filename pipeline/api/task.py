@@ -15,6 +15,7 @@ from pipeline.api.evaluation import named_sets, output_split, validation_split
 from pipeline.cluster.world import World
 from pipeline.errors import UserError
 from pipeline.frontend.cut import cut_for_run, prepare_for_trials, trial_conditions
+from pipeline.frontend.loss_test import DataLossTest
 from pipeline.loading.batch_source import Order
 from pipeline.loading.collate import Collate
 from pipeline.loading.counting import Count
@@ -126,6 +127,7 @@ def make_task(
     criterion = WeightedMean(blocks.recipe.plan.metrics, uneven=prepared.uneven)
     task = Task(model=blocks, criterion=criterion, train=prepared.split(prepared.train), val=None)
     task = replace(task, needs_single_samples=prepared.needs_single_samples, has_count=prepared.count is not None)
+    task = replace(task, loss_test=DataLossTest(prepared))
     return _with_evaluation(task, evaluation, val_splits, test_split)
 
 

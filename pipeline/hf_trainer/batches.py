@@ -7,12 +7,11 @@ divided by `num_items_in_batch`, N. Micro-batch i of that batch, with n_i items,
     weight = n_i / n_j        num_items_in_batch = N * weight
 
 and the weighted sum of the micro-batches' losses then equals the batch's loss in both cases. What the items are
-(labels, samples or class weights) is found out at the start, in `loss_mean.py`.
+(labels, samples or class weights) is found out at the start, in `loss_mean.py`. The parts of a plain sum are added.
 """
 
 from __future__ import annotations
 
-import copy
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -165,28 +164,6 @@ class Batch:
             ) from error
         return dict(self._prepare(collated))
 
-    def subset(self, rows: Sequence[int]) -> Batch:
-        """Return these samples as a batch that can be divided further."""
-        subset = copy.copy(self)
-        subset.inputs = self.part(rows)
-        subset.size = len(rows)
-        if self._kept is not None:
-            subset._kept = _Samples([self._kept.samples[row] for row in rows])
-        return subset
-
-    def with_padding(self, rows: range, labels: LabelCount) -> Batch | None:
-        """Return the batch with the last third of each of these rows turned into padding; None if impossible."""
-        shape = self.inputs[labels.key].shape
-        if self._kept is not None or shape[-1] < 3 or not self.inputs[labels.key].is_signed():
-            return None
-        padded = copy.copy(self)
-        padded.inputs = dict(self.inputs)
-        for key, value in ((labels.key, labels.ignored), ("attention_mask", 0)):
-            if getattr(self.inputs.get(key), "shape", None) == shape:
-                padded.inputs[key] = self.inputs[key].clone()
-                padded.inputs[key][rows.start : rows.stop, ..., -(shape[-1] // 3) :] = value
-        return padded
-
     def example(self, count: Count | None) -> dict[str, Any]:
         """Return two or three samples to cut the model on; if possible, samples for which `count` is not zero."""
         if self.is_divisible and self.size > 1:
@@ -307,12 +284,14 @@ class Division:
         parts: the number of micro-batches that a pipeline makes of its share.
         min_samples: the smallest micro-batch that the model accepts.
         compares_samples: whether it matters if all samples of a batch have the same weight.
+        sum_divisor: for a loss that is a sum, the number of replicas whose sums are averaged, as under DDP.
     """
 
     count: Count | None
     parts: int = 1
     min_samples: int = 1
     compares_samples: bool = False
+    sum_divisor: int | None = None
 
     def weight(self, part: Mapping[str, Any], whole: Mapping[str, Any], of_samples: float) -> float:
         """Return the fraction of a batch's loss that a part with this fraction of its samples stands for."""
@@ -349,7 +328,12 @@ class Division:
                 weight = samples / total.samples
                 if self.count is not None:
                     weight = float(self.count(inputs)) / (total.counted or 1.0)
-                parts.append(Part(microbatch(inputs, weight, step.items, scale, next(numbers)), samples, index))
+                items = step.items
+                factor = scale
+                if self.sum_divisor is not None:  # undo the weight
+                    items = None if items is None else items / weight
+                    factor = scale / (weight * self.sum_divisor)
+                parts.append(Part(microbatch(inputs, weight, items, factor, next(numbers)), samples, index))
         if parts:
             return parts
 
@@ -362,8 +346,6 @@ class Division:
 def _counts_of_rows(batch: Batch, count: Count) -> list[float]:
     """Return the count of each sample of a batch."""
     if isinstance(count, LabelCount) and batch.has_rows:
-        labels = batch.inputs[count.key][..., 1:] if count.shifted else batch.inputs[count.key]
-        is_counted = labels.long() != count.ignored
-        counts: list[float] = is_counted.reshape(batch.size, -1).sum(1).tolist()
+        counts: list[float] = count.of_each(batch.inputs[count.key]).reshape(batch.size, -1).sum(1).tolist()
         return counts
     return [float(count(batch.part([row]))) for row in range(batch.size)]

@@ -33,7 +33,6 @@ from pipeline.hf_trainer.dpo import NOT_FOR_THE_MODEL
 from pipeline.hf_trainer.exchange import checksum_of_tensors
 from pipeline.hf_trainer.forward_passes import NotInStages, StoresObjects
 from pipeline.hf_trainer.job import TrainerJob
-from pipeline.hf_trainer.loss_mean import Mean
 from pipeline.hf_trainer.microbatched import IN_16_BITS, IN_FLOAT32, Microbatched, MicrobatchSizes, Output
 from pipeline.hf_trainer.model_outputs import as_output, as_plain, from_output
 from pipeline.hf_trainer.precision import in_stock_precision
@@ -49,8 +48,6 @@ T = TypeVar("T")
 Prediction = tuple[Any, Any, Any]  # loss, logits, labels
 Step = Callable[..., Prediction]  # a `prediction_step`
 Preprocess = Callable[[Any, Any], Any]
-
-_TESTED_MEANS = (Mean.LABELS, Mean.SAMPLES, Mean.CLASS_WEIGHTS, Mean.COUNTED)
 
 
 class EvaluationSteps:
@@ -176,7 +173,7 @@ class EvaluationSteps:
             count=kind.count,
             code=code,
             needs_outputs=not loss_only,
-            is_tested=loss_only and kind.mean in _TESTED_MEANS and job.loss.has_labels,
+            is_tested=loss_only and kind.mean.is_mean and job.loss.has_labels,
         )
         if output is None:
             return None
@@ -322,7 +319,7 @@ class EvaluationSteps:
         kind = self._job.loss_kind
         if self._has_trl_batches:
             return True
-        return kind.has_rows and not kind.mean.needs_whole_batches
+        return kind.has_rows and kind.may_weight_parts
 
     def _check_fits(self, batch: Mapping[str, Any]) -> None:
         """Raise `NotInStages` if it is clear without trying that the pipeline cannot run this batch."""

@@ -18,6 +18,8 @@ from pipeline.core.agreement import Record, decode_inner_record, encode_record
 from pipeline.core.log import get_logger, logging_rank
 from pipeline.errors import PeerLost, UserError
 from pipeline.export.model_files import ModelFiles
+from pipeline.frontend.loss_mean import Finding, Mean
+from pipeline.frontend.loss_test import log_replicas_as_in_ddp
 from pipeline.frontend.options import resolve_options
 from pipeline.frontend.start import describe_batch
 from pipeline.hf_trainer.batches import ROWS_REMEDY, Batch, Step, microbatch
@@ -27,17 +29,16 @@ from pipeline.hf_trainer.exchange import sendable
 from pipeline.hf_trainer.forward_passes import ForwardPasses
 from pipeline.hf_trainer.gradients import UpdateGradients
 from pipeline.hf_trainer.loss import TrainerLoss
-from pipeline.hf_trainer.loss_mean import LossKind, Mean, MeanTest
+from pipeline.hf_trainer.loss_mean import LossKind, TrainerMeanTest, coupling_of
 from pipeline.hf_trainer.loss_weights import loss_weights_of, without_loss_weights
 from pipeline.hf_trainer.model_methods import ModelMethods
 from pipeline.hf_trainer.step_report import StepReport
 from pipeline.hf_trainer.step_totals import StepTotals
-from pipeline.hf_trainer.updates import Updates
+from pipeline.hf_trainer.updates import Updates, listed
 from pipeline.hf_trainer.whole.saving import Saving
 from pipeline.hf_trainer.whole.state import ModelState
 from pipeline.loading.counting import Count
 from pipeline.loading.user_batches import UserData, prepare_own_batches
-from pipeline.models.min_batch_size import BATCH_NORM, INDEPENDENT
 from pipeline.models.offloading import stop_offloading
 from pipeline.models.replay.plan import Plan
 from pipeline.models.replay.released import Released
@@ -52,6 +53,7 @@ from pipeline.train.attempts.attempt_settings import attempt_decisions
 from pipeline.train.plan import BatchPlan, Evaluation
 from pipeline.train.startup import set_up_device
 from pipeline.unchanged.script_barriers import ending_with_the_group
+from pipeline.unchanged.trainer_program import SPLIT_REMEDY
 
 logger = get_logger(__name__, rank_zero_only=True)
 
@@ -220,34 +222,30 @@ class TrainerJob:
         world = self.world
         stop_offloading(self.model)
         with self.loss.undoing_records(), self.call(), self.state.cutting(for_training=for_training):
-            test = MeanTest(self.model, self.loss, count_items, world.device)
-            mean = test.run(batch)
+            test = TrainerMeanTest(self.model, self.loss, count_items, world.device)
+            found = test.run(batch)
             has_other_rows = not batch.is_divisible or batch.size > self.settings.global_batch_size(world.num_pipelines)
-            if mean is Mean.NONE and has_other_rows and world.num_pipelines > 1:
+            if found.mean in (Mean.NONE, Mean.RANDOM) and has_other_rows and world.num_pipelines > 1:
                 raise UserError(
                     "the batches do not have one row per sample, so they cannot be divided among the pipelines; "
                     f"make the loader use the trainer's data_collator, or {ROWS_REMEDY}, or use one pipeline"
                 )
-            may_keep_records = self._may_keep_records(test, batch)
+            may_keep_records = self._may_keep_records(test, batch, for_training=for_training)
             data = self._data_of(batch, test.labels, count_items)
-            data = replace(data, coupling=BATCH_NORM if test.couples_samples else INDEPENDENT)
+            data = replace(data, coupling=coupling_of(found))
             if for_training:
                 data = replace(data, own_accumulate=self._accumulate)
             self._loop.start(data, loss=self.loss, evaluation=Evaluation(), plan_file=PLAN_FILE)
             self._loop.connect_for_forwards()
             self.state.connect()
             self.peers.form_batch_group()
-            found_here = [mean.name, test.couples_samples, may_keep_records]
-            mean_name, couples_samples, self.loss.keeps_records = self.peers.of_main(found_here)
-            mean = Mean[mean_name]
+            values, self.loss.keeps_records = self.peers.of_main([found.to_values(), may_keep_records])
+            found = Finding.from_values(values)
             self._warn_of_whole_last_stage()
             self.loss_kind = LossKind(
-                mean=mean,
-                count=test.count_of(mean),
-                labels=test.labels,
-                has_rows=batch.has_rows,
-                couples_samples=couples_samples,
+                mean=found.mean, count=test.count_of(found), labels=test.labels, has_rows=batch.has_rows
             )
+            log_replicas_as_in_ddp(found, pipelines=world.num_pipelines)
             self._updates = Updates(
                 self._loop,
                 self.loss,
@@ -266,9 +264,23 @@ class TrainerJob:
                 "stage; to keep it, resume from a checkpoint or set --partition"
             )
 
-    def _may_keep_records(self, test: MeanTest, batch: Batch) -> bool:
+    def _may_keep_records(self, test: TrainerMeanTest, batch: Batch, *, for_training: bool) -> bool:
+        """Return whether the loss's records can stay for a subclass's `log`.
+
+        Raises:
+            UserError: the loss depends on records, which training would discard.
+        """
         loss = self.loss
-        return loss.has_own_log and loss.is_custom and not (loss.has_labels and test.depends_on_records(batch))
+        may_record = loss.is_custom and loss.has_labels and (loss.has_own_log or bool(loss.recorded_in))
+        if not (may_record and test.depends_on_records(batch)):
+            return loss.has_own_log and loss.is_custom
+        if for_training and not loss.recorded_in_state:
+            raise UserError(
+                f"the loss depends on values that compute_loss stores ({listed(loss.recorded_in)}), but it "
+                "runs per micro-batch and finishes only on the last stage, so they cannot be kept; to count steps, "
+                f"read self.state.global_step; otherwise, {SPLIT_REMEDY}"
+            )
+        return False
 
     def _warn_of_whole_last_stage(self) -> None:
         parameters = list(self.model.parameters())
@@ -342,6 +354,11 @@ class TrainerJob:
     def data_differ(self) -> bool:
         """Whether the ranks have loaded different training batches."""
         return self._updates.data_differ
+
+    @property
+    def late_refusal(self) -> str | None:
+        """Why the data cannot be trained on, if that has shown only after their first update."""
+        return self._updates.late_refusal
 
     @property
     def uses_one_ranks_batches(self) -> bool:

@@ -13,17 +13,17 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
-from pipeline.cluster.world import World
 from pipeline.core.agreement import decode_inner_record, encode_record
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
+from pipeline.frontend.loss_mean import Mean
 from pipeline.hf_trainer.batches import Division, Part, Shares, Step, Total, shares
 from pipeline.hf_trainer.differing_data import COPIES, DATA_DIFFER, FirstSamples, TrainingData, Verdict, judge
 from pipeline.hf_trainer.exchange import COPIED_ELEMENTS, digest
 from pipeline.hf_trainer.forward_passes import ForwardPasses
 from pipeline.hf_trainer.gradients import UpdateGradients
 from pipeline.hf_trainer.loss import Collected, TrainerLoss
-from pipeline.hf_trainer.loss_mean import LossKind, Mean
+from pipeline.hf_trainer.loss_mean import LossKind
 from pipeline.hf_trainer.records import add_log_calls, mean_log_calls
 from pipeline.hf_trainer.step_report import StepReport
 from pipeline.hf_trainer.step_totals import StepTotals
@@ -58,6 +58,7 @@ class Updates:
         live: the pipelines that have made the last update.
         was_skipped: whether the last update was skipped after an overflow.
         why_one_ranks_batches: the reason for `uses_one_ranks_batches`, if that is true.
+        late_refusal: why the data cannot be trained on, if that has shown only after their first update.
         due_report: this rank's report on the last update, until the ranks have agreed on the report.
         loss: the loss of the last update's global batches; known once the ranks have agreed on the report.
         log_calls: what `compute_loss` would have passed to `self.log` for those whole batches; known when `loss` is.
@@ -76,6 +77,7 @@ class Updates:
         self.live = list(range(loop.world.num_pipelines))
         self.was_skipped = False
         self.why_one_ranks_batches = DATA_DIFFER
+        self.late_refusal: str | None = None
         self.due_report: StepReport | None = None
         self.loss = 0.0
         self.log_calls: list[dict[str, Any]] = []
@@ -85,10 +87,13 @@ class Updates:
         self._peers = loop.peers
         self._passes = passes
         self._mean = kind.mean
-        self._couples_samples = kind.couples_samples
         self._labels = kind.labels
+        first_pipelines = len(loop.settings.nominal_batch_sizes or self.live)
         self._division = Division(
-            kind.count, min_samples=loop.least_samples, compares_samples=kind.mean is Mean.EVEN_BATCHES
+            kind.count,
+            min_samples=loop.least_samples,
+            compares_samples=kind.mean is Mean.EVEN_BATCHES,
+            sum_divisor=first_pipelines if kind.mean is Mean.SUM else None,
         )
         self._accumulate = accumulate
         self._must_split = must_split
@@ -98,8 +103,14 @@ class Updates:
         self._verdict: Verdict | None = None  # verdict on `_compared_data`, if they differ between the ranks
         self._has_one_order = False  # whether the ranks' samplers are known to have agreed so far
         loop.allow_accumulation(accumulate)
-        if self._divides_batches and loss.has_labels and not kind.mean.needs_whole_batches:
+        if self._divides_batches and loss.has_labels:
             logger.info(f"the loss of a batch is {kind.mean.value}; if that is wrong, set trainer.loss_is_mean_over")
+        if self._world.num_pipelines > 1 and kind.mean in (Mean.NONE, Mean.CHOSEN):
+            blind = "torch.distributed and Accelerate" if is_trainer_program() else "Accelerate"
+            self._peers.warn_once(
+                f"the loss is not a mean, and cannot see other ranks through {blind}, so it gathers fewer negatives "
+                "that way than it would with DDP; if it gathers any, use one pipeline"
+            )
 
     @property
     def _divides_batches(self) -> bool:
@@ -164,30 +175,11 @@ class Updates:
         return parts_of(self._world.pipeline)
 
     def _may_split(self, totals: Sequence[Total]) -> bool:
-        """Whether a pipeline's share of these batches runs in several micro-batches; warn if the loss is not a mean."""
-        is_mean = not self._mean.needs_whole_batches
+        """Whether a pipeline's share of these batches runs in as many micro-batches as planned."""
         if self._mean is Mean.EVEN_BATCHES:
-            is_mean = all(total.least == total.most for total in totals)
-        if not is_mean and self._divides_batches:
-            is_split = self._must_split and self._loop.batch.max_microbatches > 1
-            self._peers.warn_once(_not_a_mean(self._mean, self._world, is_split=is_split))
-        if is_mean and self._couples_samples:
-            self._warn_if_divided()
-        return is_mean or self._must_split
-
-    def _warn_if_divided(self) -> None:
-        """Warn if a flag, memory or a checkpoint has divided batches whose samples are coupled."""
-        planned = self._loop.batch
-        batches = zip(planned.sizes, planned.microbatches, strict=True)
-        parts = [size // count for size, count in batches if count > 1]
-        whole = self._loop.settings.nominal_batch_size  # a relaunch may give a pipeline several nominal batches
-        if parts and min(parts) < whole:
-            samples = max(min(parts), self._loop.least_samples)
-            self._peers.warn_once(
-                "samples in a batch affect each other in training (as with BatchNorm), but a micro-batch has only "
-                f"{samples} of {whole} samples, so the result differs from the stock Trainer's; use --microbatches 1 "
-                "if memory allows"
-            )
+            return self._must_split or all(total.least == total.most for total in totals)
+        # A checkpoint may hold a count that was never applied to such a loss.
+        return self._must_split or self._mean not in (Mean.NONE, Mean.CHOSEN)
 
     def _parts_of(self, step: Step, totals: Sequence[Total], pipeline: int, *, splits: bool) -> list[Part]:
         planned = self._loop.batch
@@ -279,7 +271,7 @@ class Updates:
         recorded_in = self._loss.recorded_in
         if self._loss.keeps_records:
             self._peers.inform_once(
-                f"the values that compute_loss records in training ({_listed(recorded_in)}) are logged from the last "
+                f"the values that compute_loss records in training ({listed(recorded_in)}) are logged from the last "
                 "stage, where it runs once per micro-batch; the loss must not depend on them"
             )
             return
@@ -287,19 +279,13 @@ class Updates:
         undone = recorded_in - in_state
         if in_state:
             self._peers.warn_once(
-                f"compute_loss stores {_listed(in_state)} once per micro-batch, so the loss must not depend on the "
+                f"compute_loss stores {listed(in_state)} once per micro-batch, so the loss must not depend on the "
                 "stored values; stored numbers and dicts of numbers are copied to all stages, but values of other "
                 "types are reliable only on the last stage"
             )
-        if undone and self._loss.has_own_log:
+        if undone:
             self._peers.warn_once(
-                f"the loss depends on values that compute_loss records during training ({_listed(undone)}), but they "
-                "are discarded and not logged, since compute_loss runs per micro-batch and finishes only on the last "
-                "stage; if you use them to count steps, read self.state.global_step instead"
-            )
-        elif undone:
-            self._peers.warn_once(
-                f"the values that compute_loss records during training ({_listed(undone)}) are discarded, since it "
+                f"the values that compute_loss records during training ({listed(undone)}) are discarded, since it "
                 "runs per micro-batch and finishes only on the last stage; to log them, pass them to self.log, or add "
                 "them in an override of log()"
             )
@@ -317,6 +303,7 @@ class Updates:
 
     def _compare_data(self, data: TrainingData, step: Step, totals: StepTotals) -> None:
         self._verdict = None
+        self.late_refusal = None
         self.why_one_ranks_batches = DATA_DIFFER
         self._has_one_order = step.shares is not None and totals.order is not None
         if self._world.size > 1:
@@ -347,9 +334,7 @@ class Updates:
         return self._peers.are_alike(first_order)
 
     def _judge_in_training(self, data: TrainingData) -> None:
-        problem = self._judge(data).refusal
-        if problem:
-            self._peers.warn_once(problem)  # a refusal now would lose the steps so far
+        self.late_refusal = self._judge(data).refusal
 
     def _judge(self, data: TrainingData) -> Verdict:
         source = None if self._peers.is_elastic else self._peers.batch_group.source
@@ -363,24 +348,5 @@ class Updates:
         return verdict
 
 
-def _not_a_mean(mean: Mean, world: World, *, is_split: bool) -> str:
-    clauses = [f"the loss of a batch is {mean.value}"]
-    if is_split:
-        clauses.append("it is still averaged over the --microbatches")
-    else:
-        batch = "any other batch" if mean is Mean.EVEN_BATCHES else "a batch"
-        clauses.append(f"so each pipeline runs its part of {batch} as one micro-batch, unless you set --microbatches")
-    if world.num_pipelines > 1:
-        clauses.append("the pipelines' losses are averaged, and that average differs from the loss of the global batch")
-    if world.num_pipelines > 1 and mean in (Mean.NONE, Mean.CHOSEN):
-        blind = "torch.distributed and Accelerate" if is_trainer_program() else "Accelerate"
-        clauses.append(
-            f"the loss cannot see other ranks through {blind}, so it gathers fewer negatives that way than it would "
-            "with DDP, unless you use one pipeline"
-        )
-    clauses.append("if the loss is a mean, set trainer.loss_is_mean_over")
-    return "; ".join(clauses)
-
-
-def _listed(attributes: Iterable[str]) -> str:
+def listed(attributes: Iterable[str]) -> str:
     return ", ".join(f"self.{name}" for name in sorted(attributes))

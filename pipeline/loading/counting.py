@@ -12,6 +12,7 @@ import copy
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any
 
 import torch
@@ -40,16 +41,31 @@ Count = Callable[[Any], Any]  # batch -> a number
 
 @dataclass(frozen=True)
 class LabelCount:
-    """Counts the labels in `batch[key]` that are not ignored; if `shifted`, without the first of each sequence."""
+    """Counts the labels in `batch[key]` that are not ignored; if `shifted`, without the first of each sequence.
+
+    With `class_weights`, each label counts as the weight of its class.
+    """
 
     key: Any
     shifted: bool = False
     ignored: int = IGNORE_INDEX
-    why_guessed: str = field(default="", compare=False)  # why the count is a guess; empty if it was observed
+    class_weights: tuple[float, ...] = field(default=(), repr=False)
 
-    def __call__(self, batch: Any) -> int:
-        labels = batch[self.key][..., 1:] if self.shifted else batch[self.key]
-        return int((labels.long() != self.ignored).sum())
+    def __call__(self, batch: Any) -> float:
+        return self.of_each(batch[self.key]).sum().item()
+
+    def of_each(self, labels: Tensor) -> Tensor:
+        """Return what each of a batch's labels counts as, on their device."""
+        labels = (labels[..., 1:] if self.shifted else labels).long()
+        is_counted = labels != self.ignored
+        if not self.class_weights:
+            return is_counted
+        weights = self._weights.to(labels.device, non_blocking=True)
+        return weights[labels.clamp(0, len(weights) - 1)] * (is_counted & (labels >= 0))
+
+    @cached_property
+    def _weights(self) -> Tensor:
+        return torch.tensor(self.class_weights, device="cpu")
 
 
 def choose_count(
@@ -77,16 +93,6 @@ def choose_count(
     if key == "shift_labels" or example[key].dim() < 2:
         return LabelCount(key)
     return _observed_count(model, example, key, conditions)
-
-
-def log_if_guessed(count: Count | None) -> None:
-    """Print the result of `choose_count` if it could not be observed."""
-    if isinstance(count, LabelCount) and count.why_guessed:
-        shifted = ", excluding the first of each sequence" if count.shifted else ""
-        logger.info(
-            f"{count.why_guessed}, so its loss is assumed to be a mean over the {count.key} that are not "
-            f"{count.ignored}{shifted}; if that is wrong, pass a count= function"
-        )
 
 
 def checked_count(count: Count, batch: Any) -> float:
@@ -137,7 +143,6 @@ def _observed_count(model: nn.Module, example: Mapping[str, Any], key: str, cond
     lazy = next(filter(is_lazy, model.parameters()), None)
     device = conditions.device if lazy is None else lazy.device
     batch = tree_map_only(Tensor, lambda tensor: tensor.to(device, copy=True), {**example, key: marked})
-    why_guessed = "the model does not call torch's cross-entropy"
     try:
         with seeded_for_loading(0):
             if lazy is None:
@@ -147,12 +152,11 @@ def _observed_count(model: nn.Module, example: Mapping[str, Any], key: str, cond
                 with kept_generators(device):
                     forward(copy.deepcopy(model), batch)
     except Exception as error:  # `cut` reports a model that fails on the real labels, too
-        why_guessed = f"the model fails in a dry run with dummy labels ({type(error).__name__})"
-        logger.debug("%s: %r", why_guessed, error)
+        logger.debug("the model fails in a trial with dummy labels: %r", error)
     if calls.ctc:
         return None
     if not calls.targets:
-        return LabelCount(key, shifted=_is_causal(model), why_guessed=why_guessed)
+        return LabelCount(key, shifted=_is_causal(model))  # a guess, which the test of the loss checks
     target, ignored = max(calls.targets, key=lambda call: call[0].numel())
     return LabelCount(key, shifted=not bool((target == 1).any()), ignored=ignored)
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import Any
@@ -27,7 +28,7 @@ from pipeline.errors import UserError
 from pipeline.loading.batch_source import BatchSource, Keys, Order
 from pipeline.loading.collate import Collate, Collator
 from pipeline.loading.columns import text_labels_remedy
-from pipeline.loading.counting import Count, checked_count, choose_count, log_if_guessed
+from pipeline.loading.counting import Count, LabelCount, checked_count, choose_count
 from pipeline.loading.loader import Batch, Key
 from pipeline.loading.loader_options import IN_PROCESS, LoaderOptions
 from pipeline.loading.pairs import same_values
@@ -56,6 +57,8 @@ class UserData:
         count: batch -> the number of items that its loss is a mean over; None if these are its samples.
         countable: a flat batch whose count is not 0, once one has been seen; () if no batch may be replaced.
         draws: the training data's `digest_of_draws`, if `fit` has taken it.
+        own_batch: a batch of the loop's own, which is divided by rows, until the loss has been tested on it.
+        is_count_found: whether `count` comes from the test of the loss, and so may not suit every batch.
         own_batch_size, own_accumulate, needs_single_samples, coupling: as in a `Task`.
     """
 
@@ -65,6 +68,8 @@ class UserData:
     count: Count | None
     countable: Batch | None = None
     draws: int | None = None
+    own_batch: Any = None
+    is_count_found: bool = False
     own_batch_size: int | None = None
     own_accumulate: int | None = None
     needs_single_samples: bool = False
@@ -80,6 +85,21 @@ class UserData:
         """Whether two batches of one size may have different weights, as `WeightedMean` asks."""
         return self.count is not None
 
+    def use_found_count(self, count: LabelCount | None) -> None:
+        """Weight micro-batches as the test of the loss has found; call it before any is read for training."""
+        if count != self.count:
+            self.countable = self.batches.example if count is not None and count(self.example) else None
+            self.is_count_found = True
+            self.count = count
+
+    def _counted(self, batch: Any, samples: int) -> float:
+        assert self.count is not None
+        if self.is_count_found:
+            with suppress(LookupError, TypeError, AttributeError):
+                return checked_count(self.count, batch)
+            return samples  # a batch of another form
+        return checked_count(self.count, batch)
+
     def weigh(self, parts: Sequence[tuple[Any, int]]) -> list[tuple[Batch, Tensor]]:
         """Return the flat inputs and the weights, (samples,), of micro-batches with their numbers of samples.
 
@@ -87,7 +107,7 @@ class UserData:
         """
         if self.count is None:
             return [(self.batches.flatten(batch), torch.ones(samples)) for batch, samples in parts]
-        counts = [checked_count(self.count, batch) for batch, _ in parts]
+        counts = [self._counted(batch, samples) for batch, samples in parts]
         inputs = [self.batches.flatten(batch) for batch, _ in parts]
         if self.countable is None and any(counts):
             self.countable = tuple(tensor.detach().to("cpu", copy=True) for tensor in inputs[counts.index(max(counts))])
@@ -187,7 +207,6 @@ def prepare_data(
         count=count,
         conditions=conditions,
     )
-    log_if_guessed(count)
     first, keys = _first_batch(train, samples, count)
     batches = example if isinstance(example, BatchFormat) else BatchFormat(example if is_batch else first)
     stream_samples = [(key, train.sample(key)) for key in keys] if train.stream else []
@@ -232,7 +251,6 @@ def prepare_own_batches(
     collator = Collator(lambda batches: batches[0], model if loss is None else None)
     candidates = parts if example is None else [collator.finish(example)]
     count = choose_count(model, candidates[0], loss=loss, count=count, conditions=conditions)
-    log_if_guessed(count)
     countable = next(
         (candidate for candidate in candidates if count is not None and checked_count(count, candidate)), None
     )
@@ -285,7 +303,10 @@ class _MicrobatchReader:
     def __init__(self, source: BatchSource, data: UserData) -> None:
         self.source = source
         self._data = data
-        self.has_count = data.count is not None
+
+    @property
+    def has_count(self) -> bool:
+        return self._data.count is not None
 
     @override
     def __getstate__(self) -> dict[str, Any]:
@@ -309,7 +330,7 @@ class _MicrobatchReader:
 
     def check_counts_repeat(self) -> None:
         """Refuse counts that depend on a generator which cannot be seeded from here."""
-        if self._data.count is None:
+        if self._data.count is None or self._data.is_count_found:
             return
         for key in self.source.probed_keys():
             if not same_values(self._read([key])[1][0], self._read([key])[1][0]):

@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 import torch
+from torch import nn
 
 from pipeline.models.boundary import caller, from_inputs
 from pipeline.models.layered import LayeredModel
@@ -36,8 +37,12 @@ BATCH_NORM = Coupling("BatchNorm normalises over the batch")
 
 def normalises_batches(model: LayeredModel) -> bool:
     """Whether a BatchNorm uses the statistics of its batch in training, unlike a frozen one."""
-    parts = (part for module in model.skeletons for part in module.modules())
-    return any(isinstance(part, BatchNormBase) and (part.training or not part.track_running_stats) for part in parts)
+    return any(uses_batch_statistics(part) for module in model.skeletons for part in module.modules())
+
+
+def uses_batch_statistics(module: nn.Module) -> bool:
+    """Whether a module is a BatchNorm that normalises over its batch in its present mode."""
+    return isinstance(module, BatchNormBase) and (module.training or not module.track_running_stats)
 
 
 def has_batch_norm(model: LayeredModel, *, without_statistics: bool = False) -> bool:

@@ -281,8 +281,6 @@ class ScheduleConfig(TrainingConfig):
         """Whether a script's start-up has yet to choose the number of micro-batches, which is at most the default."""
         return self.task != FIT and self.microbatches is None and self.pipeline in SPLITTING
 
-    has_preset_batch_to_cut = has_script_batch_to_cut
-
     @property
     def num_microbatches(self) -> int:
         """The most micro-batches in a batch: as given; else 4 (at most the batch size), or 1 without splitting."""

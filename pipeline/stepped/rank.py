@@ -23,6 +23,7 @@ from pipeline.export.model_files import ModelFiles, without_base_matrices
 from pipeline.frontend.cut import cut_for_run
 from pipeline.frontend.generation import Call, Generation
 from pipeline.frontend.initial_weights import share_initial_weights
+from pipeline.frontend.loss_test import DataLossTest
 from pipeline.frontend.own_module import redirect_dispatch_hooks
 from pipeline.frontend.result import Result
 from pipeline.loading.user_batches import UserData
@@ -104,7 +105,7 @@ class SteppedRank:
         task = Task(model=self.cut, criterion=criterion, train=None, val=None, optimizer=optimizer)
         task = replace(task, evaluation=evaluation, model_files=files.as_tensors, own_batch_size=data.own_batch_size)
         task = replace(task, has_count=data.count is not None, plan_file=plan_file, own_accumulate=data.own_accumulate)
-        task = replace(task, coupling=data.coupling)
+        task = replace(task, coupling=data.coupling, loss_test=None if data.coupling else DataLossTest(data))
         if settings.dry_run or settings.measure:
             train(decisions, task, world)
             raise SystemExit(0)

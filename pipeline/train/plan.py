@@ -130,6 +130,16 @@ class Evaluation:
         return handles(self.callbacks, "on_log")
 
 
+class LossTest(Protocol):
+    """Finds out at start-up what a user's loss is a mean of, and whether the model couples its samples."""
+
+    def run(self, task: Task, settings: Settings) -> Any:
+        """Return the finding as JSON values; only one rank calls this."""
+
+    def apply(self, task: Task, values: Any, settings: Settings, *, pipeline: int, pipelines: int) -> Task:
+        """Return the task with the criterion and the `coupling` of that finding, and make its data count likewise."""
+
+
 @dataclass(frozen=True, kw_only=True)
 class Task:
     """What to train: a model as blocks, its criterion and its data.
@@ -150,8 +160,9 @@ class Task:
         own_batch_size: the samples in the first of a loop's own batches, which --batch-size does not describe.
         own_accumulate: the batches in a step of such a loop, as under Trainer's gradient accumulation.
         needs_single_samples: whether the samples differ in shape, so that a micro-batch can hold only one.
+        loss_test: the test that start-up has yet to run.
         coupling: what the test of the loss has found; None without a test, where only BatchNorm is looked for.
-        has_count: whether the loss is known to be a mean over counted items, such as tokens.
+        has_count: whether the loss is known to be a sum, or a mean over samples or counted items.
         plan_file: where a user's own program writes the tables of its blocks and stages.
     """
 
@@ -172,6 +183,7 @@ class Task:
     own_batch_size: int | None = None
     own_accumulate: int | None = None
     needs_single_samples: bool = False
+    loss_test: LossTest | None = None
     coupling: Coupling | None = None
     has_count: bool = False
     plan_file: Path | None = None

@@ -47,7 +47,7 @@ from pipeline.train.attempts.attempt_settings import attempt_decisions
 from pipeline.train.attempts.job_identity import identify_task, kept_options
 from pipeline.train.checks.preflight import check_weights
 from pipeline.train.choices.amp import choose_amp
-from pipeline.train.choices.microbatches import choose_script_microbatches
+from pipeline.train.choices.microbatches import choose_script_microbatches, coupling_of, with_tested_loss
 from pipeline.train.decisions import Decisions
 from pipeline.train.evaluate import evaluate
 from pipeline.train.loop.fit_loop import FitLoop
@@ -112,7 +112,10 @@ def train(settings: Settings | Decisions, task: Task, world: World, *, hooks: Ru
             check_weights(settings, task)
             measuring_ranks = StaticCollectives(world)
             decisions = decisions.add(**choose_amp(settings, world, measuring_ranks))
-            if settings.has_script_batch_to_cut:
+            task = with_tested_loss(task, decisions.settings, world, measuring_ranks)
+            if settings.chooses_microbatches and coupling_of(task):
+                decisions = decisions.add(microbatches=1)
+            elif settings.has_script_batch_to_cut:
                 count = choose_script_microbatches(decisions.settings, MemoryModel(task, world), measuring_ranks, {})
                 decisions = decisions.add(microbatches=count)
             measure(decisions.settings, task, measuring_ranks)

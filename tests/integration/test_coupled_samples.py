@@ -1,5 +1,6 @@
-"""Two stages: who divides a batch whose samples are coupled in training mode, who warns, and what is logged."""
+"""Two stages: a loss that is no mean over the samples, or a model that couples them, trains as in a plain loop."""
 
+import copy
 import os
 from unittest import mock
 
@@ -10,6 +11,7 @@ import transformers
 from torch import nn
 
 import heturun
+from pipeline.errors import UserError
 from tests.helpers.log_capture import logged_lines
 from tests.helpers.plugins.scenarios import is_first_rank, scenario
 
@@ -98,38 +100,21 @@ def test_only_coupled_samples_keep_a_trainer_from_dividing(layer, count):
 
 
 @scenario("2x1")
-def test_a_trainer_divides_and_warns_if_microbatches_are_typed():
-    trainer, output = train(Net("BatchNorm"), "--microbatches 2")
+def test_a_trainer_divides_if_microbatches_are_typed():
+    trainer, _ = train(Net("BatchNorm"), "--microbatches 2")
     assert trainer.model.layers[0][1].num_batches_tracked == 6
-    assert output.count("a micro-batch has only 4 of 8") == trainer.is_world_process_zero()
 
 
 @scenario("2x1")
-@pytest.mark.parametrize(
-    ("layer", "options", "warns"),
-    [
-        ("BatchNorm", {"batch_size": 8}, True),
-        ("BatchNorm", {"batch_size": 32}, False),
-        ("BatchNorm", {"batch_size": 8, "microbatches": 4}, False),
-        ("dropout", {"batch_size": 8}, False),
-    ],
-)
-def test_fit_divides_and_warns_if_its_own_choice_leaves_batch_norm_few_samples(layer, options, warns):
-    with logged_lines() as lines:
-        result = heturun.fit(Net(layer), ROWS * 4, max_steps=1, argv=["--no-plots"], **options)
-    assert result.settings.microbatches >= 4
-    assert sum("normalises over only" in line for line in lines) == (warns and is_first_rank())
-
-
-@scenario("2x1")
-def test_a_trainer_divides_and_warns_if_the_whole_batch_does_not_fit():
+def test_a_trainer_whose_whole_batch_does_not_fit_is_refused_and_told_a_count_that_works():
     model = Net("BatchNorm")
     model.layers[1].append(Bulky())
     model.spare = nn.Parameter(torch.zeros(1 << 20))  # the first guess of the memory goes by the weights
-    with mock.patch("pipeline.train.profiling.memory_model.host_memory", lambda: 80 << 20):
-        trainer, output = train(model)
-    assert not is_first_rank() or "to fit in memory" in output
-    assert output.count("so the result differs from the stock Trainer's") == trainer.is_world_process_zero()
+    with mock.patch("pipeline.train.profiling.memory_model.host_memory", lambda: 70 << 20):
+        with pytest.raises(UserError, match=r"do not fit in memory.*with --microbatches \d+$") as refusal:
+            train(copy.deepcopy(model))
+        trainer, _ = train(model, f"--microbatches {str(refusal.value).split()[-1]}")
+    assert trainer.state.global_step == 3
 
 
 @scenario("2x1")

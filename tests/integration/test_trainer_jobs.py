@@ -209,12 +209,12 @@ def test_one_rank_can_stop_all_and_generate_alone(outcome):
 
 @in_jobs("anchored")
 def test_a_term_that_starts_at_zero_keeps_a_batch_in_one_piece(outcome, stock):
-    (warning,) = outcome.warnings
-    assert "is not a mean" in warning
     if len(outcome.depths) == 1:
+        assert not outcome.warnings
         assert_same(outcome.folder, stock("anchored"), outcome.ranks)
     else:
-        assert "differs from the loss of the global batch" in warning
+        (warning,) = outcome.warnings
+        assert "is not a mean" in warning
 
 
 @in_jobs("unseeded_split")
@@ -235,6 +235,8 @@ def test_data_divided_by_rank_are_refused_before_the_first_step(outcome):
             assert steps == 0 and "the training data are divided by rank" in refusal, name
         refusal, steps = outcomes["unequal epochs"]
         assert steps == 0 and "an epoch ends at step 1 on one rank" in refusal
+        refusal, steps = outcomes["late"]
+        assert steps > 1 and f"saved at step {steps}, since the training data are divided by rank" in refusal
 
 
 @in_jobs("divided")

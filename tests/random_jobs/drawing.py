@@ -84,6 +84,8 @@ class Job:
     built_in_optimizer: bool = feature(False, True)  # chosen by options, rather than given as an object
     scheduler: str | None = feature(None, "linear", "cosine", "plateau")
     loss: str = feature("default", "default", "own", trainer=(*["default"] * 3, "own", "function", "smoothing"))
+    # What an "own" loss is. Only the first is given a count=, and the last two do not add up over pipelines.
+    own_loss: str = feature("counted", "tokens", "class weights", "sum", "contrastive", trainer=("counted",))
 
     padding: str | None = feature(None, "right", "right", "left")  # None: all samples are equally long
     ignored_labels: str | None = feature(None, "prompts", "rows")
@@ -180,6 +182,7 @@ def sensible(job: Job) -> Job:
         job = job.without("microbatches")
     job = _for_its_model(job)
     job = _for_its_resume(job)
+    job = _for_its_loss(job)
     return _for_its_layouts(job)
 
 
@@ -225,6 +228,19 @@ def _for_its_model(job: Job) -> Job:
         job = job.without("chunked_loss", "generate")
     if job.tune == "qlora" and job.load == "init":
         job = job.without("load")
+    return job
+
+
+def _for_its_loss(job: Job) -> Job:
+    if job.loss != "own":
+        return job.without("own_loss")
+    if job.own_loss not in ("sum", "contrastive"):
+        return job
+    if max(num_pipelines(job.layout), num_pipelines(job.resumed_layout)) > 1:  # replicas behave as under DDP
+        return replace(job, own_loss="tokens")
+    job = job.without("accumulate")
+    if job.own_loss == "contrastive":  # a typed count is obeyed, and a batch without labels would be NaN
+        job = job.without("microbatches", "ignored_labels")
     return job
 
 

@@ -152,7 +152,9 @@ def _common_options(job, phase):
     if job.order == "drop_last":  # a DataLoader takes no list
         options.update(batch_size=layouts.mean_batch_size(job, phase))
     if job.loss == "own":
-        options.update(loss=partial(outputs.loss_of, job), count=partial(outputs.count_targets, job))
+        options.update(loss=partial(outputs.loss_of, job))
+    if job.loss == "own" and job.own_loss == "counted":
+        options.update(count=partial(outputs.count_targets, job))
     return options
 
 

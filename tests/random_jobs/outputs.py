@@ -34,13 +34,22 @@ def count_targets(job, batch):
 
 
 def own_loss(job, logits, labels, reduction="mean"):
-    return F.cross_entropy(
+    class_weights = 1.0 + torch.arange(logits.shape[-1]) % 3
+    loss = F.cross_entropy(
         logits.flatten(0, -2),
         _targets(job, labels).flatten(),
+        weight=class_weights if job.own_loss == "class weights" else None,
         ignore_index=ignored_label(job),
         label_smoothing=0.1,
-        reduction=reduction,
+        reduction="sum" if job.own_loss == "sum" else reduction,
     )
+    if job.own_loss == "sum":
+        return loss / 50
+    if job.own_loss == "contrastive":
+        features = logits if logits.dim() == 2 else logits[:, -1 if job.padding == "left" else 0]
+        features = F.normalize(features)
+        return loss + F.cross_entropy(features @ features.T, torch.arange(len(features)))
+    return loss
 
 
 def loss_of(job, model, batch):

@@ -128,7 +128,7 @@ class TrainingConfig(Config):
     )
     loss: str | None = flag(
         None,
-        "custom loss function to use instead of cross-entropy: (model, (input, label)) -> mean loss",
+        "custom loss function to use instead of cross-entropy: (model, (input, label)) -> loss",
         metavar="FILE.py:NAME",
         path=True,
     )

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -11,6 +13,13 @@ from pipeline.models.boundary import Tensors
 from pipeline.models.criterion import LogFormat, TensorSums, mean_of
 
 WEIGHT = "loss_weight"  # the key of the sum of the weights
+
+
+class Summed(NamedTuple):
+    """A loss that is a sum: the samples of the batches that it is logged for, and its factor in an update."""
+
+    batch_size: float
+    factor: float
 
 
 class WeightedMean:
@@ -22,9 +31,13 @@ class WeightedMean:
     Args:
         metrics: the names of the further outputs.
         uneven: whether the weights of two batches of one size may differ.
+
+    Attributes:
+        summed: set if the loss is a sum over the samples, and not a mean.
     """
 
     def __init__(self, metrics: Sequence[str] = (), *, uneven: bool = True) -> None:
+        self.summed: Summed | None = None
         self._means = ("loss", *metrics)
         self.names = (*self._means, WEIGHT, "samples")
         self.uneven = uneven
@@ -40,9 +53,18 @@ class WeightedMean:
         (weight,) = self.count(targets)
         # The mean over no tokens is NaN, and must add nothing.
         totals = [torch.where(weight > 0, mean.float(), 0.0) * weight for mean in outputs]
+        if self.summed is None:
+            loss = totals[0] / torch.where(counts[0] > 0, counts[0], 1.0)
+        else:
+            totals[0] = torch.where(weight > 0, outputs[0].float(), 0.0)
+            loss = totals[0] * self.summed.factor
         sums = {name: total.detach() for name, total in zip(self._means, totals, strict=True)}
         samples = torch.full((), float(len(targets[0])), device=weight.device)
-        return totals[0] / torch.where(counts[0] > 0, counts[0], 1.0), sums | {WEIGHT: weight, "samples": samples}
+        return loss, sums | {WEIGHT: weight, "samples": samples}
 
     def means(self, sums: Mapping[str, float]) -> dict[str, float]:
-        return {name: mean_of(sums, name, sums.get(WEIGHT, 0.0)) for name in self._means}
+        weight = sums.get(WEIGHT, 0.0)
+        means = {name: mean_of(sums, name, weight) for name in self._means}
+        if self.summed is not None:
+            means["loss"] = mean_of(sums, "loss", math.ceil(weight / self.summed.batch_size))
+        return means

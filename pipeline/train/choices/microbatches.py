@@ -1,4 +1,4 @@
-"""The number of micro-batches where none is given (`planning/microbatch_count.py`).
+"""The number of micro-batches where none is given (`planning/microbatch_count.py`), after the test of the loss.
 
                                         `fit` and `Pipeline`        the scripts
     one stage                           1                           1
@@ -24,10 +24,12 @@ from math import ceil
 from pathlib import Path
 from typing import Any
 
+from pipeline.cluster.world import World
 from pipeline.core.attempt import current_attempt
 from pipeline.core.host_data import is_host_data
 from pipeline.core.log import get_logger
 from pipeline.core.plugins import is_plugin
+from pipeline.core.startup import startup_phase
 from pipeline.errors import UserError, attempt
 from pipeline.models.layered import LayeredModel
 from pipeline.models.min_batch_size import BATCH_NORM, Coupling, normalises_batches
@@ -61,6 +63,25 @@ ENOUGH_PER_STAGE = 2  # micro-batches per stage and update; splitting a preset's
 _ONE_STAGE = "since one stage has no pipeline to fill"
 
 Choice = tuple[int, str]  # a count, and the reason for it
+
+
+def with_tested_loss(task: Task, settings: Settings, world: World, collectives: Collectives | None) -> Task:
+    """Return the task with what the leader's `LossTest` finds. All ranks call it; a dry run has no `collectives`."""
+    test = task.loss_test
+    if test is None:
+        return task
+    if collectives is not None:
+        collectives.connect()
+    values = None
+    if collectives is None or (collectives.is_leader and not collectives.joined_late):
+        with GENERATOR_LOCK, startup_phase("testing the loss", quiet=True):
+            values = attempt(lambda: test.run(task, settings))
+    if collectives is not None:
+        values = collectives.broadcast_from_zero(values)
+    elif isinstance(values, UserError):
+        raise values
+    task = replace(task, loss_test=None)
+    return test.apply(task, values, settings, pipeline=world.pipeline, pipelines=world.num_pipelines)
 
 
 def choose_microbatches(
@@ -102,9 +123,6 @@ def script_counts(settings: Settings, *, workers: int, has_batch_norm: bool = Fa
     if workers == 1 or of_profile is None or (has_batch_norm and of_profile > _batch_norm_limit(settings, workers)):
         return counts
     return [of_profile]
-
-
-preset_counts = script_counts
 
 
 def _batch_norm_limit(settings: Settings, workers: int) -> int:

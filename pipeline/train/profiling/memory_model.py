@@ -385,7 +385,8 @@ class MemoryModel:
         if self.is_ample(settings):
             return False
         if settings.chooses_microbatches:
-            settings = settings.trying_microbatches(settings.smallest_batch_size)
+            stays_whole = self.task.coupling is not None and self.task.coupling.reason
+            settings = settings.trying_microbatches(1 if stays_whole else settings.smallest_batch_size)
         for pipeline in separate_pipelines(settings, self.world):
             load = self.load(settings, None, pipeline)
             if load is not None and load > MAX_LOAD:

@@ -86,8 +86,6 @@ def test_a_lazy_model_is_observed_and_stays_lazy():
     assert model.head.has_uninitialized_params()
 
 
-def test_a_count_that_cannot_be_observed_is_printed(capsys):
+def test_a_count_that_cannot_be_verified_is_printed(capsys):
     heturun.fit(HandWritten(), {"input_ids": IDS, "labels": IDS}, epochs=1, batch_size=8)
-    assert (
-        "a mean over the labels that are not -100; if that is wrong, pass a count= function" in capsys.readouterr().out
-    )
+    assert "could not be verified); micro-batches are weighted by their labels" in capsys.readouterr().out

@@ -107,6 +107,19 @@ def test_a_batch_that_does_not_fit_is_split_alike_in_every_run_and_gives_the_sam
     assert heturun.fit(model, data, batch_size=501, microbatches=1, no_memory_check=True).steps == 1
 
 
+def test_coupled_samples_that_do_not_fit_end_a_new_run_but_not_a_resumed_one(limit_memory):
+    def fit(**options):
+        return heturun.fit(wide(nn.BatchNorm1d(4096)), pairs(256), batch_size=256, optimizer="sgd", **options)
+
+    assert fit(checkpoint="whole").settings.microbatches == 1
+    limit_memory(8)
+    with pytest.raises(UserError, match=r"BatchNorm .* accept the change with --microbatches \d+$") as refusal:
+        fit()
+    count = int(str(refusal.value).split()[-1])
+    assert fit(microbatches=count, checkpoint="split").steps == 1
+    assert fit(checkpoint="split", resume=True, epochs=2).settings.microbatches == count
+
+
 def test_a_loop_is_split_by_the_size_of_its_own_batches(limit_memory):
     limit_memory(12)
     model = wide()
@@ -119,7 +132,7 @@ def test_a_loop_is_split_by_the_size_of_its_own_batches(limit_memory):
 def test_long_samples_late_in_the_data_count(limit_memory):
     limit_memory(12)
     model = nn.Sequential(nn.Linear(6, 4096), nn.Tanh(), nn.Linear(4096, 1))
-    arguments = {"loss": lambda model, batch: model(batch).mean(), "max_steps": 1}
+    arguments = {"loss": lambda model, batch: model(batch).mean(), "count": len, "max_steps": 1}
     arguments["collate"] = lambda samples: nn.utils.rnn.pad_sequence(samples, batch_first=True)
     short = [torch.ones(2, 6)] * 16
     assert heturun.fit(model, short, **arguments).settings.microbatches == 1
@@ -140,8 +153,6 @@ def test_weights_that_fill_the_device_leave_one_micro_batch_if_only_that_fits():
 @pytest.mark.parametrize(
     ("make", "batch_size", "count"),
     [
-        (lambda: (small(nn.BatchNorm1d(8)), pairs(4)), 4, 2),  # no single samples
-        (lambda: (small(nn.BatchNorm1d(8)), pairs(4096)), 4096, 4),  # no smaller statistics than memory demands
         (lambda: (small(), pairs(4096)), 4096, 8),
         (lambda: (small(), pairs(10)), 10, 4),
     ],
@@ -152,15 +163,14 @@ def test_two_stages_get_enough_to_overlap(make, batch_size, count):
     assert any(line.startswith(f"{count} micro-batches per batch, to keep 2 stages busy") for line in lines)
 
 
-@pytest.mark.parametrize(("middle", "count"), [((), 1), ((nn.BatchNorm1d(8),), 4)], ids=["plain", "BatchNorm"])
-def test_on_gpus_short_samples_may_stay_in_one_micro_batch(monkeypatch, middle, count):
+def test_on_gpus_short_samples_may_stay_in_one_micro_batch(monkeypatch):
     def as_on_gpus(settings, task, *, workers, device):
         return _for_speed(settings, task, workers=workers, device="cuda")
 
     monkeypatch.setattr("pipeline.train.choices.microbatches._for_speed", as_on_gpus)
     with logged_lines() as lines:
-        train_threads(small(*middle), pairs(8), stages=2, batch_size=8)
-    assert any(line.startswith(f"{count} micro-batch") for line in lines), lines
+        train_threads(small(), pairs(8), stages=2, batch_size=8)
+    assert any(line.startswith("1 micro-batch") for line in lines), lines
 
 
 def test_the_loss_is_chunked_only_if_the_smallest_micro_batches_do_not_fit(limit_memory, capfd):

@@ -14,6 +14,7 @@ from safetensors.torch import load_file
 import train_bert
 import train_resnet
 from tests.conftest import thorough
+from tests.helpers.threaded_jobs import train_in_threads
 
 MINE = """
 import torch, transformers
@@ -28,6 +29,12 @@ def layers():
     return nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 3)
 
 def own_forward(): return Doubled(*layers())
+class Centred(nn.Module):
+    def forward(self, x):
+        return x - x.mean(0) if self.training else x
+
+def centred(): return nn.Sequential(*layers(), Centred())
+def normalised(): return Doubled(*layers(), nn.BatchNorm1d(3))
 def plain(): return nn.Sequential(*layers())
 instance = own_forward()
 
@@ -40,6 +47,13 @@ def entropy(model, batch): return nn.functional.cross_entropy(model(batch[0]), b
 def squared(model, batch):
     scores = model(batch[0])
     return (scores - batch[0][:, :3]).square().mean(), {"top": scores.max(1).values.mean()}
+
+def weighted(model, batch):
+    return nn.functional.cross_entropy(model(batch[0]), batch[1], weight=torch.tensor([1.0, 9.0, 3.0]))
+
+def summed(model, batch): return nn.functional.cross_entropy(model(batch[0]), batch[1], reduction="sum")
+
+def spread(model, batch): return model(batch[0]).var(0).sum()
 
 def noisy(model, batch): return model(batch[0] + 1).mean()
 
@@ -82,6 +96,30 @@ def test_modules_and_losses_train_as_in_plain_torch(run, model, loss):
         (value[0] if loss == "squared" else value).backward()
         optimizer.step()
     torch.testing.assert_close(trained, dict(plain.state_dict()), atol=1e-6, rtol=0)
+
+
+@pytest.mark.parametrize(
+    ("model", "loss"),
+    [
+        *((model, loss) for model in ("plain", "own_forward") for loss in ("weighted", "summed", "spread")),
+        *((model, None) for model in ("centred", "normalised")),
+    ],
+)
+def test_any_loss_and_coupled_samples_train_on_two_stages_as_in_plain_torch(run, monkeypatch, model, loss):
+    def in_two_threads(decisions, task, world, hooks):
+        train_in_threads(decisions, task, stages=2)
+
+    monkeypatch.setattr("pipeline.api.recipe.train", in_two_threads)
+    flags = f"--model mine.py:{model} --dataset mine.py:points {PLAIN_SGD} --no-plots"
+    trained = run(flags + (f" --loss mine.py:{loss}" if loss else ""))
+    mine = runpy.run_path("mine.py")
+    plain = mine[model]()
+    optimizer = torch.optim.SGD(plain.parameters(), lr=0.1)
+    for _ in range(2):
+        optimizer.zero_grad()
+        mine[loss or "entropy"](plain, mine["points"]().tensors).backward()
+        optimizer.step()
+    torch.testing.assert_close(trained, dict(plain.state_dict()))
 
 
 @pytest.mark.parametrize(

@@ -135,7 +135,7 @@ def test_a_mean_over_samples_is_recognised():
     assert_close(found, expected)
 
 
-def test_a_loss_that_is_no_mean_is_not_split_and_gets_a_warning(monkeypatch):
+def test_a_loss_that_is_no_mean_is_not_split_and_start_up_says_so(monkeypatch):
     monkeypatch.delenv("HETURUN_ARGS")
     kinds = (with_loss(base, across_samples) for base in (heturun.Trainer, transformers.Trainer))
     assert_close(*(trained(make(kind)) for kind in kinds))
@@ -227,11 +227,16 @@ def test_a_first_batch_of_equal_lengths_does_not_hide_the_kind_of_mean(function)
     assert_close(*(trained(make(kind, **even_at_first())) for kind in kinds))
 
 
-@pytest.mark.parametrize("steps", [1, 2])
-def test_a_loss_of_both_kinds_gets_its_warning_with_the_first_unequal_lengths(steps):
+def test_a_loss_of_both_kinds_is_found_although_the_first_batch_has_equal_lengths():
     trainer = make(with_loss(heturun.Trainer, of_both_kinds), **even_at_first())
-    trainer.args.max_steps = steps
-    assert ("warning: the loss of a batch is a mean only if" in said_of_loss(trainer)) == (steps == 2)
+    assert "the loss of a batch is a mean only if" in said_of_loss(trainer)
+
+
+def test_a_sum_is_added_up_over_the_microbatches():
+    def summed(trainer, logits, labels):
+        return torch.nn.functional.cross_entropy(logits.transpose(1, 2), labels, reduction="sum") / 20
+
+    assert_close(*(trained(make(with_loss(base, summed))) for base in (heturun.Trainer, transformers.Trainer)))
 
 
 @pytest.mark.parametrize("obeys_switch", [True, False])
@@ -452,7 +457,8 @@ def test_what_compute_loss_stores_for_no_log_is_undone_with_one_warning():
     assert not trainer.seen and not trainer.total
 
 
-def test_records_that_the_loss_depends_on_are_undone_and_left_out_of_the_log():
+@pytest.mark.parametrize("has_own_log", [True, False])
+def test_a_loss_that_depends_on_its_records_is_refused(has_own_log):
     def growing(trainer, logits, labels):
         trainer.seen.append(1.0)
         return len(trainer.seen) * per_sample(trainer, logits, labels)
@@ -461,12 +467,11 @@ def test_records_that_the_loss_depends_on_are_undone_and_left_out_of_the_log():
         def log(self, logs, start_time=None):
             super().log({**logs, "mean": sum(self.seen) / len(self.seen)}, start_time)
 
-    trainer = make(Logging)
+    trainer = make(Logging if has_own_log else with_loss(heturun.Trainer, growing))
     trainer.seen = []
-    with logged_lines() as lines:
+    with pytest.raises(UserError, match=r"depends on values that compute_loss stores \(self.seen\)"):
         trainer.train()
-    assert sum("warning: the loss depends on values that compute_loss records" in line for line in lines) == 1
-    assert not trainer.seen and not any("mean" in entry for entry in trainer.state.log_history)
+    assert trainer.state.global_step == 0
 
 
 def test_a_count_in_the_state_stays_and_is_logged_even_if_the_loss_depends_on_it():

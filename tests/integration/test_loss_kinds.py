@@ -1,0 +1,209 @@
+"""With no option, `fit` and `Pipeline` make a plain loop's updates for any loss, and split only what may be split."""
+
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import nn
+
+import heturun
+from pipeline.errors import UserError
+from tests.helpers.log_capture import logged_lines
+from tests.helpers.plugins.scenarios import is_first_rank, scenario
+
+GENERATOR = torch.Generator().manual_seed(1)
+SAMPLES = 28  # the second batch is short
+BATCH = 16
+DATA = {
+    "x": torch.randn(SAMPLES, 4, 6, generator=GENERATOR),
+    "mask": (torch.arange(4) <= torch.arange(SAMPLES)[:, None] % 4).long(),
+    "tags": torch.randint(3, (SAMPLES, 4), generator=GENERATOR),
+    "y": (torch.rand(SAMPLES, generator=GENERATOR) < 0.3).long(),
+}
+DATA["tags"][::3, 2:] = -100
+CLASS_WEIGHTS = torch.tensor([1.0, 10.0, 3.0])
+
+
+class Centred(nn.Identity):
+    def forward(self, x):
+        return x - x.mean(0) if self.training else x
+
+
+LAYERS = {
+    "plain": nn.Identity,
+    "BatchNorm": lambda: nn.BatchNorm1d(4),
+    "frozen BatchNorm": lambda: nn.BatchNorm1d(4).eval(),
+    "hand-written": Centred,
+}
+
+
+def network(layer="plain"):
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(6, 8), LAYERS[layer](), nn.Tanh(), nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 3))
+
+
+def masked(logits, batch):
+    return (logits.square().sum(-1) * batch["mask"]).sum() / batch["mask"].sum()
+
+
+def dice(logits, batch):
+    chances = logits[:, 0, 0].sigmoid()
+    return 1 - 2 * (chances * batch["y"]).sum() / (chances.sum() + batch["y"].sum())
+
+
+def per_positive(logits, batch):
+    total = F.binary_cross_entropy_with_logits(logits[..., 0], batch["mask"].float(), reduction="sum")
+    return total / batch["mask"].sum().clamp(min=1)
+
+
+def contrastive(logits, batch):
+    return F.cross_entropy(logits[:, 0] @ logits[:, 1].T, torch.arange(len(logits)))
+
+
+LOSSES = {  # of the logits, (samples, 4, 3)
+    "samples": lambda logits, batch: logits.square().mean(),
+    "classes": lambda logits, batch: F.cross_entropy(logits[:, 0], batch["y"]),
+    "class weights": lambda logits, batch: F.cross_entropy(logits[:, 0], batch["y"], weight=CLASS_WEIGHTS),
+    "tokens": lambda logits, batch: F.cross_entropy(logits.flatten(0, 1), batch["tags"].flatten()),
+    "next tokens": lambda logits, batch: F.cross_entropy(logits[:, :-1].flatten(0, 1), batch["tags"][:, 1:].flatten()),
+    "mask": masked,
+    "sum": lambda logits, batch: F.cross_entropy(logits[:, 0], batch["y"], reduction="sum") / 10,
+    "two means": lambda logits, batch: masked(logits, batch) + logits.mean(),
+    "per positive": per_positive,
+    "Dice": dice,
+    "contrastive": contrastive,
+}
+WHOLE = ("two means", "per positive", "Dice", "contrastive", "BatchNorm", "hand-written")
+CASES = [*((name, "plain") for name in LOSSES), *(("tokens", layer) for layer in list(LAYERS)[1:])]
+
+
+def loss_of(name):
+    return lambda model, batch: LOSSES[name](model(batch["x"]), batch)
+
+
+def batches(size=BATCH, data=DATA):
+    return [{key: column[start : start + size] for key, column in data.items()} for start in range(0, SAMPLES, size)]
+
+
+def plain_loop(loss, updates, layer="plain"):
+    """Return the weights and the losses; an update is a list of batches, whose losses are averaged."""
+    model = network(layer)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    losses = []
+    for update in updates:
+        optimizer.zero_grad()
+        value = sum(loss(model, batch) for batch in update) / len(update)
+        value.backward()
+        optimizer.step()
+        losses.append(value.item())
+    return dict(model.state_dict()), losses
+
+
+def fit(loss, layer="plain", data=DATA, **options):
+    model = network(layer)
+    options = {"batch_size": BATCH, "sampler": range(SAMPLES), "argv": ["--no-plots"], **options}
+    with logged_lines() as lines:
+        result = heturun.fit(model, data, loss=loss, optimizer=torch.optim.SGD(model.parameters(), 0.1), **options)
+    return result, "\n".join(lines)
+
+
+def assert_trained(result, expected):
+    if result.is_main:
+        torch.testing.assert_close(dict(result.weights), expected[0])
+
+
+@scenario("2x1")
+@pytest.mark.parametrize(("name", "layer"), CASES)
+def test_fit_equals_a_plain_loop(name, layer):
+    result, output = fit(loss_of(name), layer)
+    assert_trained(result, plain_loop(loss_of(name), zip(batches()), layer))
+    is_whole = name in WHOLE or layer in WHOLE
+    assert (result.settings.microbatches == 1) == is_whole
+    assert ("would trade the result for speed" in output) == (is_whole and is_first_rank())
+
+
+@scenario("2x1")
+@pytest.mark.parametrize("name", ["class weights", "sum", "contrastive", "total"])
+def test_a_loop_with_its_own_batches_equals_a_plain_loop(name):
+    def per_total(model, batch):
+        return (model(batch["x"]).square().sum(-1) * batch["mask"]).sum() / batch["total"]
+
+    loss = per_total if name == "total" else loss_of(name)
+    own = [batch | {"total": batch["mask"].sum()} if name == "total" else batch for batch in batches()]
+    model = network()
+    with heturun.Pipeline(model, torch.optim.SGD(model.parameters(), 0.1), loss=loss, argv=[]) as pipe:
+        losses = [pipe.step(batch) for batch in own * 2]
+    assert losses == pytest.approx(plain_loop(loss, zip(own * 2))[1], rel=1e-5)
+
+
+@scenario("2x1")
+@pytest.mark.parametrize(("name", "layer"), [("sum", "plain"), ("samples", "BatchNorm")])
+def test_the_batches_of_an_update_are_averaged_and_still_overlap(name, layer):
+    result, output = fit(loss_of(name), layer, batch_size=7, accumulate=4)
+    assert_trained(result, plain_loop(loss_of(name), [batches(7)], layer))
+    assert "drains" not in output
+
+
+@scenario("1x2")
+@pytest.mark.parametrize("name", ["sum", "contrastive"])
+def test_replicas_average_their_own_losses_as_under_ddp(name):
+    result, output = fit(loss_of(name), batch_size=14)
+    assert_trained(result, plain_loop(loss_of(name), [batches(14)]))
+    assert output.count("as under DDP") == is_first_rank()
+
+
+@scenario("2x1")
+def test_labels_that_are_ignored_only_in_a_few_samples_are_counted():
+    data = DATA | {"tags": DATA["tags"].clamp(min=0)}
+    data = {key: column.repeat_interleave(8, dim=0) for key, column in data.items()}
+    data["tags"][1:6, 1:] = -100  # the test reads none of these
+    result, _ = fit(loss_of("tokens"), data=data)
+    first = {key: column[:SAMPLES] for key, column in data.items()}
+    assert_trained(result, plain_loop(loss_of("tokens"), zip(batches(data=first))))
+
+
+@scenario("2x1")
+def test_a_schedule_that_needs_micro_batches_is_refused_and_what_is_typed_is_obeyed():
+    with pytest.raises(UserError, match=r"one micro-batch per stage.*not a mean.*--microbatches 2$"):
+        fit(loss_of("contrastive"), pipeline="2bw")
+    result, _ = fit(loss_of("contrastive"), microbatches=2, batch_size=SAMPLES)
+    assert_trained(result, plain_loop(loss_of("contrastive"), [batches(14)]))
+    assert fit(loss_of("contrastive"), count=lambda batch: len(batch["x"]))[0].settings.microbatches > 1
+
+
+@scenario("2x1")
+@pytest.mark.parametrize(("layer", "count"), [("plain", 4), ("BatchNorm", 1)])
+def test_a_random_loss_is_weighted_by_its_samples_with_one_line(layer, count):
+    def denoising(model, batch):
+        noise = torch.randn_like(batch["x"])
+        return F.mse_loss(model(batch["x"] + noise), noise[..., :3])
+
+    result, output = fit(denoising, layer)
+    assert result.settings.microbatches == count
+    assert output.count("the loss is random") == is_first_rank()
+
+
+@scenario("2x1")
+def test_a_collator_that_masks_at_random_does_not_keep_batches_whole():
+    def collate(rows):
+        batch = torch.utils.data.default_collate(rows)
+        batch["tags"][:, 1:].masked_fill_(torch.rand(len(rows), 3) < 0.5, -100)
+        return batch
+
+    result, output = fit(loss_of("tokens"), collate=collate)
+    assert result.settings.microbatches > 1
+    assert ("the loss is a mean over the labels" in output) == is_first_rank()
+
+
+@scenario("2x1")
+@pytest.mark.parametrize("side", ["left", "right"])
+def test_left_padding_that_moves_the_positions_keeps_batches_whole(side):
+    transformers = pytest.importorskip("transformers")
+    rows = [torch.arange(1, 3 + index % 5) for index in range(8)]
+
+    def collate(samples):
+        ids = nn.utils.rnn.pad_sequence(samples, batch_first=True, padding_side=side)
+        return {"input_ids": ids, "attention_mask": (ids > 0).long(), "labels": ids.masked_fill(ids == 0, -100)}
+
+    model = transformers.GPT2LMHeadModel(transformers.GPT2Config(vocab_size=8, n_embd=8, n_layer=2, n_head=2))
+    result = heturun.fit(model, rows, collate=collate, argv=["--no-plots"])
+    assert (result.settings.microbatches == 1) == (side == "left")
