@@ -32,6 +32,7 @@ from pipeline.analysis.stage_costs import Seconds, StageCosts, check_model, inpu
 from pipeline.core.all_reduce_codecs import CODECS, INT8
 from pipeline.core.config.base import FIT
 from pipeline.core.options.flags import option
+from pipeline.core.plugins import is_plugin
 from pipeline.core.training_script import TrainingScript, as_training_script
 from pipeline.errors import UserError, attempt
 from pipeline.models.min_batch_size import has_batch_norm
@@ -431,6 +432,9 @@ def _strategies(settings: Settings, argv: Sequence[str], measured: set[int]) -> 
     if settings.team > 1:
         raise UserError(f"the plan command does not support --team {settings.team}; remove the option")
     splits = {settings.batch_size // samples for samples in measured if samples < settings.batch_size}
+    is_own = settings.task == FIT or is_plugin(settings.model) or settings.loss is not None
+    if is_own and measured == {settings.batch_size} and schedule_of(settings.pipeline).splits_batches:
+        splits = {1}  # the profile has whole batches because splitting them would change the result
     parts = (
         {settings.microbatches} if settings.microbatches else splits or {min(DEFAULT_MICROBATCHES, settings.batch_size)}
     )

@@ -260,6 +260,11 @@ def test_a_fast_link_gets_one_pipeline_under_all_reduce(planned):
     assert "diloco" not in report
 
 
+def test_a_plan_does_not_split_the_batches_that_a_profile_has_kept_whole(planned):
+    _, chosen, _ = planned(1e10, "--batch-size", "4", "--pipeline", "1f1b", "--sync", "allreduce")
+    assert chosen.microbatches == 1
+
+
 def test_given_options_of_the_synchroniser_are_kept(planned):
     report, chosen, _ = planned(1e9, "--local-sgd", "--outer", "diloco", "--local-steps", "48", "--pipeline", "1f1b")
     assert (chosen.outer, chosen.local_steps, chosen.fragments, chosen.compressor) == ("diloco", 48, 8, "int8")
