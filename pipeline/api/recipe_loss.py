@@ -21,11 +21,12 @@ from pipeline.datasets.base import Split, Splits
 from pipeline.errors import UserError
 from pipeline.frontend.cut import cut
 from pipeline.frontend.loss_mean import Finding, Mean, MeanTest, Sampled
-from pipeline.frontend.loss_test import find_in_cut_model, log_replicas_as_in_ddp, spread_indices, with_finding
+from pipeline.frontend.loss_weighting import find_in_cut_model, log_replicas_as_in_ddp, spread_indices, with_finding
 from pipeline.loading.counting import LabelCount
 from pipeline.loading.damaged import readable_samples
 from pipeline.loading.loader import Batch, Key, Samples, is_read_with_inputs, sample_of
 from pipeline.loading.own_split import read_example
+from pipeline.loading.pairs import REPEATED_SAMPLES
 from pipeline.models.boundary import caller, from_inputs
 from pipeline.models.criterion import BertPretraining, Criterion, TensorSums
 from pipeline.models.global_rng import seeded
@@ -192,14 +193,15 @@ def _loss_test(train: Split, loss: Loss | None, counter: _Counter, settings: Set
     may_couple = is_plugin(settings.model) and settings.has_script_batch_to_cut and not train.places
     if loss is None and not may_couple:
         return None
-    inputs = read_example(_spread_samples, train.inputs)
-    labels = read_example(_spread_samples, train.targets)
+    indices = range(min(train.size, REPEATED_SAMPLES)) if plan.is_stream(train) else spread_indices(train.size)
+    inputs = read_example(partial(_readable, indices), train.inputs)
+    labels = read_example(partial(_readable, indices), train.targets)
     return _ScriptLossTest([(inputs[index], labels[index]) for index in inputs if index in labels], loss, counter)
 
 
-def _spread_samples(samples: Samples) -> dict[int, Batch]:
+def _readable(indices: Sequence[int], samples: Samples) -> dict[int, Batch]:
     readable = {}
-    for index in spread_indices(len(samples)):
+    for index in indices:
         with suppress(Exception), seeded(index):  # the loader reports the sample when training reaches it
             readable[index] = samples[index]
     return readable

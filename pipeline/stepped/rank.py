@@ -23,7 +23,7 @@ from pipeline.export.model_files import ModelFiles, without_base_matrices
 from pipeline.frontend.cut import cut_for_run
 from pipeline.frontend.generation import Call, Generation
 from pipeline.frontend.initial_weights import share_initial_weights
-from pipeline.frontend.loss_test import DataLossTest
+from pipeline.frontend.loss_weighting import DataLossTest
 from pipeline.frontend.own_module import redirect_dispatch_hooks
 from pipeline.frontend.result import Result
 from pipeline.loading.user_batches import UserData

@@ -42,6 +42,13 @@ def points():
     x = torch.randn(8, 4, generator=torch.Generator().manual_seed(0))
     return torch.utils.data.TensorDataset(x, x[:, :3].argmax(1))
 
+class Endless(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        while True:
+            yield from points()
+
+def endless(): return Endless()
+
 def entropy(model, batch): return nn.functional.cross_entropy(model(batch[0]), batch[1])
 
 def squared(model, batch):
@@ -120,6 +127,11 @@ def test_any_loss_and_coupled_samples_train_on_two_stages_as_in_plain_torch(run,
         mine[loss or "entropy"](plain, mine["points"]().tensors).backward()
         optimizer.step()
     torch.testing.assert_close(trained, dict(plain.state_dict()))
+
+
+def test_a_loss_is_tested_on_the_start_of_an_endless_stream(run, capfd):
+    run("--model mine.py:plain --dataset mine.py:endless --loss mine.py:weighted --batch-size 8 --max-steps 2")
+    assert "the loss is a class-weighted mean" in capfd.readouterr().out
 
 
 @pytest.mark.parametrize(
