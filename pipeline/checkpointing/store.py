@@ -10,7 +10,8 @@ end            releases the lock                         raise if the last check
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping
+import os
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from importlib import import_module
@@ -21,7 +22,15 @@ from typing import TYPE_CHECKING, Any
 import torch.distributed as dist
 from torch import Tensor
 
-from pipeline.checkpointing.directory import Writer, checkpoints, find_latest, replica_folder, run_of, set_aside
+from pipeline.checkpointing.directory import (
+    Writer,
+    checkpoints,
+    find_latest,
+    is_recovery,
+    replica_folder,
+    run_of,
+    set_aside,
+)
 from pipeline.checkpointing.disk import TIMEOUT_SHARE, Disk, DiskTask
 from pipeline.checkpointing.emergency import SaverElection
 from pipeline.checkpointing.last_save import report_emergency_save, report_save
@@ -30,6 +39,7 @@ from pipeline.checkpointing.resume import ResumeState
 from pipeline.cluster.signals import current_watch
 from pipeline.cluster.snapshots.store import local_snapshot
 from pipeline.core.config.output import CheckpointConfig
+from pipeline.core.extra_arguments import START_AFRESH, is_switched_on
 from pipeline.core.io.atomic_write import OVER_QUOTA
 from pipeline.core.log import get_logger
 from pipeline.core.resume_rule import CHECKPOINT_DIRECTORY, Save
@@ -183,7 +193,7 @@ class CheckpointStore:
             raise error
 
     def _claim(self) -> None:
-        """Take the lock, refuse a directory of another run, and set damaged checkpoints aside."""
+        """Take the lock, refuse a directory of another run, and set damaged or abandoned checkpoints aside."""
         assert self._lock is not None and self._directory is not None
         resumed = self._settings.resume_directory if self._resume is None else self._resume.folder
         latest = None if resumed is None else find_latest(resumed)
@@ -193,15 +203,10 @@ class CheckpointStore:
         if conflict is not None:
             self._lock.release()
             raise UserError(conflict)
-        damaged_checkpoints = () if self._resume is None else self._resume.damaged
-        for damaged in damaged_checkpoints:
-            try:
-                new_path = set_aside(Path(damaged))
-                logger.warning(f"warning: {damaged} was renamed to {new_path}")
-            except OSError as error:
-                raise UserError(
-                    f"{damaged} is damaged, and cannot be renamed ({error.strerror}); move it elsewhere"
-                ) from None
+        if self._resume is not None:
+            _set_all_aside(map(Path, self._resume.damaged), "damaged")
+        elif resumed is None:  # `directory_conflict` has found nothing else there
+            _set_all_aside(checkpoints(self._directory), "abandoned")
         control = self._collectives.world.control
         if control is not None:
             control.publish(CHECKPOINT_DIRECTORY, str(self._settings.checkpoint))
@@ -234,7 +239,7 @@ class CheckpointStore:
         assert self._directory is not None
         if finite is None:
             finite = [name for name in tensors if name.startswith("model.")]
-        is_recovery = kind == RECOVERY
+        recovers = kind == RECOVERY
         keep_every = self._settings.keep_every
         request = CheckpointRequest(
             directory=self._directory,
@@ -243,10 +248,10 @@ class CheckpointStore:
             values=values,
             keep=self._settings.keep,
             group=group,
-            writer=lambda: self.writer()._replace(keep_every=keep_every, best=best, is_recovery=is_recovery),
+            writer=lambda: self.writer()._replace(keep_every=keep_every, best=best, is_recovery=recovers),
             ask=check_may_write,
             disk=self.disk,
-            is_optional=is_recovery or self._is_optional(background),
+            is_optional=recovers or self._is_optional(background),
             finite=finite,
         )
         began = monotonic()
@@ -488,6 +493,15 @@ def _result_within(task: DiskTask | None, seconds: float) -> Any:
     return task.future.result()
 
 
+def _set_all_aside(paths: Iterable[Path], why: str) -> None:
+    for path in paths:
+        try:
+            new_path = set_aside(path, why)
+        except OSError as error:
+            raise UserError(f"{path} is {why}, and cannot be renamed ({error.strerror}); move it elsewhere") from None
+        logger.warning(f"warning: {path} was renamed to {new_path}")
+
+
 def check_empty(directory: Path) -> None:
     """Raise `UserError` if a new run may not write its checkpoints into `directory`."""
     conflict = directory_conflict(directory, None, run="")
@@ -498,6 +512,8 @@ def check_empty(directory: Path) -> None:
 def directory_conflict(directory: Path, resumed: str | None, *, run: str) -> str | None:
     """Return an error message if `directory` has the checkpoints of another run, else None.
 
+    Under --start-afresh, recovery checkpoints do not count, like the snapshots that they copy.
+
     Args:
         resumed: the directory that this run resumes from.
         run: the id of the run that wrote the checkpoint there.
@@ -506,6 +522,8 @@ def directory_conflict(directory: Path, resumed: str | None, *, run: str) -> str
     if not existing:
         return None
     if resumed is None:
+        if is_switched_on(os.environ, START_AFRESH) and all(map(is_recovery, existing)):
+            return None
         return (
             f"--checkpoint {directory}: contains checkpoints of an earlier run (the last: {existing[-1].name}); "
             "pass --resume to continue that run, or use another directory"
