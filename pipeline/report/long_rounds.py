@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from pipeline.settings import Settings
 
 MAX_UPDATES_PER_ROUND = 10
+CERTAINLY_LONG = 50  # in updates; the first round, which connects the replicas, lasts less than this on a fast link
 RECENT_ROUNDS = 5  # rounds are too long if most of these are; a replica's pause lengthens at most two
 
 
@@ -40,6 +41,8 @@ class RoundCount:
     def recent_span(self) -> int:
         """The number of updates that most of the recent rounds have reached, including the round that is running."""
         spans = [end - start for start, end in pairwise((*self.ends, self.updates - self.alone))]
+        if len(spans) == 2 and min(spans) > CERTAINLY_LONG:  # a short run may never begin a third round
+            return min(spans)
         missing = [0] * (RECENT_ROUNDS - len(spans))
         return median_low(spans + missing)
 

@@ -32,7 +32,7 @@ from pipeline.core.actions import Action, Handlers, Op
 from pipeline.transport.device_wait import DeviceWaiter
 
 SPARE_S = 0.01  # work that the GPU should have left once the host has launched the pass after an update
-LONGEST_DELAY_S = 0.03  # the lead covers launches up to this time, or up to the time of an update
+COVERED_S = 0.03  # the lead covers launches up to this time, even if updates are shorter
 OBSERVE_EVERY_S = 2.0  # the clocks of a host and its GPU drift apart by far less than `SPARE_S` in this time
 MAX_UNOBSERVED_S = 10.0  # if the GPU reaches all marks during launches for this long, one update waits for its mark
 REMEMBERED_INTERVALS = 3
@@ -162,7 +162,7 @@ class UpdatePace:
         # Only the shortest gap counts, since a gap may be a wait for another worker.
         gaps_s = min((launch.gaps_s for launch in self._launches if launch.gaps_s is not None), default=0.0)
         # A longer lead would only age the averages; but queued short passes also hide a thread's wait for a core.
-        longest_s = max(median(self._intervals_s or [0.0]), LONGEST_DELAY_S)
+        longest_s = max(median(self._intervals_s or [0.0]), COVERED_S)
         return SPARE_S + min(actions_s + gaps_s, longest_s)
 
     def _wait_until_due(self) -> None:

@@ -33,7 +33,6 @@ class SynchroniserEntry(RegistryEntry):
         elastic: a job survives the loss of a pipeline.
         mixes: the synchroniser averages weights, not gradients.
         asynchronous: no replica waits for the slowest, so the pipelines' speeds add up.
-        overlaps: it sends while the replicas compute.
         sectioned: it works on each section separately, and so supports unequal pipelines.
         weighted: it weights pipelines by their samples, so their batches may differ.
         stepped: it works in the user's own loop, `heturun.Pipeline`; if it is `weighted`, also in `heturun.Trainer`.
@@ -60,7 +59,6 @@ class SynchroniserEntry(RegistryEntry):
     elastic: bool = True
     mixes: bool = True
     asynchronous: bool = False
-    overlaps: bool = False
     sectioned: bool = False
     weighted: bool = False
     stepped: bool = False
@@ -94,7 +92,6 @@ CHOCO = SynchroniserEntry(
     compresses=True,
     local=True,
     buckets=True,
-    overlaps=True,
     options=("consensus_stepsize",),
     footprint=Footprint(8.2, 7.4, 8.4),  # 6.1 when idle, but it overlaps with the forward
 )
@@ -135,7 +132,6 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         codecs=True,
         short=True,
         asynchronous=True,
-        overlaps=True,
         sectioned=True,
         stepped=True,
         footprint=Footprint(5, 7, 8),
@@ -224,7 +220,6 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         mixes=False,
         servers=True,
         schedule="hetpipe",
-        overlaps=True,
         sectioned=True,
         options=("overlap_sync", "async_rule"),
         footprint=Footprint(2.2, 4.2, 5.2),
@@ -235,7 +230,6 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         "gradients of all live replicas before every update",
         mixes=False,
         servers=True,
-        overlaps=True,
         skips_updates=False,
         footprint=Footprint(2.2, 3, 4.9),
     ),
@@ -247,7 +241,6 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         mixes=False,
         servers=True,
         asynchronous=True,
-        overlaps=True,
         options=("async_rule",),
         skips_updates=False,
         footprint=Footprint(6.2, 7.2, 11.1),
@@ -273,7 +266,6 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         entry_point="pipeline.sync.decentralized.sgp:osgp",
         help="overlap SGP (Assran et al., 2019): `sgp`, overlapped with the next `--overlap-steps` updates",
         gossips=True,
-        overlaps=True,
         footprint=Footprint(4, 4, 5.8),
     ),
     "parallel_choco": CHOCO,
@@ -376,7 +368,6 @@ SWITCHES = FilteredNames(SYNCHRONISERS, lambda sync: sync.short)
 ELASTIC = FilteredNames(SYNCHRONISERS, lambda sync: sync.elastic)
 MIXING = FilteredNames(SYNCHRONISERS, lambda sync: sync.mixes)
 ASYNCHRONOUS = FilteredNames(SYNCHRONISERS, lambda sync: sync.asynchronous)
-OVERLAPPING = FilteredNames(SYNCHRONISERS, lambda sync: sync.overlaps)
 SECTIONED = FilteredNames(SYNCHRONISERS, lambda sync: sync.sectioned)
 WEIGHTED = FilteredNames(SYNCHRONISERS, lambda sync: sync.weighted)
 STEPPED = FilteredNames(SYNCHRONISERS, lambda sync: sync.stepped)

@@ -316,7 +316,7 @@ def test_losses_are_weighted_by_their_samples() -> None:
         record("window", number, number, samples=samples, loss=loss)
         for number, (samples, loss) in enumerate(samples_and_losses, start=1)
     ]
-    figures = RunMetrics.from_values(json.loads(json.dumps(extract_metrics(events=events, warmup=0).to_values())))
+    figures = RunMetrics.from_values(json.loads(json.dumps(vars(extract_metrics(events=events, warmup=0)))))
     assert figures.curve[-2:] == ((39, 4.0), (41, 2.0))
     assert loss_at(figures.curve, 41, figures.curve_samples) == pytest.approx((320 + 320 + 160 + 164) / 562)
 

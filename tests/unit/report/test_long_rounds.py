@@ -32,12 +32,13 @@ def warns(spans, *, alone=0):
     [
         ([10] * 20, False),
         ([11] * 3, True),
+        ([400, 60], True),
         ([400] + [1] * 50, False),
         (([400, 30] + [1] * 50) * 3, False),
         ([1] * 10_000 + [30] * 3, True),
         ([30, 5] * 3, True),
     ],
-    ids=["ten", "eleven", "an_early_pause", "rare_pauses", "after_hours", "cut_by_epochs"],
+    ids=["ten", "eleven", "two_very_long", "an_early_pause", "rare_pauses", "after_hours", "cut_by_epochs"],
 )
 def test_the_warning_is_due_if_most_recent_rounds_span_over_ten_updates(spans, is_due):
     assert warns(spans) == is_due

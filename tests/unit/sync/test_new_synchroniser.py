@@ -53,7 +53,7 @@ class HalfWay(BaseSynchroniser):
 @pytest.fixture(autouse=True)
 def declare(monkeypatch):
     """Register `half_way`, and return a function that declares further properties of it."""
-    entry = SynchroniserEntry(entry_point=f"{__name__}:HalfWay", help="a toy", asynchronous=True, overlaps=True)
+    entry = SynchroniserEntry(entry_point=f"{__name__}:HalfWay", help="a toy", asynchronous=True)
 
     def register(**properties):
         monkeypatch.setitem(SYNCHRONISERS, "half_way", replace(entry, **properties))
@@ -67,7 +67,6 @@ def test_an_entry_agrees_with_its_class(name):
     entry = SYNCHRONISERS[name]
     sync = make_synchroniser(settings_of("train_resnet.py", ["--sync", name, *entry.recommended_flags]))
     assert entry.asynchronous == is_asynchronous(sync)
-    assert entry.overlaps == (sync.timing != "blocking" or sync.uses_servers)
     assert entry.servers == sync.uses_servers
     assert entry.gossips == sync.gossips
     assert all(hasattr(Settings, field) for field in entry.options)
