@@ -10,7 +10,8 @@ from pipeline.core.registry import RegistryEntry, load
 
 USAGE = "heturun trace DIR [OTHER ...]"
 EPILOG = """DIR is the --trace directory of a training run. If the hosts share no file system, first copy their files
-into one directory. Several runs are shown side by side. Each DIR gets timeline.png, and trace.json for ui.perfetto.dev.
+into one directory. Several runs are shown side by side. Each DIR gets timeline.png and .pdf, and trace.json for
+ui.perfetto.dev.
 """
 ANALYSER = RegistryEntry(
     entry_point="pipeline.analysis.trace_replay:describe_traces", help="loaded lazily: imports torch"

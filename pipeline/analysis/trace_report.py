@@ -17,7 +17,7 @@ from pipeline.analysis.wait_analysis import (
     recorded_spans,
 )
 from pipeline.analysis.what_if import Resimulate, gains, planned_bubble, speed
-from pipeline.core.trace import Span, bubble_fraction, kind, write_chrome_trace
+from pipeline.core.trace import Span, bubble_fraction, kind, steady_part, write_chrome_trace
 from pipeline.errors import UserError
 from pipeline.report.plots import draw_timelines
 from pipeline.report.recording import longest_segment, read_recordings
@@ -60,7 +60,7 @@ Resimulator = Callable[[RecordedRun], Resimulate | None]
 
 
 def describe_traces(directories: Sequence[Path], *, resimulator: Resimulator = lambda run: None) -> str:
-    """Read each directory's trace, write trace.json and timeline.png there, and return the report.
+    """Read each directory's trace, write trace.json and the timeline there, and return the report.
 
     `resimulator` predicts the effect of speed changes in runs whose replicas average weights (see `gains`).
 
@@ -68,14 +68,18 @@ def describe_traces(directories: Sequence[Path], *, resimulator: Resimulator = l
         UserError: a directory has no trace, or cannot be written.
     """
     runs = [read_run(directory) for directory in directories]
-    plots = {directory / "timeline.png": [run] for directory, run in zip(directories, runs, strict=True)}
+    plots = {
+        directory / name: [run]
+        for directory, run in zip(directories, runs, strict=True)
+        for name in ("timeline.png", "timeline.pdf")
+    }
     if len(runs) > 1:
         plots[directories[-1] / "beside.png"] = runs
     try:
         for directory, run in zip(directories, runs, strict=True):
             write_chrome_trace(directory / "trace.json", [span for report in run.reports for span in report.spans])
         for path, shown in plots.items():
-            draw_timelines(path, {recorded.name: last_part(recorded.spans) for recorded in shown})
+            draw_timelines(path, {recorded.name: _shown_part(recorded) for recorded in shown})
     except OSError as error:
         raise UserError(f"{error.filename}: cannot be written ({error.strerror or error})") from None
     written = [*(directory / "trace.json" for directory in directories), *plots]
@@ -105,6 +109,11 @@ def read_run(directory: Path) -> RecordedRun:
         settings=recordings[0].settings,
         is_unequal=recordings[0].is_unequal,
     )
+
+
+def _shown_part(run: RecordedRun) -> list[Span]:
+    marks = [mark for report in run.reports for mark in report.marks]
+    return steady_part(last_part(run.spans), marks)
 
 
 def last_part(spans: Sequence[Span], boxes: int = BOXES) -> list[Span]:

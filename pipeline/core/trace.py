@@ -20,6 +20,8 @@ from typing import Any, NamedTuple
 from pipeline.core.actions import Op
 
 COMPUTE = frozenset(op.value for op in Op if op.traits.computes)
+STALL = "stall"  # the action of a mark for a delay that --hetero has injected
+ROUND = "round "  # followed by its members, the action of a mark for a round of averaging
 _WITHOUT_STAGE = frozenset(op.value for op in Op if op.traits.is_exchange or op.traits.is_tied)
 _TEXT = re.compile(r"(\d*)(\D*)(\d*)")  # parts of an action's text: stage, letters, micro-batch
 
@@ -138,6 +140,22 @@ def busy_fraction(spans: Sequence[Span]) -> float:
 def bubble_fraction(spans: Sequence[Span]) -> float:
     """Return the fraction of time not spent computing, 1 - `busy_fraction`; 0 without spans."""
     return 1.0 - busy_fraction(spans) if spans else 0.0
+
+
+def steady_part(spans: Sequence[Span], marks: Sequence[Span] = ()) -> list[Span]:
+    """Cut spans and marks to the time that all workers have recorded, before any pipeline drains.
+
+    A pipeline drains after its first stage's last forward. If no update lies before that, all spans are kept.
+    """
+    first_starts = {span[:2]: span.start for span in reversed(spans)}
+    last_forwards = {span.pipeline: span.end for span in spans if span.stage == 0 and kind(span.action) == "F"}
+    begin = max(first_starts.values())
+    end = min(last_forwards.values(), default=begin)
+    if not any(kind(span.action) == "U" and begin <= span.start < end for span in spans):
+        begin = min(first_starts.values())
+        end = max(span.end for span in spans)
+    inside = (span for span in chain(spans, marks) if span.end >= begin and span.start <= end)
+    return [span._replace(start=max(span.start, begin), end=min(span.end, end)) for span in inside]
 
 
 def shift(spans: Iterable[Span], by_s: float) -> list[Span]:

@@ -11,6 +11,7 @@ the process was suspended.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 
@@ -21,6 +22,8 @@ from pipeline.hetero.emulator.precise_sleep import Clock, SpinClock
 from pipeline.hetero.slowdowns import SLOWED, Slowdowns
 from pipeline.placement import Place
 from pipeline.transport.device_wait import DEFAULT_WAITER, DeviceWaiter
+
+REMEMBERED_STALLS = 1000
 
 
 class Straggler:
@@ -54,6 +57,7 @@ class Straggler:
         self._waited = waited
         self._earlier_s = earlier_s
         self._settle = synchronize or (lambda: None)
+        self.stalls = deque[tuple[float, float]](maxlen=REMEMBERED_STALLS)  # start and end of the last delays
 
     def carry_out(self, action: Action, handler: Callable[[Action], object]) -> None:
         """Run an operation with its pause and slowdown."""
@@ -62,7 +66,7 @@ class Straggler:
         pause_s = self._profile.pause_before(self._place, action, self._seed)
         if pause_s > 0:
             self._settle()
-            self._clock.wait(pause_s)
+            self._stall(pause_s)
         if not self._profile.stretches_at(self._place, self._trained_s(), microbatch=action.microbatch):
             handler(action)
             return
@@ -74,7 +78,12 @@ class Straggler:
         took_s = self._clock.now() - start - self._waited()
         extra_s = self._profile.stretch(self._place, took_s, self._trained_s(), microbatch=action.microbatch)
         if extra_s > 0:
-            self._clock.wait(extra_s)
+            self._stall(extra_s)
+
+    def _stall(self, seconds: float) -> None:
+        start = self._clock.now()
+        self._clock.wait(seconds)
+        self.stalls.append((start, start + seconds))
 
     def _trained_s(self) -> float:
         return self._earlier_s + self._clock.now() - (self._began or 0.0)

@@ -170,6 +170,7 @@ class MetricsLogger:
         self.validations: list[tuple[float, float]] = []
         self.sent = Traffic()
         self.reached: list[tuple[float, float]] = []
+        self.timed: list[tuple[float, float, float | None]] = []  # training time, loss and accuracy of this attempt
 
     @property
     def curve(self) -> list[tuple[float, float]]:
@@ -260,6 +261,8 @@ class MetricsLogger:
         elif line_format:
             self.info(self.metrics_line(update, {f"eval_{name}": value for name, value in means.items()}))
         self.validations.append((update, means["loss"]))
+        if self._totals is not None:
+            self.timed.append((self._totals().trained_s, means["loss"], means.get("acc")))
         if self.sent.bytes and "acc" in means:
             self.reached.append((self.sent.bytes, means["acc"]))
         values = {"epoch": epoch, "update": update, **means, "samples": sums.get("samples", 0.0), **extra}

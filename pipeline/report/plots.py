@@ -9,21 +9,23 @@ from pathlib import Path
 from typing import Any
 
 from pipeline.core.actions import OTHER, Box, Op
-from pipeline.core.trace import Span, format_stages, kind, number, stage_of, stages_held
+from pipeline.core.trace import ROUND, STALL, Span, format_stages, kind, number, stage_of, stages_held
 
 Curve = Sequence[tuple[float, float]]  # (update, loss)
 
 BOXES = {op.value: op.traits.box for op in Op}  # an action's letters -> its box style
 PALEST = 0.6  # how far the colour of a worker's last stage is blended towards white
+ROUND_COLOUR = "#5d3a9b"
+STALL_COLOUR = "#8c8c8c"
 _DPI = 110
 
 
 def draw_timeline(path: str | Path, spans: Sequence[Span]) -> None:
-    """Write a Gantt chart as a PNG: a row per worker, a box per action, with its micro-batch number where it fits.
+    """Write a Gantt chart as a PNG or PDF: a row per worker, and a box per action with its micro-batch's number.
 
-    If a worker holds several stages, later ones are paler.
+    If a worker holds several stages, later ones are paler. Stalls are hatched, and rounds are strips below the boxes.
     """
-    draw_timelines(path, {"Timeline of the last steps": spans})
+    draw_timelines(path, {"Timeline": spans})
 
 
 def draw_timelines(path: str | Path, jobs: Mapping[str, Sequence[Span]]) -> None:
@@ -34,7 +36,10 @@ def draw_timelines(path: str | Path, jobs: Mapping[str, Sequence[Span]]) -> None
     for axes, (title, spans) in zip(panels, jobs.items(), strict=True):
         _draw_rows(axes, spans, length_ms)
         axes.set_title(title, loc="left", parse_math=False)
-    figure.savefig(path)
+    from matplotlib import rc_context
+
+    with rc_context({"pdf.fonttype": 42}):  # publishers refuse the default, Type 3
+        figure.savefig(path)
 
 
 def _length_ms(spans: Sequence[Span]) -> float:
@@ -46,21 +51,42 @@ def _draw_rows(axes: Any, spans: Sequence[Span], length_ms: float) -> None:
     ranks = list(stages_by_rank)
     first = min(span.start for span in spans)
     ms_per_pixel = length_ms / (14 * _DPI * 0.88)
-    for box, boxes in _boxes(spans):
+    stalls = [span for span in spans if span.action == STALL]
+    rounds = [span for span in spans if str(span.action).startswith(ROUND)]
+    marks = {*stalls, *rounds}
+    height = 0.6 if rounds else 0.8
+
+    def bars(chosen: Sequence[Span], rank: tuple[int, int]) -> list[tuple[float, float]]:
+        return [(1e3 * (span.start - first), 1e3 * (span.end - span.start)) for span in chosen if span[:2] == rank]
+
+    for box, boxes in _boxes([span for span in spans if span not in marks]):
         for row, (rank, stages) in enumerate(stages_by_rank.items()):
-            here = [span for span in boxes if span[:2] == rank]
-            bars = [(1e3 * (span.start - first), 1e3 * (span.end - span.start)) for span in here]
-            colours = [_paler(box, stages, stage_of(span.action)) for span in here]
-            axes.broken_barh(bars, (row - 0.4, 0.8), facecolors=colours, edgecolor="white", linewidth=0.3)
+            colours = [_paler(box, stages, stage_of(span.action)) for span in boxes if span[:2] == rank]
+            axes.broken_barh(
+                bars(boxes, rank), (row - 0.4, height), facecolors=colours, edgecolor="white", linewidth=0.3
+            )
         axes.broken_barh([], (0, 0), facecolors=box.colour, label=box.label)
         if box != OTHER:
             _number_boxes(axes, boxes, ranks, first, ms_per_pixel, ink=_ink(box.colour))
+    hatched = {"facecolors": STALL_COLOUR, "edgecolor": "white", "hatch": "////", "linewidth": 0.5}
+    for row, rank in enumerate(ranks):
+        if stalls:
+            label = None if row else "injected stall"
+            axes.broken_barh(bars(stalls, rank), (row - 0.4, height), label=label, **hatched)
+        if rounds:
+            label = None if row else "round, with its pipelines"
+            axes.broken_barh(bars(rounds, rank), (row + 0.24, 0.18), label=label, color=ROUND_COLOUR, linewidth=0.5)
+    for span in rounds:
+        members = f" {span.action.removeprefix(ROUND)}"
+        axes.text(
+            1e3 * (span.end - first), ranks.index(span[:2]) + 0.35, members, va="center", fontsize=7, clip_on=True
+        )
     names = [f"pipeline {pipeline}\n{format_stages(stages)}" for (pipeline, _), stages in stages_by_rank.items()]
     axes.set_yticks(range(len(ranks)), names)
     axes.set_ylim(len(ranks) - 0.5, -0.5)
     axes.set_xlim(0, length_ms)
     axes.set_xlabel("ms")
-    axes.legend(loc="lower right", bbox_to_anchor=(1, 1), ncols=6, frameon=False, borderaxespad=0.3)
+    axes.legend(loc="lower right", bbox_to_anchor=(1, 1), ncols=5, frameon=False, borderaxespad=0.3)
 
 
 def draw_losses(path: str | Path, curve: Curve, validations: Curve) -> None:
@@ -95,6 +121,18 @@ def draw_accuracy_over_bytes(path: str | Path, reached: Curve) -> None:
     axes.set_xlabel("MB sent between replicas, all workers")
     axes.set_ylabel("accuracy")
     axes.set_title("Accuracy against bytes sent", loc="left")
+    axes.grid(alpha=0.25)
+    figure.savefig(path)
+
+
+def draw_metric_over_time(path: str | Path, name: str, points: Curve) -> None:
+    """Write a PNG of a metric of each validation against the seconds of training until then."""
+    figure, axes = _figure(width=8, height=4.5)
+    axes.plot(*zip(*points, strict=True), "o-", color="#f58518")
+    axes.set_xlim(left=0)
+    axes.set_xlabel("training time, s")
+    axes.set_ylabel(name)
+    axes.set_title(f"Validation {name} against time", loc="left")
     axes.grid(alpha=0.25)
     figure.savefig(path)
 

@@ -22,7 +22,7 @@ from pipeline.errors import UserError
 from pipeline.report.summary import RankReport
 
 NAMES = "pipeline-*-stage-*.json"
-RECORDING_FORMAT = 1
+RECORDING_FORMAT = 2  # format 2 adds marks
 
 
 class Recording(NamedTuple):
@@ -105,7 +105,8 @@ def align_clocks(recordings: Sequence[Recording]) -> list[Recording]:
 
 def _moved(report: RankReport, by_s: float) -> RankReport:
     intervals = tuple((begin + by_s, end + by_s) for begin, end in report.stretches)
-    return replace(report, spans=tuple(shift(report.spans, by_s)), stretches=intervals)
+    marks = tuple(shift(report.marks, by_s))
+    return replace(report, spans=tuple(shift(report.spans, by_s)), marks=marks, stretches=intervals)
 
 
 def of_last_run(recordings: Sequence[Recording]) -> list[Recording]:

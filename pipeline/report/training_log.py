@@ -591,10 +591,15 @@ class TrainingLog:
         """Record the distance between the replicas at an update."""
         self.log.event("consensus", {"update": update, "distance": distance})
 
-    def curves(self) -> dict[str, list[tuple[float, float]]]:
+    def curves(self) -> dict[str, list[Any]]:
         """Return the points of the summary's plots; only the logging rank has the training loss of all pipelines."""
         curve = self.log.curve if self._is_logging_rank() else []
-        return {"curve": curve, "validations": self.log.validations, "reached": self.log.reached}
+        return {
+            "curve": curve,
+            "validations": self.log.validations,
+            "reached": self.log.reached,
+            "timed": self.log.timed,
+        }
 
 
 class NullTrainingLog:
@@ -611,8 +616,8 @@ class NullTrainingLog:
     def gather_state(self) -> None:
         return None
 
-    def curves(self) -> dict[str, list[tuple[float, float]]]:
-        return {"curve": [], "validations": [], "reached": []}
+    def curves(self) -> dict[str, list[Any]]:
+        return {"curve": [], "validations": [], "reached": [], "timed": []}
 
 
 def _sum_of(rows: Collection[Row]) -> dict[str, float]:

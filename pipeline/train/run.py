@@ -298,7 +298,7 @@ def write_summary(worker: FitLoop) -> str:
 def _write_gathered(gathered: Sequence[Mapping[str, Any]], out: str, *, plots: bool) -> None:
     reports = [RankReport.from_values(results["report"]) for results in gathered]
     last_stage = next((results for results in gathered if results["curve"]), gathered[-1])
-    curves = {name: last_stage[name] for name in ("curve", "validations", "reached")}
+    curves = {name: last_stage[name] for name in ("curve", "validations", "reached", "timed")}
     job = None if last_stage["job"] is None else Totals(**last_stage["job"])
     write_reports(out, reports, plots=plots, job=job, cores=usable_cores(), **curves)
 

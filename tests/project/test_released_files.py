@@ -241,7 +241,7 @@ def test_a_profile_decides_the_cut(run, tmp_path, monkeypatch, capsys):
 
 def test_today_s_files_have_a_format_number(tmp_path):
     recording = read_recordings(FIXTURES / "1cac1df" / "sgd" / "trace")[0]
-    assert read(write_recording(tmp_path, recording))["format"] == 1
+    assert read(write_recording(tmp_path, recording))["format"] == 2
     write_chrome_trace(tmp_path / "trace.json", recording.report.spans)
     assert read(tmp_path / "trace.json")["format"] == 1
     write_reports(tmp_path, [recording.report], curve=(), validations=(), plots=False)

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractContextManager
@@ -39,6 +40,8 @@ from pipeline.transport.device_wait import DEFAULT_WAITER, DeviceWaiter
 Pieces = list[frames.View | bytes]
 Handler = Callable[[Peer, Payload], "Payload | None"]
 StateProvider = Callable[[], tuple[dict[str, Tensor], dict[str, Any]]]
+
+REMEMBERED_ROUNDS = 1000
 
 
 class RpcConnection(Protocol):
@@ -99,6 +102,7 @@ class Communicator(ABC):
         self._open_rounds: list[Round] = []  # oldest first
         self._opened_at: dict[Round, float] = {}
         self._last_round_s = 0.0
+        self.past_rounds = deque[tuple[tuple[int, ...], float, float]](maxlen=REMEMBERED_ROUNDS)  # members, start, end
         self.waiter = waiter
         self.copier = HostCopier(waiter)
 
@@ -274,6 +278,7 @@ class Communicator(ABC):
             try:
                 yield active
                 self._last_round_s = self.now() - self._opened_at[active]
+                self.past_rounds.append((tuple(members), active.began, self.now()))
             except GroupBroken as broken:
                 active.abort_round(broken.pipeline)
                 raise
@@ -312,7 +317,12 @@ class Communicator(ABC):
             PeerLost: a peer did not answer before the deadline, or its handler failed.
         """
         if number is None:
-            return dict(zip(payloads, self.ask(list(payloads.items()), stream), strict=True))
+            began = self.now()
+            replies = dict(zip(payloads, self.ask(list(payloads.items()), stream), strict=True))
+            partners = [peer for peer, reply in replies.items() if reply is not None and not is_server(peer)]
+            if partners:
+                self.past_rounds.append((tuple(sorted((self.pipeline, *partners))), began, self.now()))
+            return replies
         peers = list(payloads)
         with self.open_round(number, sorted((self.pipeline, *peers)), generations, stream_id(stream)) as active:
             received = active.swap(self.pack_all(payloads), 0)

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
+from math import ceil
 from statistics import fmean
 from threading import RLock, get_ident
 from time import perf_counter, time
@@ -23,7 +24,7 @@ from pipeline.cluster.hardware.cpu_limits import threads_per_worker
 from pipeline.cluster.world import World
 from pipeline.core.actions import Action, Handlers, Op
 from pipeline.core.attempt import current_attempt
-from pipeline.core.trace import Recorder, shift
+from pipeline.core.trace import ROUND, STALL, Recorder, Span, shift
 from pipeline.datasets.base import BatchSamples
 from pipeline.errors import UserError
 from pipeline.hetero.emulator.device import EmulatedDevice
@@ -133,9 +134,14 @@ class Worker(ABC):
         self._counted = 0  # batches that `samples` includes
         self._intervals: list[tuple[float, float]] = []  # start and end of each segment
         actions = TRACED_ACTIONS if self.settings.trace else 0
-        self.recorder = Recorder(
-            pipeline=self.world.pipeline, stage=self.world.stage, steps=self.settings.trace_steps, actions=actions
+        spec = plan.spec
+        # The timeline leaves out the steps in which a pipeline without flushes drains.
+        self._drain_steps = (
+            0 if plan.schedule.flushes else ceil((spec.depth - 1) / (spec.microbatches * spec.accumulate))
         )
+        steps = self.settings.trace_steps + self._drain_steps
+        self.recorder = Recorder(pipeline=self.world.pipeline, stage=self.world.stage, steps=steps, actions=actions)
+        self._straggler: Straggler | None = None
         self.slowdowns = slowdowns
         self.batches_left: int | None = None  # batches left in the run; set on a last stage whose loop knows its end
         self._feeds = KeptFeeds(())
@@ -363,6 +369,8 @@ class Worker(ABC):
             stats = {**stats, "updates_per_round": count.updates_per_round}
         reducer = self.replicas.reducer
         reduced_between_hosts = reducer.bytes_between_hosts if isinstance(reducer, GradientReducer) else 0
+        spans = self.recorder.spans(steps=None if steps is None else steps + self._drain_steps)
+        marks = [mark for mark in self._marks() if spans and mark.end > spans[0].start]
         return RankReport(
             rank=self.world.rank,
             host=self.world.host,
@@ -379,8 +387,20 @@ class Worker(ABC):
             bytes_between_hosts=int(stats.get("bytes_between_hosts", reduced_between_hosts)),
             mixing={**stats, "lost": list(self.replicas.lost)} if stats else None,
             stretches=tuple((begin + unix_offset, end + unix_offset) for begin, end in self._intervals),
-            spans=tuple(shift(self.recorder.spans(steps=steps), unix_offset)),
+            spans=tuple(shift(spans, unix_offset)),
+            marks=tuple(shift(marks, unix_offset)),
         )
+
+    def _marks(self) -> Iterator[Span]:
+        """Yield the last injected stalls and the last rounds, on the clock of the spans."""
+        place = self.world.pipeline, self.world.stage
+        if self._straggler is not None:
+            yield from (Span(*place, STALL, start, end) for start, end in self._straggler.stalls)
+        if isinstance(self.collectives, ElasticCollectives):
+            for endpoint in self.collectives.elastic_group.endpoints:
+                offset_s = perf_counter() - endpoint.p2p.now()
+                for members, start, end in endpoint.p2p.past_rounds.copy():
+                    yield Span(*place, ROUND + ",".join(map(str, members)), start + offset_s, end + offset_s)
 
     def _round_count(self) -> RoundCount | None:
         """Return the count of overlapped partial reduce or asynchronous AD-PSGD; None in any other job."""
@@ -585,7 +605,7 @@ class Worker(ABC):
         if timing is not None:
             device = emulated_device(timing, self.plan, pipeline=self.world.pipeline, worker=self.world.stage)
         attempt = current_attempt(os.environ)
-        straggler = make_straggler(
+        straggler = self._straggler = make_straggler(
             self.slowdowns,
             self.world.row[self.world.stage],
             seed=self.settings.seed,
