@@ -259,9 +259,12 @@ def _ours(case: Case, name: str, rank: int, backend: str) -> Run:
 
 def _transport(backend: str, rank: int) -> Any:
     if backend == "gloo":
+        from pipeline.cluster.gloo_threads import non_preempting_threads
         from pipeline.transport.torch_dist import TorchTransport
 
-        return TorchTransport(dist.group.WORLD, who=WorkerId(rank, stages_per_worker=2))
+        with non_preempting_threads():  # as in a job
+            group = dist.new_group()
+        return TorchTransport(group, who=WorkerId(rank, stages_per_worker=2))
     from mpi4py import MPI
 
     from pipeline.transport.mpi import MpiTransport

@@ -19,7 +19,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
@@ -31,6 +31,7 @@ from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 
 from pipeline.cluster.early_device import end_early_selection
 from pipeline.cluster.exit_handler import abort_mpi, control_channel, is_secondary, report_failures
+from pipeline.cluster.gloo_threads import non_preempting_threads
 from pipeline.cluster.hardware.cpu_limits import available_cores, cgroup_cpu_quota
 from pipeline.cluster.hardware.devices import choose_device, cuda_device_count, gpu_vendor, layout_device
 from pipeline.cluster.interfaces import choose_address, networks, set_interface
@@ -330,7 +331,8 @@ class World:
         self._spans_job = True
         with self.waiting("connecting", range(self.size)):
             self._join_torch(PrefixStore("torch", self.store), self.rank, self.size)
-            rows = {pipeline: self.group(row) for pipeline, row in self.rows_of_ranks.items() if len(row) > 1}
+            with self._creating_pipeline_group():
+                rows = {pipeline: self.group(row) for pipeline, row in self.rows_of_ranks.items() if len(row) > 1}
             self._pipeline_group = rows.get(self.pipeline)
 
     def _join_pipeline(self) -> None:
@@ -353,8 +355,13 @@ class World:
         crowded = is_oversubscribed(list(peers.values()), self.host, quota=cgroup_cpu_quota(), ranks=self.local_size)
         self._choose_transport([peers[rank] for rank in row], crowded)
         if self.num_stages > 1:
-            self._join_torch(store, self.stage, self.num_stages)
+            with self._creating_pipeline_group():
+                self._join_torch(store, self.stage, self.num_stages)
             self._pipeline_group = self.job_group
+
+    def _creating_pipeline_group(self) -> AbstractContextManager[None]:
+        """Return the context in which to create the stages' group; only CPU workers compete with its threads."""
+        return non_preempting_threads() if self.device.type == "cpu" else nullcontext()
 
     def _join_torch(self, store: Any, rank: int, size: int) -> None:
         # the script's group may be NCCL-only or have another timeout

@@ -47,7 +47,6 @@ from pipeline.transport.protocol import (
 )
 
 SMALL_BYTES = 16 << 10
-BRIEF_BYTES = 256 << 10  # up to this size, the next receive is posted only after the next send, which is more urgent
 ACKNOWLEDGE_EVERY = 4  # an acknowledgement is due after this many messages from a peer
 HEAVY_BYTES = 2 << 20  # from this size, the next header acknowledges a message, so that its sender can free it
 MAX_PENDING = 1024  # most unacknowledged sends per channel; beyond that, a send waits for the oldest
@@ -105,7 +104,7 @@ class _DistEnd:
         self.acknowledged = [f"{kind}{chunk}" for kind in CHANNELS]
         self.tag = 3 * (1 + _NUMBER_OF[self.kind] + len(CHANNELS) * int(chunk or 0))
         self.layouts: tuple[Layout, ...] | None = None
-        self.small = self.brief = True
+        self.small = True
         self.heavy = False
         self.count = 0  # messages so far
         self.next_number = -1  # the micro-batch expected next
@@ -114,7 +113,6 @@ class _DistEnd:
         self.layouts = layouts
         nbytes = sum(layout.nbytes for layout in layouts)
         self.small = nbytes <= SMALL_BYTES
-        self.brief = nbytes <= BRIEF_BYTES
         self.heavy = nbytes >= HEAVY_BYTES
 
 
@@ -320,7 +318,10 @@ class TorchTransport(BaseTransport):
             tensors = self._tensors(inbox, microbatch, _TAG_TENSOR)
         self._count(inbox, microbatch)
         if inbox.kind in NEIGHBOUR_CHANNELS:  # neighbours always send again
-            self._to_post.append(inbox) if inbox.brief else self._post(inbox)
+            if inbox.small:
+                self._to_post.append(inbox)  # the next send is more urgent
+            else:
+                self._post(inbox)
         return tensors
 
     def _header(self, inbox: _DistInbox, microbatch: int) -> tuple[int, int]:

@@ -61,6 +61,9 @@ COLLECTIVES_SCRIPT = """
         }
         if world.is_last_stage:
             said["sum"] = others.sum_over_pipelines({"n": 0.1} | ({"only": 1.0} if world.pipeline else {}))
+        names = {int(path.parent.name): path.read_text() for path in Path("/proc/self/task").glob("*/comm")}
+        threads = [thread for thread, name in names.items() if name.startswith("gloo_tcp")]
+        said["policies"] = [os.sched_getscheduler(0), sorted({os.sched_getscheduler(each) for each in threads})]
         comm = world.pipeline_comm()
         if comm is not None:
             said["comm"] = [comm.Get_rank(), comm.Get_size(), comm.allgather(world.rank)]
@@ -125,6 +128,8 @@ def check_two_by_two(directory: Path) -> list[dict[str, object]]:
     assert sorted(str(each["local"]) for each in everyone) == ["[0, 4]", "[1, 4]", "[2, 4]", "[3, 4]"]
     assert {each["interface"] for each in everyone} == {networks().owner("127.0.0.1")}
     assert all(each["remote"] == [] for each in everyone)
+    # Only the stages' group has a network thread that does not pre-empt the computation.
+    assert all(each["policies"] == [os.SCHED_OTHER, [os.SCHED_OTHER, os.SCHED_BATCH]] for each in everyone)
     return everyone
 
 
