@@ -59,6 +59,8 @@ LOOPBACK = "127.0.0.1"  # the advertised address of a single-host job
 CONNECT_S = 20.0
 CLOSE_S = 5.0
 PASS_SIGNAL = "pass signal"  # type of the launcher's message: send the "signal" to the processes of "ranks"
+# torch logs this as an error when rank 0 of --ddp finds the store that `worker/ddp_rank.py` has started.
+STORE_IS_SERVED = "TORCHELASTIC_USE_AGENT_STORE is enabled so ignoring the error"
 
 
 class Ended(NamedTuple):
@@ -296,7 +298,8 @@ class Agent:
 
     def _forward_output(self, rank: int, stream: str, pipe: IO[bytes]) -> None:
         for lines in read_lines(pipe):
-            self.send_queue.put({"type": "output", "rank": rank, "stream": stream, "lines": lines})
+            if shown := [line for line in lines if STORE_IS_SERVED not in line]:
+                self.send_queue.put({"type": "output", "rank": rank, "stream": stream, "lines": shown})
 
     def _receive_requests(self) -> None:
         while (message := self.channel.receive()) is not None:

@@ -76,7 +76,9 @@ def _meet(environment: MutableMapping[str, str], *, python: str) -> None:
     one_host = environment["GROUP_WORLD_SIZE"] == "1"
     address = choose_address(environment, here, one_host=one_host, towards=None)
     set_interface(environment, address, here)
-    environment["TORCHELASTIC_USE_AGENT_STORE"] = str(one_host)
+    # Under "True", rank 0 never serves a store, so a program that sets a port of its own would hang. Only torch's C++
+    # code understands "true": rank 0 then tries to serve, and becomes a client if MASTER_PORT is taken.
+    environment["TORCHELASTIC_USE_AGENT_STORE"] = "true" if one_host else "False"
 
     meeting = None
     if environment["RANK"] == "0" and one_host:

@@ -161,7 +161,7 @@ def _from_torchrun(environment: Mapping[str, str], hostname: str) -> RankInfo:
             host=hostname,
             placement=Placement.from_json(layout) if layout else None,
             store_address=(address, _number(environment, "MASTER_PORT", default=29500)),
-            external_store=environment.get("TORCHELASTIC_USE_AGENT_STORE") == "True",
+            external_store=environment.get("TORCHELASTIC_USE_AGENT_STORE") in ("True", "true"),
         )
     )
 

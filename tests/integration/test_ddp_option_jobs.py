@@ -18,6 +18,7 @@ from tests.helpers.heturun_jobs import HETURUN, JOB_LIMIT_S, LIMIT_S, clean_envi
 from tests.helpers.log_capture import logged_lines
 from tests.helpers.netns import two_hosts
 from tests.helpers.plugins.scenarios import is_first_rank, scenario
+from tests.helpers.ports import free_port
 from tests.integration.test_heturun_jobs import run_in_terminal
 
 DDP_SCRIPT = """
@@ -97,6 +98,14 @@ def test_a_job_on_one_machine_listens_only_on_the_loopback_interface(tmp_path):
     (tmp_path / "ddp.py").write_text(DDP_SCRIPT.replace("dist.destroy", f"{LISTENERS}dist.destroy"))
     done = heturun("-w", "2", "--ddp", sys.executable, "ddp.py", cwd=tmp_path)
     assert (done.returncode, done.stderr) == (0, "")
+
+
+@thorough
+def test_a_program_may_set_a_port_of_its_own(tmp_path):
+    own_port = f"import os; os.environ.update(MASTER_ADDR='localhost', MASTER_PORT='{free_port()}')"
+    (tmp_path / "ddp.py").write_text(own_port + DDP_SCRIPT)
+    done = heturun("-w", "2", "--ddp", sys.executable, "ddp.py", cwd=tmp_path)
+    assert done.stdout.count("trained as") == 2, done.stderr
 
 
 @thorough
