@@ -53,6 +53,7 @@ from pipeline.train.loop.fit_loop import FitLoop
 from pipeline.train.plan import Task
 from pipeline.train.run import train
 from pipeline.train.run_hooks import RunHooks
+from pipeline.train.saving.gather import chief_host
 from pipeline.train.startup import set_up_device
 
 logger = get_logger(__name__, rank_zero_only=True)
@@ -168,13 +169,20 @@ def _join_and_fit(
         export_for_hosts(wanted_directory(), result.export, is_main=True)
     if settings.export is not None:
         result.export(settings.export)
-    elif result.is_main and world.rank != 0 and settings.is_elastic_on(world.num_pipelines):
+    elif result.is_main and settings.is_elastic_on(world.num_pipelines) and _replaces_lost_rank(world):
         _keep_weights(result)
     return result
 
 
+def _replaces_lost_rank(world: World) -> bool:
+    """Whether this rank, which is the main rank, would not be if all ranks were live."""
+    chief = chief_host(world)
+    usual = min(range(world.size), key=lambda rank: (world.places[rank].host != chief, rank))
+    return world.rank != usual
+
+
 def _keep_weights(result: Result) -> None:
-    """Export the weights unless a checkpoint has them, since the script may save them only on rank 0, which is lost."""
+    """Export the weights unless a checkpoint has them, since the script may save them only on a rank that is lost."""
     settings = result.settings
     if settings.checkpoint is not None or settings.evaluate:
         return
@@ -182,7 +190,7 @@ def _keep_weights(result: Result) -> None:
         os.makedirs(settings.out, exist_ok=True)
         result.export(tempfile.mkdtemp(prefix="model-", dir=settings.out))
     except (OSError, UserError) as error:  # the script may yet save them itself
-        get_logger(__name__).warning(f"warning: rank 0 has no trained weights, and they cannot be exported: {error}")
+        get_logger(__name__).warning(f"warning: the trained weights cannot be exported: {error}")
 
 
 def _fit(
