@@ -91,7 +91,7 @@ def parser() -> Parser:
         metavar="N",
         help="run N workers on this machine; 0 to train only on hosts that join",
     )
-    add("-c", "--config", type=Path, metavar="FILE.yml", help="run on the hosts of this cluster file")
+    add("-c", "--config", type=Path, metavar="FILE.yml", help="run on the hosts of this cluster file or hostfile")
     add("--dry-run", action="store_true", help="print the processes and their memory estimate; start nothing")
     add("--log-dir", type=Path, metavar="DIR", help="also write each rank's output to a file in DIR")
     add("--env", action="append", default=[], metavar="NAME[=VALUE]", help="set or forward a variable; repeatable")
@@ -269,7 +269,8 @@ def planned(argv: Sequence[str]) -> tuple[argparse.Namespace, ProcessPlan]:
     if script_options.preset is not None:
         options.env = [*options.env, f"{PRESET_VARIABLE}={script_options.preset.to_json()}"]
 
-    if options.launcher == "auto" and script_options.backend == "mpi" and not (options.replan or options.print):
+    asks_for_mpi = script_options.backend == "mpi" and not options.split  # under --split, the flag is the program's
+    if options.launcher == "auto" and asks_for_mpi and not (options.replan or options.print):
         options.launcher = "mpi"
 
     options.guesses_layout = _guesses_layout(options, script_options)

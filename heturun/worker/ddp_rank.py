@@ -105,7 +105,8 @@ def _start_store(python: str, host: str, port: str) -> str:
     with listener:
         bound_port = listener.getsockname()[1]
         subprocess.Popen(
-            [python, "-c", STORE_SERVER, host, str(bound_port), str(listener.fileno())],
+            [os.path.abspath(python), "-c", STORE_SERVER, host, str(bound_port), str(listener.fileno())],
+            cwd="/",  # where no file of the user's can shadow a module
             pass_fds=[listener.fileno()],
             start_new_session=True,
             preexec_fn=partial(prepare_worker, PREEMPTION_SIGNALS),  # the ranks may need the store while they save

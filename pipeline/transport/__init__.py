@@ -104,7 +104,10 @@ def resolve_backend(backend: str, world: World) -> str:
     if backend == "nccl" and not world.uses_nccl:
         raise UserError("--backend nccl needs a separate GPU for every rank; choose mpi or gloo")
     if backend == "mpi" and not world.mpi:
-        raise UserError("--backend mpi needs an MPI world; start the job with heturun --launcher mpi, or choose gloo")
+        raise UserError(
+            "--backend mpi needs an MPI world; start the job with heturun --launcher mpi, or choose gloo, "
+            "which also works with --replan"
+        )
     if backend != "auto":
         return backend
     if on_gpu and world.uses_nccl:
