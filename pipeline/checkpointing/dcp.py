@@ -54,6 +54,7 @@ from pipeline.checkpointing.export_metadata import export_metadata
 from pipeline.checkpointing.frozen_weights import restore_frozen
 from pipeline.checkpointing.manifest import Manifest, from_text, to_text
 from pipeline.checkpointing.safetensors_writer import save_tensors
+from pipeline.checkpointing.value_migrations import migrate_checkpoint_values
 from pipeline.checkpointing.weight_files import Source
 from pipeline.cluster.json_collectives import gather_values
 from pipeline.cluster.snapshots.frozen import INDEX_SUFFIX, left_out_of
@@ -202,9 +203,9 @@ def latest(directory: str | Path) -> Path:
 
 
 def read_values(checkpoint: str | Path) -> dict[str, Any]:
-    """Return the values that `save` was given, and "step"; raises `UserError` if the file is absent or damaged."""
+    """Return the values that `save` was given, migrated, and "step"; raises `UserError` if they cannot be read."""
     manifest = _read_manifest(Path(checkpoint))
-    return {**manifest.values, "step": manifest.step}
+    return {**migrate_checkpoint_values(manifest.values), "step": manifest.step}
 
 
 def read_shapes(checkpoint: str | Path) -> dict[str, torch.Size]:

@@ -9,7 +9,6 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from pipeline.checkpointing.migrations import migrate_settings
 from pipeline.core.io.atomic_write import atomic_replace
 from pipeline.core.log import get_logger
 from pipeline.models.layered import LayeredModel
@@ -28,7 +27,7 @@ def export_metadata(stored_settings: Mapping[str, Any]) -> dict[str, str]:
     """Return the safetensors metadata for the weights of a run with these settings."""
     if stored_settings.get("model") != GOOGLENET:
         return dict(METADATA)
-    pooling = migrate_settings(stored_settings)["pooling"] or "floor"
+    pooling = stored_settings["pooling"] or "floor"
     return METADATA | {"pooling": pooling}
 
 

@@ -19,12 +19,10 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
-from pipeline.checkpointing.migrations import migrate_settings
 from pipeline.cluster.snapshots.store import local_snapshot
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.loading.epochs import DataPosition
-from pipeline.loading.sampler import TrainSampler
 from pipeline.settings import Settings, default_settings, option
 from pipeline.sync.registry import chosen
 from pipeline.zoo.bert_config import read_shape, shape_of
@@ -161,7 +159,7 @@ def find_resume_state(
     from pipeline.checkpointing import dcp  # slow to import
 
     folder = dcp.latest(directory)
-    values = migrate_checkpoint_values(dcp.read_values(folder))
+    values = dcp.read_values(folder)
     name = str(folder)
     if local_snapshot(folder):
         name = f"the snapshot of step {values['updates']}"
@@ -180,13 +178,11 @@ def checkpoint_partition(directory: str, pipeline: int | None = None) -> tuple[t
     from pipeline.checkpointing import dcp
 
     values = dcp.read_values(dcp.latest(directory))
-    partitions = values.get("partitions", ())
-    counts = None
+    partitions = values["partitions"]
+    counts = values["partition"]
     if pipeline is not None and pipeline < len(partitions):
-        counts = partitions[pipeline]
-    if not counts:
-        counts = values.get("partition", ())
-    return tuple(counts), migrate_settings(values["settings"])
+        counts = partitions[pipeline] or counts
+    return tuple(counts), values["settings"]
 
 
 def resume_invariants(settings: Settings) -> dict[str, Any]:
@@ -226,13 +222,6 @@ def check_same(
     warning = global_batch_warning(stored_global_batch(values), global_batch, folder=folder)
     if warning:
         logger.warning(warning)
-    stored_size = max(_stored_batch_sizes(values))
-    scales_from_one_batch = settings.scale_lr != "none" and settings.rate_batch is None
-    if scales_from_one_batch and stored_size != settings.nominal_batch_size:
-        logger.warning(
-            f"warning: the batch size was {stored_size} in {folder} and is now {settings.nominal_batch_size}, but "
-            "--scale-lr does not compensate for this change; adjust --learning-rate to the new batch size"
-        )
 
 
 def _check_same_samples(
@@ -309,42 +298,6 @@ def _shown(value: Any) -> str:
 def default_shape() -> dict[str, Any]:
     """Return bert-base's configuration; messages show only the differences from it."""
     return dataclasses.asdict(read_shape(default_settings("bert").model))
-
-
-def migrate_checkpoint_values(values: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the values of a checkpoint of any release in today's form, with its settings migrated."""
-    settings = migrate_settings(values["settings"])
-    if "position" not in values:
-        values = _from_first_release(values, settings)
-    states = {name: state for name, state in values["states"].items() if name != "mixing"}  # follows from the position
-    same = {name: settings[name] for name in MUST_MATCH if name != "bert_config"} | values["same"]
-    return {**values, "settings": settings, "states": states, "same": same}
-
-
-def _from_first_release(values: Mapping[str, Any], settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert the values of release caf1492, which counted batches instead of samples and had no named states."""
-    data = values["data"]
-    batch_size = settings["batch_size"]
-    if settings["microbatches"]:
-        microbatches = settings["microbatches"]
-    elif settings["pipeline"] in ("gpipe", "1f1b"):
-        microbatches = min(4, batch_size)  # release caf1492's default
-    else:
-        microbatches = 1
-    sampler = TrainSampler(
-        size=data["samples"], batch_size=batch_size, pipelines=data["pipelines"], microbatches=microbatches
-    )
-    skipped = values.get("skipped", 0)
-    states = {"updates": {"made": values["updates"] - skipped, "skipped": skipped}}
-    if settings["amp"] == "fp16" and "scaler" in values:
-        states["loss scale"] = dict(zip(("scale", "good_steps"), values["scaler"], strict=True))
-    return {
-        "states": states,
-        **values,
-        "position": sampler.position(values["batches"]).to_values(),
-        "samples": data["samples"],
-        "same": {},
-    }
 
 
 def table_as_markdown() -> str:

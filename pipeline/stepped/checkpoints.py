@@ -22,7 +22,6 @@ from pipeline.checkpointing.resume import (
     ResumeState,
     find_resume_state,
     global_batch_warning,
-    migrate_checkpoint_values,
     stored_global_batch,
 )
 from pipeline.core.log import get_logger
@@ -143,7 +142,7 @@ class LoopCheckpoints:
         if find_latest(directory) is None:
             raise UserError(f"pipe.load: there is no checkpoint in {directory}; pass a directory written by pipe.save")
         resume = find_resume_state(str(directory), self._settings, samples=None)
-        values = migrate_checkpoint_values(dcp.read_values(resume.folder))
+        values = dcp.read_values(resume.folder)
         states = values["states"]
         check_same_optimizer(states, self._optimizer, directory=resume.folder)
         if resume.position.samples and resume.settings["seed"] != self._settings.seed:
@@ -169,7 +168,7 @@ class LoopCheckpoints:
         group_options = decode(states[UserOptimizerState.name]["groups"], like=_options_of(optimizer))
         _set_options(optimizer, group_options)
         self._own.add(Path(resume.folder).resolve().parent)
-        self._loaded = resume.folder, values.get("fingerprint")
+        self._loaded = resume.folder, values["fingerprint"]
         self._global_batch = 0
         self._loaded_batch = _LoadedBatch(
             folder=resume.folder,
@@ -190,7 +189,7 @@ def stored_epoch_start(resume: ResumeState) -> EpochStart | None:
     """Return how the loop's stream had begun a checkpoint's epoch, if that is stored."""
     from pipeline.checkpointing import dcp  # slow to import
 
-    stored = dcp.read_values(resume.folder).get("states", {}).get(LOOP_STATE, {}).get(STREAM_START)
+    stored = dcp.read_values(resume.folder)["states"].get(LOOP_STATE, {}).get(STREAM_START)
     return None if stored is None else EpochStart(*stored)
 
 

@@ -27,7 +27,8 @@ class CheckpointConfig(Config):
     )
     checkpoint_every: int | str = flag(
         0,
-        "also save a checkpoint every N steps, or at intervals such as 90s, 15m or 2h; 0: only after epochs",
+        "also save a checkpoint every N steps, or at intervals such as 90s, 15m or 2h; if left out, a recovery "
+        "checkpoint after 30 minutes without one",
         convert=parse_interval,
         metavar="N|TIME",
         ge=0,

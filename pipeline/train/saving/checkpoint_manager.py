@@ -42,7 +42,6 @@ from pipeline.checkpointing.pretrained import load_initial_weights, open_source
 from pipeline.checkpointing.resume import (
     ResumeState,
     find_resume_state,
-    migrate_checkpoint_values,
     resume_invariants,
     synchroniser_warning,
 )
@@ -183,7 +182,7 @@ def _check_inputs(
     if all(resume.settings.get(name) == getattr(settings, name) for name in ("image_size", "fast_decode", "vocab")):
         branches_off = bool(asked.resume) and settings.checkpoint is not None and not _is_own(resume, settings)
         check_resumed_data(
-            values.get("fingerprint"),
+            values["fingerprint"],
             fingerprint,
             directory=str(asked.checkpoint) if local_snapshot(folder) and is_bare else resume.folder,
             run="" if branches_off else run_of(folder),
@@ -344,7 +343,7 @@ class CheckpointManager:
     def _resume(self, resume: ResumeState) -> None:
         from pipeline.checkpointing import dcp
 
-        values = migrate_checkpoint_values(dcp.read_values(resume.folder))
+        values = dcp.read_values(resume.folder)
         shapes = dcp.read_shapes(resume.folder)
         shapes = {name: shape for name, shape in shapes.items() if not name.startswith(MODEL_FILES)}
         unaveraged = {name: shapes.pop(name) for name in list(shapes) if name.startswith(UNAVERAGED)}
@@ -414,7 +413,7 @@ class CheckpointManager:
         with self._guard:
             targets = weights.load_targets(shapes, dcp.read_dtypes(folder))
             dcp.load(folder, targets)
-            weights.load(targets, dcp.read_values(folder).get("states", {}))
+            weights.load(targets, dcp.read_values(folder)["states"])
 
     def _load_unaveraged(self, directory: Path, shapes: Mapping[str, torch.Size]) -> None:
         """Give this replica of a static job the running statistics that it had when the run was interrupted."""

@@ -80,11 +80,9 @@ def position_stream(plan: RunPlan, task: Task, collectives: Collectives) -> None
     bookmark = None
     if world.stage == 0:  # no other stage reads the stream
         position, stored = _stored_position(plan, newest=collectives.joined_late)
-        if isinstance(stored, dict) and "start" in stored:
+        if stored.get("start") is not None:
             reader.follow(EpochStart(*stored["start"]))
-            bookmark = stored["bookmark"]
-        else:  # checkpoints of 0.8.0 and earlier hold only the bookmark
-            bookmark = stored
+        bookmark = stored.get("bookmark")
     if bookmark is not None:
         is_restored = reader.restore(Bookmark(*decode(bookmark)))
         if not is_restored:
@@ -108,7 +106,7 @@ def position_stream(plan: RunPlan, task: Task, collectives: Collectives) -> None
             return
 
 
-def _stored_position(plan: RunPlan, *, newest: bool) -> tuple[DataPosition, Any]:
+def _stored_position(plan: RunPlan, *, newest: bool) -> tuple[DataPosition, dict[str, Any]]:
     """Return the position and the `stream_bookmark` of the resumed checkpoint, or of the job's `newest` one."""
     from pipeline.checkpointing import dcp  # slow to import
 
@@ -118,8 +116,8 @@ def _stored_position(plan: RunPlan, *, newest: bool) -> tuple[DataPosition, Any]
     if directory is None and plan.resume is not None:
         directory = plan.resume.folder
     if directory is None:
-        return plan.position, None
+        return plan.position, {}
     values = attempt(lambda: dcp.read_values(directory))
-    if isinstance(values, UserError) or "position" not in values:  # rotation may have deleted the checkpoint
-        return plan.position, None
-    return DataPosition.of(**values["position"]), values.get("stream")
+    if isinstance(values, UserError):  # rotation may have deleted the checkpoint
+        return plan.position, {}
+    return DataPosition.of(**values["position"]), values["stream"]

@@ -15,9 +15,9 @@ from pipeline.checkpointing.resume import (
     MAY_CHANGE,
     MUST_MATCH,
     check_same,
-    migrate_checkpoint_values,
     resume_invariants,
 )
+from pipeline.checkpointing.value_migrations import migrate_checkpoint_values
 from pipeline.errors import UserError
 from pipeline.settings import Settings, default_settings
 from tests.conftest import thorough
@@ -187,6 +187,14 @@ def test_resume_rejects_changes_only_to_must_match_options(tmp_path: Path) -> No
     for name, other in {"seed": 1, "dataset": "digits", "model": "resnet34"}.items():
         with pytest.raises(UserError, match=f"with --{name.replace('_', '-')} "):
             check_same(values, dataclasses.replace(one, **{name: other}), samples=44, folder="ck")
+
+
+def test_the_values_of_an_old_checkpoint_are_read_in_today_s_form(tmp_path) -> None:
+    settings = {name: value for name, value in Settings().to_values().items() if name != "dropout"}
+    old = {"settings": settings, "data": {"samples": 440, "pipelines": 1}, "batches": 0, "updates": 0, "stream": [7]}
+    values = dcp.read_values(dcp.save(tmp_path, 0, tensors={"model.w": torch.ones(1)}, values=old, keep=1))
+    assert values["settings"]["dropout"] == 0.0 and values["position"] == {"epoch": 0, "samples": 0}
+    assert values["stream"] == {"start": None, "bookmark": [7]}
 
 
 def test_old_checkpoint_values_are_migrated() -> None:
