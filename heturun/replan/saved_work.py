@@ -215,9 +215,7 @@ class SavedWork:
         """Take a worker's answer for the next `find`, and continue the journal of its directory."""
         self.named = named
         self.command = self._with(named)
-        if named.is_trainer:
-            self._journal.file.output_dir = Path(self.command.directory)
-        elif self.command.directory:
+        if self.command.directory and not named.is_trainer:
             self._journal.move_to(Path(self.command.directory), may_adopt=self.key_file is not None)
 
     def find(self, *, difference: str = "") -> Start:

@@ -17,6 +17,7 @@ from pipeline.errors import PeerLost
 NAMING_RANK = "naming rank"  # key: the rank that the launcher asks for the directory
 NAMED = "named directory"  # key: that rank's `NamedDirectory`
 MAY_BEGIN = "may begin"  # key: the launcher has no earlier job to continue in place of this one
+OUTPUT_DIR = "output dir"  # key: a Trainer's directory, which any launcher's journal must not be the first to enter
 
 
 class NamedDirectory(NamedTuple):
@@ -54,6 +55,8 @@ def name_checkpoint(config: CheckpointConfig, world: _Worker, *, evaluates: bool
 
 def name_output_dir(args: Any, resume_from_checkpoint: object, world: _Worker) -> None:
     """Name the directory of a Trainer with these `TrainingArguments` and this argument of `train`; see `_name`."""
+    if world.rank == 0 and world.control is not None:
+        world.control.publish(OUTPUT_DIR, os.path.realpath(args.output_dir))
     resume = resume_from_checkpoint or args.resume_from_checkpoint
     resume_from = os.fspath(resume) if isinstance(resume, str | os.PathLike) else None
     _name(NamedDirectory(args.output_dir, bool(resume), resume_from, is_trainer=True), world)

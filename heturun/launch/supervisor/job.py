@@ -100,6 +100,7 @@ from pipeline.cluster.secure.channel import ControlMessage
 from pipeline.cluster.signals import PREEMPTION_SIGNALS
 from pipeline.core.deadlines import DEADLINES
 from pipeline.core.io.formatting import plural
+from pipeline.core.named_directory import OUTPUT_DIR
 from pipeline.core.resume_rule import ADVICE, CHECKPOINT_DIRECTORY, KEPT_FOR_ADVICE, LAST_SAVE, Save
 from pipeline.core.system_calls import current_umask
 
@@ -473,6 +474,8 @@ class Job:
         journal = self.console.journal
         if event.key == CHECKPOINT_DIRECTORY and self._is_checkpoint_option(event.value):
             journal.file.use_checkpoints()
+        elif event.key == OUTPUT_DIR and journal.file.output_dir is None:
+            journal.file.output_dir = Path(event.value)
         elif event.key == LAST_SAVE:
             save = Save.from_json(event.value)
             if save.is_resumed:
