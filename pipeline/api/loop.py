@@ -392,7 +392,8 @@ class Pipeline:
             self._job.save(directory, scheduler)
             if not self._has_checked_sharing:
                 self._has_checked_sharing = True
-                self._job.peers.check_shared(os.path.expanduser(directory), option="the checkpoint directory")
+                path = os.path.expanduser(directory)
+                self._job.peers.check_shared(path, option="the checkpoint directory", may_refuse=False)
 
     def load(self, directory: str | os.PathLike[str], *, scheduler: LRScheduler | None = None) -> None:
         """Continue from the newest checkpoint in a directory, on any layout. `epoch` and `steps` give its position.

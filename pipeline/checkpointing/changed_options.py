@@ -50,11 +50,8 @@ def changed_options(stored: Mapping[str, Any], settings: Settings, *, among: Con
         name = flag.field
         if name in compared and name not in ignored and before[name] != now[name]:
             changes.append(_describe(name, before[name], now[name]))
-    if (
-        among is None
-        and settings.scale_lr == stored["scale_lr"] != "none"
-        and settings.rate_batch != stored["rate_batch"]
-    ):
+    scales_as_before = settings.scale_lr == stored["scale_lr"] != "none"
+    if among is None and scales_as_before and settings.rate_batch != stored["rate_batch"]:
         changes.append(f"--scale-lr relative to {_batch(settings.rate_batch)} (was {_batch(stored['rate_batch'])})")
     return changes
 

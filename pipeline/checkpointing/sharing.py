@@ -33,13 +33,13 @@ class _Sightings(NamedTuple):
     """The hosts on which a rank does not see the marker, and the pipelines in which a rank does and does not.
 
     Attributes:
-        restarts: whether the job runs under --max-restarts, which only some of its ranks are told.
+        resumes: whether any rank knows that the job is set up to resume; only some are told of --max-restarts.
     """
 
     hosts_without: Annotated[frozenset[str], Fold.UNION] = frozenset()
     pipelines_with: Annotated[frozenset[int], Fold.UNION] = frozenset()
     pipelines_without: Annotated[frozenset[int], Fold.UNION] = frozenset()
-    restarts: Annotated[bool, Fold.ANY] = False
+    resumes: Annotated[bool, Fold.ANY] = False
 
     @property
     def splits_writer(self) -> bool:
@@ -71,7 +71,9 @@ def _marker_in(directory: str | None) -> Iterator[str]:
             marker.unlink()
 
 
-def _look_for(name: str, directories: list[str | None], collectives: Collectives) -> _Sightings:
+def _look_for(
+    name: str, directories: list[str | None], collectives: Collectives, *, resumes: bool = False
+) -> _Sightings:
     """Return which ranks have a file of this name in one of their `directories`. All ranks call it."""
     world = collectives.world
     markers = [Path(directory, Path(name).name) for directory in directories if directory is not None]
@@ -79,7 +81,7 @@ def _look_for(name: str, directories: list[str | None], collectives: Collectives
         own = _Sightings(pipelines_with=frozenset({world.pipeline}))
     else:
         own = _Sightings(frozenset({world.host}), pipelines_without=frozenset({world.pipeline}))
-    own = own._replace(restarts=COMPARES in os.environ)
+    own = own._replace(resumes=resumes or COMPARES in os.environ)
     return collectives.agree(own, if_cut_off=own)
 
 
@@ -104,6 +106,7 @@ def check_shared(
     of_main: Callable[[Any], Any],
     resumes: bool = False,
     stages_save: bool = True,
+    may_refuse: bool = True,
 ) -> None:
     """Check that all hosts see the main rank's `directory`, and tell the launcher if they do. All ranks call it.
 
@@ -112,6 +115,7 @@ def check_shared(
         of_main: returns the main rank's JSON value on all ranks.
         resumes: whether the command resumes from the directory when it is repeated.
         stages_save: whether each stage writes its own part of a checkpoint.
+        may_refuse: False for a job that has trained and saved already, which only gets the warning.
 
     Raises:
         UserError: on all ranks, if the directory is not shared, and the job cannot save or is set up to resume.
@@ -127,11 +131,11 @@ def check_shared(
             if waited_s:
                 report_progress()
                 sleep(POLL_S)
-            seen = _look_for(name, [directory, main_directory], collectives)
+            seen = _look_for(name, [directory, main_directory], collectives, resumes=resumes)
             if main_host in seen.hosts_without:  # the check of the output paths reports why it cannot write
                 return
             cannot_save = stages_save and seen.splits_writer
-            is_fatal = bool(seen.hosts_without) and (cannot_save or resumes or seen.restarts)
+            is_fatal = may_refuse and bool(seen.hosts_without) and (cannot_save or seen.resumes)
             if not is_fatal:
                 break
             if is_main and not waited_s:

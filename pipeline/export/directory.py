@@ -102,7 +102,9 @@ def _unused_subdirectory(directory: Path, prefix: str = "") -> Path:
 def _report_set_aside(names: Collection[Path], previous: Path) -> None:
     first, *others = sorted(names, key=lambda name: (name.suffix not in _TENSOR_SUFFIXES, name))
     more = f" and {plural(len(others), 'other file')}" if others else ""
-    logger.warning(f"{previous.parent} already has files of another model: moving {first}{more} to {previous}")
+    logger.warning(
+        f"{previous.parent} has files that would conflict with the export: moving {first}{more} to {previous}"
+    )
 
 
 def processing_files(directory: Path) -> set[Path]:

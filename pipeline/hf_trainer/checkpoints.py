@@ -65,6 +65,7 @@ class Checkpoints:
         self._attempt = current_attempt(os.environ)
         self._has_trained = False  # whether `train` was called
         self._has_checked_output_dir = False
+        self._resumes = False  # whether `train` was asked to resume
         self._saves = 0  # number of calls of `save`
         self._snapshots: TrainerSnapshots | None = None  # set only under --replan
 
@@ -193,6 +194,7 @@ class Checkpoints:
         if snapshot is None:
             self._check_and_report(checkpoint)
         self._has_trained = True
+        self._resumes = bool(asked_for or checkpoint)
         self.has_ended = resuming.has_ended(checkpoint)
         return checkpoint
 
@@ -299,8 +301,12 @@ class Checkpoints:
             return
         self._has_checked_output_dir = True
         if self._snapshots is None:
-            peers = self._jobs.running.peers
-            peers.check_shared(os.fspath(args.output_dir), option="output_dir", stages_save=not args.save_only_model)
+            self._jobs.running.peers.check_shared(
+                os.fspath(args.output_dir),
+                option="output_dir",
+                resumes=self._resumes,
+                stages_save=not args.save_only_model,
+            )
         if self._jobs.world.rank == 0 and self.shares_output_dir and not args.save_only_model:
             check_can_publish(Path(args.output_dir), "output_dir")
 

@@ -152,17 +152,11 @@ class Peers:
                     f"pipeline {self._world.pipeline} was declared lost, and cannot rejoin a Trainer"
                 )
 
-    def check_shared(self, directory: str, *, option: str, stages_save: bool = True) -> None:
-        """Check that all hosts see the main rank's `directory`, as `sharing.check_shared` does and raises."""
+    def check_shared(self, directory: str, *, option: str, **terms: bool) -> None:
+        """Check that all hosts see the main rank's `directory`, as `sharing.check_shared` does with the `terms`."""
         with self._failing_if_cut_off():
-            check_shared(
-                directory,
-                self._collectives,
-                option=option,
-                is_main=self._is_main(),
-                of_main=self.of_main,
-                stages_save=stages_save,
-            )
+            is_main = self._is_main()
+            check_shared(directory, self._collectives, option=option, is_main=is_main, of_main=self.of_main, **terms)
 
     def are_alike(self, value: Any) -> bool:
         """Return whether all ranks have the same JSON value."""

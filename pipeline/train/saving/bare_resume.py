@@ -29,7 +29,7 @@ from pipeline.core.attempt import current_attempt
 from pipeline.core.config.base import FIT
 from pipeline.core.config.evaluation import EvaluationConfig
 from pipeline.core.options.flags import flags_of
-from pipeline.core.resume_rule import RESTART_VARIABLE
+from pipeline.core.resume_rule import restart_directories
 from pipeline.core.startup import report_progress
 from pipeline.errors import UserError
 from pipeline.loading.epochs import StepSchedule
@@ -56,7 +56,8 @@ def is_restart(environment: Mapping[str, str]) -> bool:
     """Return whether the launcher, and not the user, has started this attempt."""
     attempt = current_attempt(environment)
     is_relaunch = attempt is not None and attempt.is_relaunch
-    return is_relaunch or RESTART_VARIABLE in environment or environment.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
+    follows_own_attempt = bool(restart_directories(environment))  # empty if the user repeats an interrupted command
+    return is_relaunch or follows_own_attempt or environment.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
 
 
 def is_bare_resume(asked: Settings) -> bool:
@@ -91,7 +92,7 @@ def checksum_of_init(init: str | None) -> str | None:
     """Return a checksum of initial weights that depends on neither their path nor their format; None if unreadable."""
     if init is None:
         return NO_INIT
-    with suppress(UserError):
+    with suppress(UserError, OSError):
         return f"{checksum(_compared_tensors(init)):08x}"
     return None
 

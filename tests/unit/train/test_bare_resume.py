@@ -178,6 +178,9 @@ def test_a_finished_run_accepts_another_layout_and_other_outputs():
 def test_a_restart_is_refused_nothing(monkeypatch):
     fit()
     save_file(Net().state_dict(), "base.safetensors")
+    monkeypatch.setenv(RESTART_VARIABLE, "[]")  # the user repeats an interrupted command
+    with pytest.raises(UserError, match="other data"):
+        fit((-X, Y))
     monkeypatch.setenv(RESTART_VARIABLE, '["ck"]')
     assert fit((-X, Y), init="base.safetensors", learning_rate=0.3).steps == 2
 
