@@ -16,7 +16,7 @@ from heturun.compare.table import MISSING, Aggregate, number_text, run_name, spe
 
 WIDTH = 100  # columns of a terminal
 GAP = "   "  # between two scenarios
-LONGEST_NAME = 16  # if a scenario's name is longer, the scenarios are lettered, and explained below the matrix
+LONGEST_NAME = 16  # if a scenario's name is longer, the scenarios are numbered, and explained below the matrix
 LATEX = {
     **{sign: f"\\{sign}" for sign in "#$%&_{}"},
     **{"\\": r"\textbackslash{}", "~": r"\textasciitilde{}", "^": r"\textasciicircum{}", "|": r"\textbar{}"},
@@ -42,8 +42,8 @@ class Matrix:
         self._scenarios = list(dict.fromkeys(row.scenario for row in aggregates))
         self._quantities = _quantities(aggregates)
         self._headings = {scenario: scenario_name(scenario) for scenario in self._scenarios}
-        self._is_lettered = any(len(name) > LONGEST_NAME for name in self._headings.values())
-        if self._is_lettered:
+        self._is_numbered = any(len(name) > LONGEST_NAME for name in self._headings.values())
+        if self._is_numbered:
             self._headings = {scenario: f"scenario {number}" for number, scenario in enumerate(self._scenarios, 1)}
 
     def for_terminal(self) -> str:
@@ -119,7 +119,7 @@ class Matrix:
 
     def _legend(self) -> list[str]:
         sentences = []
-        if self._is_lettered:
+        if self._is_numbered:
             sentences += [f"{text.capitalize()}: {scenario_label(key)}." for key, text in self._headings.items()]
         if any(len(row.speeds) > 1 for row in self._aggregates):
             sentences.append("Figures are medians over the rounds; a factor is the median of the rounds' own factors.")

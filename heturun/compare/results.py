@@ -10,7 +10,7 @@ Variants are interleaved so that a busy period of the machine affects all of the
 from __future__ import annotations
 
 import shlex
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from pathlib import Path
@@ -202,7 +202,7 @@ class Comparison:
         if trial.scenario != NO_STRAGGLERS or "--hetero" in {*flag_values(self.command), *self.preset}:
             flags += scenario_options(trial.scenario)
         typed = flag_values([*self.command, *flags])
-        flags += self._earlier_defaults(typed)
+        flags += self._earlier_defaults(trial.variant, typed)
         if self.steps:
             total = self.warmup + self.steps
             flags += ["--max-steps", str(total)]
@@ -233,14 +233,16 @@ class Comparison:
         kept = load(COMMAND_FOR_TRIAL)(self.command[start:], flags, directory=directory, own_flags=own_flags)
         return ["run", *with_added_flags(launcher, [*self.command[:start], *kept], flags)]
 
-    def _earlier_defaults(self, typed: Collection[str]) -> list[str]:
+    def _earlier_defaults(self, variant: Variant, typed: Mapping[str, str | None]) -> list[str]:
         """Return the flags that give a trial the defaults with which a stored comparison has run its other trials."""
-        schedules = [result.figures.settings.get("pipeline") for result in self.results]
-        if not self.has_earlier_defaults or self.preset or "pipedream" not in schedules:
+        if not self.has_earlier_defaults or self.preset:
             return []
-        flags = []
-        if not uses_api(self.command) and "--pipeline" not in typed and "--microbatches" not in typed:
-            flags += ["--pipeline", "pipedream"]
+        is_script = find_training_script(self.command, Path()) is not None and not uses_api(self.command)
+        default = "pipedream" if is_script and "--microbatches" not in typed else None
+        stored = (result.figures.settings.get("pipeline") for result in self.results if result.trial.variant == variant)
+        if next(filter(None, stored), typed.get("--pipeline", default)) != "pipedream":
+            return []
+        flags = ["--pipeline", "pipedream"]
         if "--predict-weights" not in typed:
             flags.append("--no-predict-weights")
         return flags

@@ -155,7 +155,11 @@ def test_metrics_are_read(run):
 def test_the_results_of_a_comparison_are_read_and_written_again_whole(tmp_path):
     folder = FIXTURES / "1cac1df" / "compare"
     save_comparison(tmp_path, read_comparison(folder))
-    assert read(tmp_path / "results.json") == {"format": 1, **read(folder / "results.json")}
+    stored, written = read(folder / "results.json"), read(tmp_path / "results.json")
+    assert written["format"] == 6 and read_comparison(tmp_path) == read_comparison(folder)
+    for old, new in zip(stored.pop("results"), written["results"], strict=True):
+        assert old.pop("figures").items() <= new["figures"].items() and old.items() <= new.items()
+    assert stored.items() <= written.items()
 
 
 @pytest.mark.parametrize(

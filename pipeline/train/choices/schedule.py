@@ -40,13 +40,16 @@ def kept_schedule(decisions: Decisions, stored: Mapping[str, Any], placement: Pl
     """Return and log the schedule of a checkpoint's `stored` settings, if a script has none and can still run it."""
     settings = decisions.settings
     name = stored.get("pipeline")
-    is_open = settings.task != FIT and "pipeline" not in settings.typed and "pipeline" not in decisions.by_launcher
-    if not is_open or name == settings.pipeline or name not in SCHEDULES:
+    is_open = settings.task != FIT and not settings.is_chosen("pipeline") and "pipeline" not in decisions.by_launcher
+    if not is_open or name in (None, settings.pipeline):
         return Decided()
-    if name == "hetpipe":  # keeping it would change the synchroniser too
+    if name == "hetpipe" or name not in SCHEDULES:  # only the command chooses the synchroniser, and what code runs
+        logger.info(f"running {settings.pipeline}; pass --pipeline {name} to keep the checkpoint's schedule")
         return Decided()
 
     kept: dict[str, Any] = {"pipeline": name}
+    if not settings.is_chosen("stages_per_worker"):
+        kept["stages_per_worker"] = stored["stages_per_worker"]
     for flag in FLAGS:
         if flag.field in settings.from_preset and any(flag.unmet_needs(getattr(settings, flag.field), kept)):
             kept[flag.field] = flag.default

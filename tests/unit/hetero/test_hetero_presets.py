@@ -10,7 +10,8 @@ from threading import Event
 import pytest
 
 from heturun.commands import compare
-from heturun.compare.variants import expand_heteros, parse_variants
+from heturun.compare.scenarios import expand_scenarios
+from heturun.compare.variants import parse_variants
 from pipeline.core.actions import Action, Op
 from pipeline.core.options.hetero_presets import PROFILES
 from pipeline.errors import UserError
@@ -166,7 +167,7 @@ def test_all_expands_to_every_synchroniser_and_every_preset() -> None:
     assert list(variants) == list(SYNCHRONISERS)
     assert variants["relaysum"] == ("--sync", "relaysum", "--topology", "chain")
     assert variants["signum"] == ("--sync", "signum")  # the command has a momentum
-    assert expand_heteros(["slow:factor=2", "all"]) == ["slow:factor=2", "0", *PROFILES]
+    assert expand_scenarios(["slow:factor=2", "all"]) == ["slow:factor=2", "0", *PROFILES]
 
 
 def test_all_skips_presets_that_do_not_apply_to_the_job(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

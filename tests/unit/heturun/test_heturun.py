@@ -141,7 +141,7 @@ def test_a_hostfile_gives_the_hosts_and_its_first_is_the_chief(tmp_path: Path) -
 @pytest.mark.parametrize("path", sorted((ROOT / "config").glob("*.yml")), ids=lambda path: path.name)
 def test_shipped_cluster_files_load(path: Path) -> None:
     cluster = load_cluster(path)
-    assert cluster.workers == (4 if path.name == "local.yml" else 16)
+    assert cluster.workers == {"local.yml": 4, "32_gpus.yml": 32}.get(path.name, 16)
 
 
 @pytest.mark.integration
