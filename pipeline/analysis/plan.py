@@ -209,6 +209,10 @@ def _search(
 
     fits = partial(_fits, settings, problem, speed_between)
     proposals = proposals_for(problem, fits, batch_size=settings.batch_size)
+    if not proposals and not settings.predict_weights and any(strategy.predicts_weights for strategy in strategies):
+        # A job drops a default prediction that does not fit.
+        problem = replace(problem, strategies=tuple(replace(each, predicts_weights=False) for each in strategies))
+        proposals = proposals_for(problem, fits, batch_size=settings.batch_size)
     best_exact = [proposal for proposal in proposals if efficiency(problem, proposal).is_exact][:1]
     fixed_flags = _fixed_flags(settings, argv)
     chosen = _chosen_flags(settings, fixed_flags)

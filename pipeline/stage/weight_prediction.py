@@ -44,9 +44,10 @@ def prediction_horizon(optimizer: Optimizer) -> int:
 
 
 def _momentum_of(group: Mapping[str, Any]) -> float:
-    """Return a parameter group's first beta or its momentum, under the keys that torch's schedulers use too."""
-    value = group["betas"][0] if group.get("betas") else group.get("momentum")
-    return float(value) if isinstance(value, float | Tensor) else 0.0
+    """Return a parameter group's momentum or first beta, whichever is lower, under torch's usual keys."""
+    first_beta, *_ = group.get("betas") or [None]
+    given = [value for value in (group.get("momentum"), first_beta) if isinstance(value, int | float | Tensor)]
+    return min(map(float, given), default=0.0)
 
 
 class LastStep:

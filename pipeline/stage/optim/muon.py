@@ -41,12 +41,12 @@ class MuonWithAdamW(Optimizer):
         fused: bool,
         hidden: Collection[str] | None = None,
     ) -> None:
-        super().__init__(params, {"lr": lr, "weight_decay": weight_decay, "fused": fused})
-        self._hidden = hidden
-        self._muon: torch.optim.Optimizer = torch.optim.Muon(
-            [{"params": []}], momentum=momentum, adjust_lr_fn="match_rms_adamw"
+        super().__init__(
+            params, {"lr": lr, "weight_decay": weight_decay, "momentum": momentum, "betas": betas, "fused": fused}
         )
-        self._adamw = torch.optim.AdamW([{"params": []}], betas=betas, eps=eps, fused=fused)
+        self._hidden = hidden
+        self._muon: torch.optim.Optimizer = torch.optim.Muon([{"params": []}], adjust_lr_fn="match_rms_adamw")
+        self._adamw = torch.optim.AdamW([{"params": []}], eps=eps, fused=fused)
 
     @torch.no_grad()
     @override
@@ -55,7 +55,7 @@ class MuonWithAdamW(Optimizer):
         for group in self.param_groups:
             matrices, others = self._split(group)
             self._allocate_state(matrices, others, fused=group["fused"])
-            options = {"lr": group["lr"], "weight_decay": group["weight_decay"]}
+            options = {key: group[key] for key in ("lr", "weight_decay", "momentum", "betas")}
             for inner, parameters in ((self._muon, matrices), (self._adamw, others)):
                 inner.state = self.state
                 inner.param_groups = [{**inner.defaults, **options, "params": parameters}]

@@ -4,7 +4,7 @@
     2. as typed
     3. as in the run that is resumed
     4. as in the preset
-    5. under PipeDream without servers, if the optimiser suits the second-order rule
+    5. under PipeDream without servers, if the optimiser suits the second-order rule and no global hook follows its step
 
 A prediction that the command and its preset do not ask for is dropped if it does not fit in memory.
 """
@@ -24,6 +24,7 @@ from pipeline.planning.balance import MAX_LOAD
 from pipeline.replicas.collectives import Collectives
 from pipeline.schedules.config import STALE_SCHEDULES
 from pipeline.settings import Settings
+from pipeline.stage.optim.trial_step import has_global_post_hook
 from pipeline.stage.weight_prediction import prediction_horizon
 from pipeline.sync.registry import SERVED, chosen
 from pipeline.train.choices.flushes import highest_load
@@ -38,6 +39,10 @@ HOOKED = "the optimiser has a post-step hook, which may clamp the weights"
 BY_DEFAULT = (
     "PipeDream: stages compute with predicted weights, to make up for the delay of their gradients; "
     "--no-predict-weights gives the paper's algorithm"
+)
+MAY_BE_CLAMPED = (
+    "PipeDream: stages do not predict their weights, since a global post-step hook may clamp them; if it does not, "
+    "--predict-weights needs fewer samples"
 )
 DOES_NOT_FIT = (
     "PipeDream: stages do not predict their weights, since that would not fit in memory, so training needs more "
@@ -70,7 +75,7 @@ def decide_prediction(
     """
     wanted = Prediction(settings.predict_weights)
     if _is_on_by_default(settings, optimizer):
-        wanted = Prediction(True, BY_DEFAULT)
+        wanted = Prediction(False, MAY_BE_CLAMPED) if has_global_post_hook() else Prediction(True, BY_DEFAULT)
     kept = _kept(settings, stored)
     if has_post_hook and (wanted.predicts or kept):
         return Prediction(False, f"--predict-weights: no stage predicts its weights, since {HOOKED}")

@@ -8,7 +8,9 @@ from pathlib import Path
 
 import pytest
 import torch
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from pipeline.analysis.plan import propose
 from pipeline.analysis.simulate import predict, settings_of
 from pipeline.cli import parse_resnet
 from pipeline.models.profile_file import BlockCost, Conditions, Profile, ProfiledData, save_profile
@@ -45,6 +47,8 @@ def pipedream(flags=""):
         ("--preduce", True),
         ("--momentum 0.8", True),
         ("--optimizer adamw", True),
+        ("--optimizer muon", True),
+        ("--optimizer muon --adam-betas 0.5,0.999", False),
         ("--no-predict-weights", False),
         ("--preset off.yml", False),
         ("--momentum 0.79", False),
@@ -97,6 +101,13 @@ def test_a_hook_after_the_step_ends_any_prediction(flags, stored):
     assert decide_prediction(pipedream(flags), stored).predicts
     predicts, line = decide_prediction(pipedream(flags), stored, has_post_hook=True)
     assert not predicts and "hook" in line
+
+
+def test_a_global_hook_after_the_step_ends_only_the_default():
+    with register_optimizer_step_post_hook(lambda *_: None):
+        predicts, line = decide_prediction(pipedream(), {})
+        assert not predicts and "global post-step hook" in line
+        assert decide_prediction(pipedream("--predict-weights"), {}).predicts
 
 
 def trained(folder, **values):
@@ -156,7 +167,7 @@ def simulated(*flags, memory_gb=None):
 
 
 @pytest.mark.usefixtures("script_and_profile")
-def test_simulate_drops_the_prediction_where_only_the_papers_algorithm_fits(capsys):
+def test_simulate_and_plan_drop_the_prediction_where_only_the_papers_algorithm_fits(capsys):
     paper = simulated("--no-predict-weights")
     default = simulated()
     assert default == simulated("--predict-weights")
@@ -166,3 +177,5 @@ def test_simulate_drops_the_prediction_where_only_the_papers_algorithm_fits(caps
     memory_gb = sum(needed) / 2 / 1e9
     assert simulated(memory_gb=memory_gb) == paper
     assert DOES_NOT_FIT in capsys.readouterr().err
+    _, options = propose("my.py", ARGV, offers(memory_gb), profiles=[Path("p.json")], out=Path("plans.py"))
+    assert options[options.index("--partition") + 1] == "1,1"
