@@ -68,10 +68,7 @@ MAY_CHANGE: Mapping[tuple[str, ...], str] = MappingProxyType(  # fields -> the e
         ): "these and the other optimiser options apply from then on; without momentum, the stored one is dropped. "
         "`--learning-rate`, `--momentum` and `--momentum-order` keep the checkpoint's value unless you set them",
         ("norm_rule",): "unless you set it, a run that was started with the exact rule keeps it",
-        (
-            "predict_weights",
-        ): "it applies from the next batch; HetPipe keeps the checkpoint's choice unless you pass the flag or its "
-        "negation",
+        ("predict_weights",): "unless you pass the flag or its negation, a run keeps the checkpoint's choice",
         ("amp",): "only fp16 has a loss scale: it is dropped otherwise, and reinitialised if none is stored",
         (
             "sync",

@@ -123,9 +123,10 @@ def test_sdpipes_comparison_updates_after_every_batch_with_sdpipes_rules():
 
 def test_the_options_in_the_table_parse_and_give_hetpipe_the_stated_staleness():
     rows = dict(re.findall(r"^\| ([^|]+) \| `(--[^`]+)` \|", PAGE, re.MULTILINE))
-    assert len(rows) == 6
+    assert len(rows) == 7
     resnet = {name: parse_resnet(flags.split()) for name, flags in rows.items()}
     bert = {name: parse_bert(flags.split()) for name, flags in rows.items()}
+    assert not decide_prediction(resnet["PipeDream"], {}).predicts
     names = ("all-reduce", "partial reduce", "AD-PSGD", "HetPipe")
     assert [resnet[name].synchroniser for name in names] == ["allreduce", "preduce", "adpsgd", "hetpipe"]
     assert (staleness_bound(resnet["HetPipe"]), staleness_bound(bert["HetPipe"])) == (math.inf, 0)

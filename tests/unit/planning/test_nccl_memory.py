@@ -44,7 +44,8 @@ def estimates_of_a_run(stages, **options):
 def test_a_simulation_counts_early_receives_where_a_run_does(devices, backend, ordered):
     problem = replace(tied_problem(4), devices=tuple((device, 0) for device in devices))
     proposal = Proposal(FAIR, ((0,), (1,), (2,), (3,)), (1, 1, 1, 1), 0.0)
-    found = simulate_proposal(Settings(backend=backend), problem, lambda *_: LinkSpeed(0.0, 1e9), proposal, updates=4)
+    settings = Settings(backend=backend, typed=("predict_weights",))  # as under --no-predict-weights
+    found = simulate_proposal(settings, problem, lambda *_: LinkSpeed(0.0, 1e9), proposal, updates=4)
     assert found.memory_bytes == estimates_of_a_run(4, ordered=ordered) != estimates_of_a_run(4, ordered=not ordered)
 
 
