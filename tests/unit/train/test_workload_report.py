@@ -96,7 +96,8 @@ def test_several_stages_keep_the_micro_batches_of_a_loss_that_may_compare_sample
 
 def test_a_relaunch_replaces_only_a_schedule_that_the_user_has_not_chosen(tmp_path):
     task = tiny_task()
-    chosen = reported(tiny_settings(tmp_path, pipeline="gpipe"), task, (len(task.model.blocks),), 1)
+    settings = tiny_settings(tmp_path, pipeline="gpipe", typed=("pipeline",))
+    chosen = reported(settings, task, (len(task.model.blocks),), 1)
     for workload, schedule in ((chosen, None), (replace(chosen, other_schedule="1f1b"), "gpipe")):
         assert predict(workload, [Offer(cpu(0), rank=0)], workload.layout).schedule == schedule
 
