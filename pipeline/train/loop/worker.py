@@ -69,7 +69,6 @@ from pipeline.stage.run_ahead import run_ahead_limit
 from pipeline.stage.sections import split_stage
 from pipeline.stage.stage import Stage, StageOptions
 from pipeline.stage.update_pace import UpdatePace, update_pace
-from pipeline.sync import make_synchroniser
 from pipeline.sync.model_averaging.adpsgd import AdPsgd
 from pipeline.sync.model_averaging.partial_reduce import PartialReduce
 from pipeline.sync.registry import ALLREDUCE, SERVED
@@ -81,6 +80,7 @@ from pipeline.train.evaluation.validation import run_interruptible_validation, r
 from pipeline.train.loop.activity import with_activity
 from pipeline.train.loop.build_replicas import make_sync_components
 from pipeline.train.plan import AMP, NO_SLOWDOWNS, RunPlan, Split, Task, is_stream, sampler_order
+from pipeline.train.prediction_rules import changes_gradients
 from pipeline.train.saving.checkpoint_manager import CheckpointManager
 from pipeline.train.saving.stateful import (
     LaggedNormState,
@@ -720,13 +720,6 @@ def _trial_obstacle(plan: RunPlan, worker: int) -> str | None:
     """Return why a worker that predicts weights cannot do so by a trial step, whatever its optimiser."""
     if not has_gradients_to_predict(worker, plan.spec):
         return f"more batches are in flight than --accumulate {plan.spec.accumulate}"
-    if _changes_gradients(plan.settings):
+    if changes_gradients(plan.settings):
         return "the synchroniser changes the gradients"
     return None
-
-
-def _changes_gradients(settings: Settings) -> bool:
-    """Return whether the optimiser gets anything other than a mean of gradients. A team only takes their mean."""
-    if settings.synchroniser == ALLREDUCE:
-        return False
-    return "gradients" in make_synchroniser(replace(settings, team=1)).acts_on
