@@ -208,8 +208,11 @@ class BatchSource:
             for key in keys:  # raises if a sample is itself the problem
                 source.batch([key])
         indices = preview(order.sampler, self._data)
-        step = order.batch_size * math.ceil(len(indices) / order.batch_size / PROBED_BUCKETS)
-        buckets = [indices[first : first + order.batch_size] for first in range(0, len(indices), step)]
+        if indices is None:  # a sample's copies surely have one shape
+            buckets = [[index] for _, index in self.probed_keys()]
+        else:
+            step = order.batch_size * math.ceil(len(indices) / order.batch_size / PROBED_BUCKETS)
+            buckets = [indices[first : first + order.batch_size] for first in range(0, len(indices), step)]
         for bucket in buckets:
             source.batch([(0, index) for index in bucket[:PROBED_PER_BUCKET]])
         self.buckets = buckets

@@ -11,7 +11,6 @@ import copy
 import math
 import zlib
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -156,12 +155,18 @@ class SamplerOrder:
         return None
 
 
-def preview(sampler: Any, data: Any) -> list[int]:
-    """Return an order that a sampler over `data` can draw. A copy draws it, since a sampler may have state."""
-    with suppress(TypeError, copy.Error):
-        sampler = copy.deepcopy(sampler, {id(data): data})
+def preview(sampler: Any, data: Any) -> list[int] | None:
+    """Return an order that a sampler over `data` can draw; None if it cannot be copied, since it may have state."""
+    shared = {}
+    while data is not None and id(data) not in shared:  # also the data set below a Subset
+        shared[id(data)] = data
+        data = getattr(data, "dataset", None)
+    try:
+        twin = copy.deepcopy(sampler, shared)
+    except Exception:  # the error depends on what the sampler holds
+        return None
     with seeded_for_loading(0):
-        return [int(index) for index in sampler]
+        return [int(index) for index in twin]
 
 
 def _encoded(orders: list[Tensor]) -> str:

@@ -1,5 +1,7 @@
 """Loaders whose batches differ in shape, as with length buckets, train and validate as in a plain loop."""
 
+import threading
+
 import pytest
 import torch
 from torch import nn
@@ -35,7 +37,14 @@ class BucketIndices(Buckets):
         return 24
 
 
+class Uncopyable(BucketIndices):
+    def __init__(self):
+        super().__init__()
+        self.lock = threading.Lock()
+
+
 LOADERS = {
+    "uncopyable sampler": lambda: DataLoader(MIXED, 4, sampler=Uncopyable()),
     "sorted": lambda: DataLoader(SORTED, 4),
     "batch sampler": lambda: DataLoader(MIXED, batch_sampler=list(Buckets())),
     "sampler with state": lambda: DataLoader(MIXED, 4, sampler=BucketIndices()),
