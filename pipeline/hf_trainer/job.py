@@ -253,6 +253,7 @@ class TrainerJob:
                 self.loss_kind,
                 accumulate=self._accumulate,
                 must_split=self._must_split,
+                first_pipelines=len(self.settings.nominal_batch_sizes or range(world.num_pipelines)),
             )
         self._running.append(self)
         self._until_closed.enter_context(ending_with_the_group(self.end))
@@ -354,11 +355,6 @@ class TrainerJob:
     def data_differ(self) -> bool:
         """Whether the ranks have loaded different training batches."""
         return self._updates.data_differ
-
-    @property
-    def late_refusal(self) -> str | None:
-        """Why the data cannot be trained on, if that has shown only after their first update."""
-        return self._updates.late_refusal
 
     @property
     def uses_one_ranks_batches(self) -> bool:

@@ -458,10 +458,6 @@ class Training:
         if is_due and not vote.signal:  # callbacks have run, and a signal may have come meanwhile
             vote = self._agree()
         self._stop_if_signalled(vote)
-        if problem := self._jobs.running.late_refusal:
-            if not saves:
-                self._save_now()
-            raise UserError(f"training has stopped and saved at step {trainer.state.global_step}, since {problem}")
         if vote.snapshot_due or saves:  # a relaunch prefers a snapshot, which all hosts can reach
             self._checkpoints.snapshot(background=True)
         if trainer.control.should_training_stop:
@@ -486,15 +482,11 @@ class Training:
     def _stop_if_signalled(self, vote: Vote) -> None:
         trainer = self._trainer
         if vote.signal:
-            self._save_now()
+            self._checkpoints.snapshot(background=False)
+            if self._checkpoints.shares_output_dir:
+                trainer._save_checkpoint(trainer.model, None)
+                trainer.control = trainer.callback_handler.on_save(trainer.args, trainer.state, trainer.control)
             self._jobs.running.stop(vote, trainer.state.global_step)
-
-    def _save_now(self) -> None:
-        trainer = self._trainer
-        self._checkpoints.snapshot(background=False)
-        if self._checkpoints.shares_output_dir:
-            trainer._save_checkpoint(trainer.model, None)
-            trainer.control = trainer.callback_handler.on_save(trainer.args, trainer.state, trainer.control)
 
 
 @cache

@@ -53,12 +53,12 @@ class Updates:
     Args:
         accumulate: the number of batches in a full update.
         must_split: whether the user has asked for micro-batches, even if they change the loss.
+        first_pipelines: the number of pipelines with which the job began, before any relaunch.
 
     Attributes:
         live: the pipelines that have made the last update.
         was_skipped: whether the last update was skipped after an overflow.
         why_one_ranks_batches: the reason for `uses_one_ranks_batches`, if that is true.
-        late_refusal: why the data cannot be trained on, if that has shown only after their first update.
         due_report: this rank's report on the last update, until the ranks have agreed on the report.
         loss: the loss of the last update's global batches; known once the ranks have agreed on the report.
         log_calls: what `compute_loss` would have passed to `self.log` for those whole batches; known when `loss` is.
@@ -73,11 +73,11 @@ class Updates:
         *,
         accumulate: int,
         must_split: bool,
+        first_pipelines: int,
     ) -> None:
         self.live = list(range(loop.world.num_pipelines))
         self.was_skipped = False
         self.why_one_ranks_batches = DATA_DIFFER
-        self.late_refusal: str | None = None
         self.due_report: StepReport | None = None
         self.loss = 0.0
         self.log_calls: list[dict[str, Any]] = []
@@ -88,7 +88,6 @@ class Updates:
         self._passes = passes
         self._mean = kind.mean
         self._labels = kind.labels
-        first_pipelines = len(loop.settings.nominal_batch_sizes or self.live)
         self._division = Division(
             kind.count,
             min_samples=loop.least_samples,
@@ -303,7 +302,6 @@ class Updates:
 
     def _compare_data(self, data: TrainingData, step: Step, totals: StepTotals) -> None:
         self._verdict = None
-        self.late_refusal = None
         self.why_one_ranks_batches = DATA_DIFFER
         self._has_one_order = step.shares is not None and totals.order is not None
         if self._world.size > 1:
@@ -334,7 +332,9 @@ class Updates:
         return self._peers.are_alike(first_order)
 
     def _judge_in_training(self, data: TrainingData) -> None:
-        self.late_refusal = self._judge(data).refusal
+        problem = self._judge(data).refusal
+        if problem:
+            self._peers.warn_once(problem)  # a refusal now would lose the steps so far
 
     def _judge(self, data: TrainingData) -> Verdict:
         source = None if self._peers.is_elastic else self._peers.batch_group.source

@@ -235,8 +235,6 @@ def test_data_divided_by_rank_are_refused_before_the_first_step(outcome):
             assert steps == 0 and "the training data are divided by rank" in refusal, name
         refusal, steps = outcomes["unequal epochs"]
         assert steps == 0 and "an epoch ends at step 1 on one rank" in refusal
-        refusal, steps = outcomes["late"]
-        assert steps > 1 and f"saved at step {steps}, since the training data are divided by rank" in refusal
 
 
 @in_jobs("divided")

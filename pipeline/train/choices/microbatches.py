@@ -134,6 +134,8 @@ def choose_script_microbatches(
     settings: Settings, memory: MemoryModel, collectives: Collectives | None, stored: Mapping[str, Any]
 ) -> int:
     """As `choose_microbatches`, for a run with `has_script_batch_to_cut`."""
+    if memory.task.emulated_timing:  # its times are those of the micro-batches that it was made for
+        return settings.num_microbatches
     workers = max(memory.world.placement.depths)
     if settings.measure:  # a profile serves to plan pipelines
         workers = max(2, workers)

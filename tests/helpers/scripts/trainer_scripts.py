@@ -342,9 +342,7 @@ def divided(run):
 
     rows = _labelled(16 * WORLD_SIZE, 0)
     table = datasets.Dataset.from_list(rows)
-    alike_at_first = datasets.Dataset.from_list(rows[:1] * 8 * WORLD_SIZE + _labelled(32 * WORLD_SIZE, 1))
     shares = {
-        "late": split_dataset_by_node(alike_at_first.to_iterable_dataset(), RANK, WORLD_SIZE),
         "stream": split_dataset_by_node(table.to_iterable_dataset(), RANK, WORLD_SIZE),
         "table": split_dataset_by_node(table, RANK, WORLD_SIZE),
         "shuffled table": table.shuffle(seed=0).shard(WORLD_SIZE, RANK),

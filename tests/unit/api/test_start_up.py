@@ -325,7 +325,7 @@ def test_a_given_example_is_traced_in_place_of_the_first_samples():
 
     sizes = Mock()
     heturun.fit(Net(), (X, Y), loss=loss, example=(X[:3], Y[:3]), microbatches=1)
-    assert [call.args for call in sizes.call_args_list] == [(3,), (8,)]
+    assert [call.args[0] for call in sizes.call_args_list] == [3, 6, 2, 4, 8]  # the trace, the loss's test, the step
 
 
 # --- what is split
