@@ -26,7 +26,7 @@ from pipeline.frontend.cut import is_on_meta
 from pipeline.frontend.earlier_jobs import abandon, end_earlier_jobs
 from pipeline.frontend.generation import Generation
 from pipeline.frontend.initial_weights import share_initial_weights
-from pipeline.frontend.job import join_job, report_uncaught_errors
+from pipeline.frontend.job import chief_host, join_job, report_uncaught_errors
 from pipeline.frontend.options import Options, resolve_options
 from pipeline.frontend.own_module import set_up_module
 from pipeline.frontend.result import Result
@@ -53,7 +53,6 @@ from pipeline.train.loop.fit_loop import FitLoop
 from pipeline.train.plan import Task
 from pipeline.train.run import train
 from pipeline.train.run_hooks import RunHooks
-from pipeline.train.saving.gather import chief_host
 from pipeline.train.startup import set_up_device
 
 logger = get_logger(__name__, rank_zero_only=True)

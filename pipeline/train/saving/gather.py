@@ -91,12 +91,6 @@ def choose_senders(owner: int, receivers: Sequence[int], hosts: Sequence[str]) -
     return senders
 
 
-def chief_host(world: World) -> str:
-    """Return the host on which the main rank is, as long as one of its ranks is live."""
-    chief: str = started_for(os.environ).get("chief") or world.places[0].host
-    return chief
-
-
 def run_on_main_pipeline(collectives: Collectives, act: Callable[[int], T], *, is_candidate: bool = True) -> T | None:
     """Call `act` with the main rank's stage, on all stages of that rank's pipeline. All ranks call this function.
 
@@ -106,7 +100,7 @@ def run_on_main_pipeline(collectives: Collectives, act: Callable[[int], T], *, i
         What `act` returns, on the main rank; None on the others.
     """
     world = collectives.world
-    chief = chief_host(world)
+    chief = started_for(os.environ).get("chief") or world.places[0].host
     while True:
         main = main_rank(collectives, chief, is_candidate=is_candidate)
         if main is None:
