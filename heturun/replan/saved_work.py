@@ -44,6 +44,7 @@ from pipeline.checkpointing.job_link import (
 from pipeline.checkpointing.manifest import from_text
 from pipeline.cluster.version_check import version_info
 from pipeline.core.attempt import OPTIONS_OF_HOST
+from pipeline.core.config.output import DEFAULT_GRACE_S, GRACE_VARIABLE
 from pipeline.core.deadlines import DEADLINES
 from pipeline.core.extra_arguments import TRIAL, is_switched_on
 from pipeline.core.io.atomic_write import atomic_replace, write_bytes
@@ -175,6 +176,8 @@ class SavedWork:
         ask_hosts: AskHosts = lambda request: [],
     ) -> None:
         self._plan = plan
+        # A launcher has one grace period to save, and another to copy the snapshot.
+        self._ending_s = 2 * float(plan.env.get(GRACE_VARIABLE) or DEFAULT_GRACE_S) + ENDING_S
         self.named = named
         self._journal = journal
         self._note = note
@@ -226,6 +229,7 @@ class SavedWork:
         """
         command = self.command = replace(self.command, difference=difference or self.command.difference)
         deadline = time.monotonic() + ENDING_S
+        is_ending = False  # whether the job's launcher has been seen to end
         while True:
             self._directory, self._claims = _read(command, self._plan.directory, key_file=self.key_file)
             if command.directory:
@@ -237,8 +241,12 @@ class SavedWork:
             has_found_job = start.job is not None or start.is_separate or bool(self._answers)
             if command.directory and not command.afresh and not has_found_job:
                 start = self._decide_with(self._ask_hosts(_request(command, self._directory)))
-            is_ending = Answer.ENDING in self._answers.values()  # its --grace limits this wait
-            if not is_ending and (not start.is_separate or time.monotonic() >= deadline):
+            is_saving = Answer.ENDING in self._answers.values()
+            if is_saving and not is_ending:
+                is_ending = True
+                deadline = time.monotonic() + self._ending_s
+                self._note(f"the job's last launcher is stopping; waiting up to {self._ending_s:g} s for it")
+            if not (is_saving or start.is_separate) or time.monotonic() >= deadline:
                 return start
             time.sleep(POLL_S)
 

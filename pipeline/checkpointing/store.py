@@ -512,7 +512,7 @@ def check_empty(directory: Path) -> None:
 def directory_conflict(directory: Path, resumed: str | None, *, run: str) -> str | None:
     """Return an error message if `directory` has the checkpoints of another run, else None.
 
-    Under --start-afresh, recovery checkpoints do not count, like the snapshots that they copy.
+    Under --start-afresh, recovery checkpoints do not count, as snapshots do not.
 
     Args:
         resumed: the directory that this run resumes from.

@@ -68,8 +68,11 @@ def _check_snapshots(settings: Settings, *, warns: bool) -> None:
     directory = settings.resume_directory or settings.checkpoint
     if directory is None:
         return
-    if directory == settings.checkpoint:
-        check_link(Path(directory), os.environ)
+    if settings.checkpoint is not None:
+        own = Path(settings.checkpoint)
+        rolls_back = Path(directory).resolve().parent == own.resolve()
+        if not rolls_back:
+            check_link(own, os.environ)
     warning = warning_from_link(Path(directory)) if warns else None
     if warning is not None:
         logger.warning(warning)
