@@ -106,7 +106,7 @@ class Saving:
             with ExitStack() as stack:
                 stack.enter_context(_separate_storages(model))
                 target = path
-                # An export removes the weights that it finds, such as the merged model next to this adapter.
+                # An export sets aside the weights that it finds, such as the merged model next to this adapter.
                 # An unchanged program keeps weights from before the job too, as under the stock class.
                 kept_since = 0.0 if is_trainer_program() else self._whole_since
                 if path == directory and has_weights_since(directory, kept_since):
