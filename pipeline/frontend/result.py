@@ -124,7 +124,7 @@ class Result:
         """Write the final weights atomically on the main rank, and return where. Other ranks return None at once.
 
         A model of transformers or diffusers becomes a `save_pretrained` directory, or its adapter if it has one, and
-        any other model a safetensors file. The files of an earlier export at that path are replaced, and no others.
+        any other model a safetensors file. Files of the same names are replaced; another model's are set aside.
 
         Args:
             processing_class: the tokenizer or processor to save in a directory; overrides the one given to `fit`.

@@ -7,7 +7,7 @@ from pipeline.loading.epochs import StepSchedule
 from pipeline.report.duration import DurationForecast, steps_line
 
 
-def lines_of(saving, *, epochs, batches_per_epoch, start=0):
+def lines_of(saving, *, epochs, batches_per_epoch, start=0, has_recovery=False):
     """Return (seconds, line) of a run whose first batch takes 30 s, and every other 1 s."""
     schedule = StepSchedule(
         batches_per_epoch=batches_per_epoch,
@@ -19,7 +19,7 @@ def lines_of(saving, *, epochs, batches_per_epoch, start=0):
     def log(line):
         lines.append((seconds, line))
 
-    forecast = DurationForecast(schedule, saving, info=log, warning=log, now=lambda: seconds)
+    forecast = DurationForecast(schedule, saving, info=log, warning=log, has_recovery=has_recovery, now=lambda: seconds)
     for batch in range(1, 50):
         seconds = 29 + batch
         forecast.updated(start + batch)
@@ -52,6 +52,11 @@ def test_a_long_run_without_checkpoints_says_so_once_in_its_first_minute():
 def test_only_hours_of_unsaved_work_give_a_warning(options, batches_per_epoch, warning):
     _, *warnings = lines_of(CheckpointConfig(**options), epochs=10, batches_per_epoch=batches_per_epoch)
     assert [warning in line for _, line in warnings] == ([True] if warning else [])
+
+
+def test_a_long_epoch_with_recovery_checkpoints_gives_no_warning():
+    lines = lines_of(CheckpointConfig(checkpoint="c"), epochs=10, batches_per_epoch=36_000, has_recovery=True)
+    assert [line for _, line in lines] == ["at this speed, training will take another 4.2 days"]
 
 
 def test_the_steps_are_those_that_will_be_made():
