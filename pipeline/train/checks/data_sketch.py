@@ -35,7 +35,8 @@ def resemble(one: Sketch, other: Sketch) -> bool:
     """Return whether both sketches have values, and no sample differs by more than decoding explains."""
     if len(one) != len(other) or not all(one) or not all(other):
         return False
-    first, second = np.array(one), np.array(other)
+    first = np.array(one)
+    second = np.array(other)
     spread = np.sqrt(first.var(axis=0).sum())
     tolerances = DECODING_ERROR * spread + ROUNDING_ERROR * np.linalg.norm(first, axis=1)
     return bool((np.linalg.norm(first - second, axis=1) <= tolerances).all())
