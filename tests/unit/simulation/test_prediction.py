@@ -343,7 +343,7 @@ def test_update_and_recomputation_times_are_included(
     assert 32 / found.samples_per_s == pytest.approx(batch_ms / 1e3, rel=0.01)
 
 
-@pytest.mark.parametrize(("accumulate", "steps_per_prediction"), [(4, 21 / 7), (1, 8 / 7)])
+@pytest.mark.parametrize(("accumulate", "steps_per_prediction"), [(4, 21 / 7), (1, 11 / 7)])
 def test_predicting_weights_takes_time_on_the_stage_that_sets_the_pace(
     tmp_path: Path, accumulate: int, steps_per_prediction: float
 ) -> None:

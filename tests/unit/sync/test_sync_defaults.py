@@ -278,5 +278,6 @@ def test_deep_pipedream_warns_unless_a_remedy_was_taken(options: str, stages: in
         settings = parse_resnet(f"--batch-size 8 --pipeline pipedream --no-predict-weights {options}".split())
         plan = plan_run(settings, tiny_task(), (8 // stages,) * stages, pipelines=1)
         warnings = [line for line in lines if line.startswith("warning: ")]
-        assert len(warnings) == warns and all(f"use --accumulate {stages - 1} or more" in line for line in warnings)
+        remedies = f"use --predict-weights, or --accumulate {stages - 1} or more"
+        assert len(warnings) == warns and all(remedies in line for line in warnings)
         assert (plan.settings.momentum, plan.settings.learning_rate) == (settings.momentum, settings.learning_rate)
