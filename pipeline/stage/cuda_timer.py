@@ -160,7 +160,8 @@ class CudaTimer:
     def _timed(self, handler: Callable[[Action], object]) -> Callable[[Action], object]:
         def act(action: Action) -> None:
             handler(action)
-            if not self._untimed_steps:
+            # Only a timeline is worth the events of NCCL's exchanges; otherwise they join the next action's span.
+            if not self._untimed_steps and (self._is_recorded or not action.op.traits.is_exchange):
                 event = self._stamp()
                 take = partial(self._take, action, event, is_recorded=self._is_recorded, is_reducing=self._is_reducing)
                 self._waiting.append((event, take))
