@@ -104,7 +104,7 @@ def _with_loss(task: Task, loss: Loss, counter: _Counter) -> Task:
 
 def _run_blocks(model: LayeredModel, inputs: Tensors, *, training: bool) -> Tensor | Tensors:
     """Run a trial forward on the CPU, with one block at a time."""
-    value = from_inputs(inputs)
+    value: Tensor | Tensors = from_inputs(inputs)
     with model.scratch(CPU) as modules:
         for block, module in zip(model.blocks, modules, strict=True):
             module.train(training)
@@ -137,12 +137,12 @@ class _WholeBlocks(nn.Module):
     def __init__(self, model: LayeredModel) -> None:
         super().__init__()
         self.layers = nn.Identity()
-        self._run = lambda inputs, training: _run_blocks(model, inputs, training=training)
+        self._model = model
 
     @override
     def forward(self, *inputs: Tensor) -> Tensor | Tensors:
         with torch.no_grad():
-            return self._run(inputs, self.layers.training)
+            return _run_blocks(self._model, inputs, training=self.layers.training)
 
 
 @dataclass(frozen=True)

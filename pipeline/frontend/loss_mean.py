@@ -406,8 +406,8 @@ class MeanTest:
         candidates = [Finding(Mean.LABELS, count) for count in likely]
         candidates.append(Finding(Mean.SAMPLES))
         candidates += [Finding(Mean.LABELS, count) for count in others]
-        for call in calls:
-            for count in likely if call.class_weights else ():
+        for call in (call for call in calls if call.class_weights):
+            for count in likely:
                 weighted = replace(count, ignored=call.ignored, class_weights=call.class_weights)
                 candidates.insert(len(candidates) if call.mean is None else 0, Finding(Mean.CLASS_WEIGHTS, weighted))
         return list(dict.fromkeys([*candidates, Finding(Mean.SUM)]))

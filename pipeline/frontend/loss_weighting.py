@@ -53,7 +53,7 @@ class DataLossTest:
         assert isinstance(task.model, CutModel)
         labels = data.count if isinstance(data.count, LabelCount) else None
         stated = Mean.COUNTED if data.count is not None and labels is None else None
-        samples = partial(_samples_of, data.train, data.batches)
+        samples: Callable[[], Sampled | None] = partial(_samples_of, data.train, data.batches)
         if data.own_batch is not None:
             samples = partial(Sampled.of_rows, data.own_batch)
         batch_size = task.own_batch_size or settings.nominal_batch_size
@@ -196,7 +196,8 @@ def _samples_of(source: BatchSource, batches: BatchFormat) -> Sampled:
 
     rows = range(len(indices))
     first = read(rows[:COMPARED_SAMPLES])
-    tensors, in_next_epoch = batches.flatten(first), batches.flatten(read(rows[:COMPARED_SAMPLES], epoch=1))
+    tensors = batches.flatten(first)
+    in_next_epoch = batches.flatten(read(rows[:COMPARED_SAMPLES], epoch=1))
     if len(tensors) == len(in_next_epoch) and all(map(same_values, tensors, in_next_epoch)):
         return Sampled(len(rows), read)
     whole = read(rows)
