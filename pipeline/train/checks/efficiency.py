@@ -43,12 +43,13 @@ def _staleness_warning(settings: Settings, *, stages: int, could_predict: bool) 
     if settings.predict_weights and of_schedule.is_measured and of_schedule.value >= LOW_EFFICIENCY:
         return ""
     is_turned_off = could_predict and settings.is_chosen("predict_weights") and settings.synchroniser not in SERVED
+    is_remedy = is_turned_off or (could_predict and settings.synchroniser == "hetpipe")
     return staleness_warning(
         settings,
         settings,
         stages=stages,
         efficiency=of_schedule.value if of_schedule.is_measured and not tolerates_old_gradients(settings) else None,
-        advises_prediction=is_turned_off and suits_second_order(settings),
+        advises_prediction=is_remedy and suits_second_order(settings),
     )
 
 
