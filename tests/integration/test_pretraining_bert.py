@@ -124,7 +124,8 @@ def test_the_readmes_bert_command_trains_validates_and_saves_by_steps(directory,
     assert [event["update"] for event in events(metrics, "validation")] == [5, 10, 12]
     assert shards - 1 <= events(metrics, "train")[0]["samples"] <= shards
     for window in events(metrics, "window"):
-        assert window["lr"] == pytest.approx(5e-4 * (13 - window["update"]) / 12)
+        peak = 5e-4 * (4 / 4096) ** 0.5  # the preset's rate, scaled to the global batch
+        assert window["lr"] == pytest.approx(peak * (13 - window["update"]) / 12)
     assert export_checkpoint(directory / "bert", directory / "model") == f"exported step 12 to {directory}/model"
 
 
