@@ -174,9 +174,7 @@ def test_the_results_of_a_comparison_are_read_and_written_again_whole(tmp_path):
         ("e078bc71", ("1.06", "0.682")),
     ],
 )
-def test_a_comparison_with_a_target_is_continued_without_repeating_a_run(
-    release, seconds, tmp_path, monkeypatch, capsys
-):
+def test_a_comparison_with_a_target_is_continued_without_repeating_a_run(release, seconds, tmp_path, monkeypatch):
     stored = read(FIXTURES / release / "compare/results.json")
     (tmp_path / "compared").mkdir()
     shutil.copy(FIXTURES / release / "compare/results.json", tmp_path / "compared")
@@ -185,7 +183,8 @@ def test_a_comparison_with_a_target_is_continued_without_repeating_a_run(
     monkeypatch.chdir(tmp_path)
     assert heturun(COMPARED_TO_A_TARGET.split()) == 0
     assert not (tmp_path / "compared/trials").exists()
-    rows = [line.split("|") for line in capsys.readouterr().out.splitlines() if "1 of 1" in line]
+    table = (tmp_path / "compared/table.md").read_text()
+    rows = [line.split("|") for line in table.splitlines() if "1 of 1" in line]
     assert [[cell.strip() for cell in row[1:4]] for row in rows] == [
         ["allreduce", "1 of 1", seconds[0]],
         ["preduce", "1 of 1", seconds[1]],
