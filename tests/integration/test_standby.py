@@ -16,6 +16,7 @@ import pytest
 from pipeline.cluster.standby.client import ForkedProcess, fork_worker, with_recorder
 from pipeline.cluster.standby.owner import HURRY, LOG, SOCKET, Standby
 from pipeline.cluster.standby.protocol import Declined, without_login_session
+from pipeline.cluster.standby.recorder import ENVIRONMENTS
 from pipeline.core.extra_arguments import STANDBY
 from tests import simulated_gpu
 from tests.conftest import thorough
@@ -177,7 +178,7 @@ def test_a_fork_and_its_daemon_end_with_the_agent(ready):
 def test_the_standby_is_private_and_has_neither_key_nor_rank(ready):
     process = psutil.Process(int(ready.run("print(first.PID)").output))
     assert ready.state.stat().st_mode & 0o777 == 0o700
-    assert sorted(os.listdir(ready.state)) == [LOG, SOCKET]
+    assert sorted(os.listdir(ready.state)) == [ENVIRONMENTS, LOG, SOCKET]
     assert not process.environ().keys() & {"HETURUN_KEY", "RANK"}
     assert {file.path for file in process.open_files()} == {str(ready.state / LOG)}
 
