@@ -6,7 +6,7 @@
 
 prediction_rules.csv has the validation loss of other optimisers, of bfloat16 weights and of HetPipe under three rules:
 no prediction, the last step repeated once, and second order. Each cell's learning rate is tuned on the first seed.
-prediction_at_sdpipe_rates.csv has the sample efficiency where all runs, also the synchronous ones, keep SDPipe's rates.
+prediction_at_sdpipe_rates.csv has one seed's sample efficiency where all runs, synchronous or not, keep SDPipe's rates.
 
 Repeating the command resumes it. To measure a setting again, delete its lines from runs.jsonl.
 """
@@ -76,13 +76,13 @@ def variants() -> Iterator[Variant]:
         yield Variant("bfloat16, low rate", model, task._replace(first_rate=task.first_rate / 32), is_tuned=False)
 
 
-def rule_row(variant: Variant, rule: str, data: Path, runs: Path, seeds: int = SEEDS) -> dict[str, object]:
+def rule_row(variant: Variant, rule: str, data: Path, runs: Path) -> dict[str, object]:
     task = variant.task if rule == "second order" else variant.task._replace(horizon=0)
     study = Study(f"{variant.model}, {variant.name}, {rule}", task, data, runs, UPDATES)
     setting = variant.setting._replace(predict_weights=int(rule != "none"))
     loss_at = partial(study.loss, setting, UPDATES[setting.stages])
     rate = tuned_rate(loss_at, task.first_rate) if variant.is_tuned else task.first_rate
-    losses = [loss_at(rate, seed) for seed in range(seeds)]
+    losses = [loss_at(rate, seed) for seed in range(SEEDS)]
     row: dict[str, object] = {
         "variant": variant.name,
         "model": variant.model,
@@ -94,21 +94,21 @@ def rule_row(variant: Variant, rule: str, data: Path, runs: Path, seeds: int = S
     return row
 
 
-def measure_rules(data: Mapping[str, Path], out: Path, seeds: int = SEEDS) -> None:
+def measure_rules(data: Mapping[str, Path], out: Path) -> None:
     rows = []
     for variant in variants():
         for rule in RULES:
-            rows.append(rule_row(variant, rule, data[variant.model], out / "runs.jsonl", seeds))
+            rows.append(rule_row(variant, rule, data[variant.model], out / "runs.jsonl"))
             print(*rows[-1].values(), flush=True)
             write_table(out / "prediction_rules.csv", rows, COLUMNS)
 
 
-def measure_sdpipe_rates(data: Mapping[str, Path], out: Path, seeds: int = SEEDS) -> None:
+def measure_sdpipe_rates(data: Mapping[str, Path], out: Path) -> None:
     studies = {model: Study(model, TASKS[model], path, out / "runs.jsonl", UPDATES) for model, path in data.items()}
     rows = []
     for setting in WITHOUT_PRESET:
         for model, study in studies.items():
-            rows.append(study.row(setting, seeds, fixed_rate=SDPIPE_RATES[model]))
+            rows.append(study.row(setting, seeds=1, fixed_rate=SDPIPE_RATES[model]))
             print(*rows[-1].values(), flush=True)
             write_table(out / "prediction_at_sdpipe_rates.csv", rows)
 

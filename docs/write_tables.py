@@ -37,6 +37,8 @@ from pipeline.zoo.registry import MODELS
 DOCS = Path(__file__).resolve().parent
 EFFICIENCIES = DOCS.parent / "pipeline/planning/sample_efficiency.csv"
 BATCH_EFFICIENCIES = DOCS.parent / "bench/batch_efficiency.csv"
+PREDICTION_RULES = DOCS.parent / "bench/prediction_rules.csv"
+EFFICIENCIES_AT_SDPIPE_RATES = DOCS.parent / "bench/prediction_at_sdpipe_rates.csv"
 TABLES_OF_CHOICES = {"model": "models", "sync": "synchronisers", "compressor": "compressors", "topology": "topologies"}
 MEASURED_SYNCHRONISERS = {  # in the order of the table's rows
     "allreduce": "all-reduce",
@@ -258,6 +260,16 @@ def measured_model_and_batch(row: Mapping[str, str]) -> str:
     return f"{measured_model(row)}, batch {row['global_batch']}"
 
 
+def prediction_rules_as_markdown() -> str:
+    """Return the validation losses of each recipe without prediction, and under the two forms of the last-step rule."""
+    cells: dict[str, list[str]] = {}
+    for row in csv.DictReader(PREDICTION_RULES.read_text().splitlines()):
+        loss, lowest, highest = (f"{float(row[column]):.2f}" for column in ("loss", "lowest", "highest"))
+        cells.setdefault(f"{measured_model(row)} | {row['variant']}", []).append(f"{loss} ({lowest} to {highest})")
+    lines = [f"| {recipe} | {' | '.join(losses)} |" for recipe, losses in cells.items()]
+    return "\n".join(["| model | with | no prediction | w + s | second order |", "|---|---|---:|---:|---:|", *lines])
+
+
 TABLES: Mapping[str, Callable[[], str]] = {
     "batch_efficiency": partial(efficiencies_as_markdown, BATCH_EFFICIENCIES, measured_model_and_batch),
     "chocosgd": networks_as_markdown,
@@ -265,11 +277,13 @@ TABLES: Mapping[str, Callable[[], str]] = {
     "compressors": compressors_as_markdown,
     "datasets": datasets_as_markdown,
     "efficiency": partial(efficiencies_as_markdown, EFFICIENCIES, measured_model),
+    "efficiency_at_sdpipe_rates": partial(efficiencies_as_markdown, EFFICIENCIES_AT_SDPIPE_RATES, measured_model),
     "launcher": launcher_as_markdown,
     "memory": memory_as_markdown,
     "models": models_as_markdown,
     "options": options_as_markdown,
     "optimisers": optimisers_as_markdown,
+    "prediction_rules": prediction_rules_as_markdown,
     "profiles": profiles_as_markdown,
     "resume": table_as_markdown,
     "schedules": schedules_as_markdown,

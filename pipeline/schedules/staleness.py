@@ -66,8 +66,8 @@ def staleness_warning(
     effect = "it may need far more samples than synchronous training"
     if efficiency is not None:
         effect = (
-            f"its sample efficiency is about {efficiency:.2f} times that of synchronous training (an estimate from "
-            "small models)"
+            f"the schedule alone lowers the sample efficiency to about {efficiency:.2f} times that of synchronous "
+            "training (an estimate from small models)"
         )
     return (
         f"warning: --pipeline {schedule.pipeline} with {stages} stages applies gradients up to {age} updates late, so "
