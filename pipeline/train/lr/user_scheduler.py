@@ -261,8 +261,6 @@ class UserLRScheduler(ValuesOnly):
             for part, fields in zip(parts, stored, strict=True):
                 progress = fields.keys() & {*PROGRESS_FIELDS, *PLATEAU_FIELDS}
                 vars(part).update({name: fields[name] for name in progress})
-            if isinstance(self._scheduler, ReduceLROnPlateau):
-                vars(self._scheduler)["_last_lr"] = self._group_rates()
         self._began_with = self._built_arguments
 
     def _restart_as_built(self) -> None:
