@@ -144,8 +144,8 @@ def for_outputs(data: UserData, batch: Any, label_names: Sequence[str] | None) -
     Every sample needs its output, so a batch with no label to count is not replaced by another batch.
     """
     if labels_of(data, label_names).are_missing(batch):
-        return replace(data, countable=(), count=None)
-    return replace(data, countable=())
+        return replace(data, countable=(), count=None, early_copies=None)
+    return data.without_replacing()
 
 
 def output_split(data: UserData, source: BatchSource, label_names: Sequence[str] | None) -> Split:

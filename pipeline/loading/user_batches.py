@@ -58,6 +58,7 @@ class UserData:
         countable: a flat batch whose count is not 0, once one has been seen; () if no batch may be replaced.
         draws: the training data's `digest_of_draws`, if `fit` has taken it.
         own_batch: a batch of the loop's own, which is divided by rows, until the loss has been tested on it.
+        early_copies: under `fit`, the copies that are made before the loss is tested, and must get its count too.
         is_count_found: whether `count` comes from the test of the loss, and so may not suit every batch.
         own_batch_size, own_accumulate, needs_single_samples, coupling: as in a `Task`.
     """
@@ -70,6 +71,7 @@ class UserData:
     draws: int | None = None
     own_batch: Any = None
     is_count_found: bool = False
+    early_copies: list[UserData] | None = None
     own_batch_size: int | None = None
     own_accumulate: int | None = None
     needs_single_samples: bool = False
@@ -91,6 +93,16 @@ class UserData:
             self.countable = self.batches.example if count is not None and count(self.example) else None
             self.is_count_found = True
             self.count = count
+            for twin in self.early_copies or ():
+                twin.count = count
+                twin.is_count_found = True
+
+    def without_replacing(self) -> UserData:
+        """Return a copy in which a batch with nothing to count is not replaced by `countable`."""
+        twin = replace(self, countable=(), early_copies=None)
+        if self.early_copies is not None:
+            self.early_copies.append(twin)
+        return twin
 
     def _counted(self, batch: Any, samples: int) -> float:
         assert self.count is not None
@@ -217,7 +229,8 @@ def prepare_data(
             _check_labels_remain(model, first, train.text_columns, conditions)
         logger.info(f"ignoring text columns: {', '.join(train.text_columns)}")
     countable = None if count is None else flat
-    return UserData(train, others, batches, count, countable, draws=draws, needs_single_samples=samples == 1)
+    prepared = UserData(train, others, batches, count, countable, draws=draws, needs_single_samples=samples == 1)
+    return replace(prepared, early_copies=[] if is_final else None)
 
 
 def _check_labels_remain(model: nn.Module, batch: Any, text_columns: Sequence[str], conditions: Conditions) -> None:
@@ -312,7 +325,7 @@ class _MicrobatchReader:
     def __getstate__(self) -> dict[str, Any]:
         """Return what a spawned loader process needs. torch would pickle neither the other data nor `count`."""
         batches = self._data.batches.without_samples()
-        data = replace(self._data, train=self.source, held_out={}, batches=batches, count=None)
+        data = replace(self._data, train=self.source, held_out={}, batches=batches, count=None, early_copies=None)
         return {**vars(self), "_data": data, "count": cloudpickle.dumps(self._data.count)}
 
     def __setstate__(self, state: dict[str, Any]) -> None:

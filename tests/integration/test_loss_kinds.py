@@ -152,6 +152,15 @@ def test_replicas_average_their_own_losses_as_under_ddp(name):
 
 
 @scenario("2x1")
+def test_a_validation_with_metrics_is_weighted_by_the_count_that_was_found():
+    options = {"val": DATA, "label_names": ["tags"], "compute_metrics": lambda prediction: {"score": 0.0}}
+    result, _ = fit(loss_of("tokens"), **options)
+    model = network()
+    model.load_state_dict(plain_loop(loss_of("tokens"), zip(batches()))[0])
+    assert result.val_loss == pytest.approx(loss_of("tokens")(model, DATA).item(), rel=1e-5)
+
+
+@scenario("2x1")
 def test_labels_that_are_ignored_only_in_a_few_samples_are_counted():
     data = DATA | {"tags": DATA["tags"].clamp(min=0)}
     data = {key: column.repeat_interleave(8, dim=0) for key, column in data.items()}
