@@ -191,6 +191,8 @@ def test_a_comparison_with_a_target_is_continued_without_repeating_a_run(release
     ]
     save_comparison(tmp_path, read_comparison(tmp_path / "compared"))
     for old, new in zip(stored["results"], read(tmp_path / "results.json")["results"], strict=True):
+        for validation in old["figures"]["validations"]:
+            validation += [None] * (6 - len(validation))  # the first releases did not record the step and the epochs
         assert {name: new["figures"][name] for name in old["figures"]} == old["figures"]
 
 
