@@ -126,8 +126,8 @@ def test_the_docs_state_the_limits_that_a_large_job_may_meet():
         "`--image-size`": f"{limits.OPTION_LIMITS['image_size']:,}",
         "`--emulate-blocks`": f"{limits.OPTION_LIMITS['emulate_blocks']:,}",
         "`--max-steps` times `--accumulate` in `heturun simulate`": f"{limits.MAX_SIMULATED_BATCHES:,}",
-        "a YAML file": f"{limits.MAX_YAML_BYTES // 10**6} MB",
+        "a YAML file, or a hostfile for `-c`": f"{limits.MAX_YAML_BYTES // 10**6} MB",
         "characters of a variable under `env:`": f"{limits.MAX_ENV_CHARACTERS:,}",
-        "a profile, speed trace, edge list or hostfile": f"{limits.MAX_CONFIG_BYTES // 10**6} MB",
-        "lines of a speed trace, edge list or hostfile": f"{limits.MAX_CONFIG_LINES:,}",
+        "a profile, speed trace, edge list or `--hostfile`": f"{limits.MAX_CONFIG_BYTES // 10**6} MB",
+        "lines of a speed trace, edge list or `--hostfile`": f"{limits.MAX_CONFIG_LINES:,}",
     }

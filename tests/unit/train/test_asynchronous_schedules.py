@@ -108,7 +108,7 @@ def test_the_first_line_names_the_rule_which_stays_exact_for_a_run_from_a_releas
     world = SimpleNamespace(num_pipelines=1, placement=grid(2, 1), device=torch.device("cpu"))
     assert rule in describe_run(plan, world).split("; ")
     again = ResumeState("ck", START_OF_DATA, 0, plan.settings.to_values())
-    assert plan_run(settings, tiny_task(), (4, 4), pipelines=1, resume=again).shape == plan.spec
+    assert plan_run(settings, tiny_task(), (4, 4), pipelines=1, resume=again).spec == plan.spec
 
 
 def test_fit_runs_2bw_with_the_users_optimiser_and_a_loop_of_their_own_refuses_it(tmp_path, monkeypatch):
