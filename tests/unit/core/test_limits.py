@@ -129,5 +129,5 @@ def test_the_docs_state_the_limits_that_a_large_job_may_meet():
         "a YAML file, or a hostfile for `-c`": f"{limits.MAX_YAML_BYTES // 10**6} MB",
         "characters of a variable under `env:`": f"{limits.MAX_ENV_CHARACTERS:,}",
         "a profile, speed trace, edge list or `--hostfile`": f"{limits.MAX_CONFIG_BYTES // 10**6} MB",
-        "lines of a speed trace, edge list or `--hostfile`": f"{limits.MAX_CONFIG_LINES:,}",
+        "lines of a speed trace, edge list or hostfile": f"{limits.MAX_CONFIG_LINES:,}",
     }
