@@ -154,10 +154,8 @@ def check_answers() -> None:
     name = _streams.earlier_size
     if name is not None and _is_first_time("warning"):
         logger.warning(
-            f"warning: {name} was read before training, by the script or a data stream's constructor; heturun shards "
-            "the data itself, so if the stream also shards by that value, the other shards are never trained on; to "
-            "prevent this, build the stream under `with unittest.mock.patch.dict(os.environ, "
-            f'{name}="1"):`'
+            f"warning: {name} was read before training; if the data stream shards by it, only one shard is trained "
+            f'on, so build the stream under `with unittest.mock.patch.dict(os.environ, {name}="1"):`'
         )
     _warn_of_a_stored_size()
     if "size" in _streams.asked and _is_first_time("size") and "warning" not in _streams.said and _has_other_ranks():

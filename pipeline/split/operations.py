@@ -150,7 +150,10 @@ class Operations:
         arguments = dict(zip(traits.names, args, strict=False)) | kwargs
         if traits.changes_layout:
             remote = next(tensor for tensor in tensors_in(arguments) if isinstance(tensor, Remote))
-            raise refusal(f"{operator._opname} cannot be used on {describe(remote)}; assign to its .data instead")
+            raise refusal(
+                f"{operator._opname} would change the shape or storage of {describe(remote)}; "
+                "assign a new tensor to its .data instead"
+            )
         if traits.written:
             self._snapshots.clear()
         is_custom = operator.namespace != "aten" and not self._is_on_all_stages(traits.full_name)

@@ -135,8 +135,8 @@ def emulated_profile(settings: Settings, *, parts: int | None = None) -> Profile
     names = {cost.name for cost in profile.costs}
     if any(tie.owner not in names or tie.borrower not in names for tie in _trained_ties(profile)):
         raise UserError(
-            f"--emulate {settings.emulate} ties a parameter to a block that is not in the profile; run heturun profile "
-            "again"
+            f"--emulate {settings.emulate}: the profile lists a tied weight for a layer that it does not contain; "
+            "run heturun profile again"
         )
     samples = max(1, settings.batch_size // (parts or settings.num_microbatches))
     costs = resized(profile.costs, samples / profile.conditions.batch)

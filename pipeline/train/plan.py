@@ -588,8 +588,8 @@ def _check_batch_sizes(settings: Settings, task: Task, *, pipelines: int) -> Non
         raise _no_whole_batch(task.training_data.size, global_batch)
     if settings.unequal_batches:
         raise UserError(
-            f"{settings.shares_option}: batch sizes cannot differ when each pipeline reads its own equal part of the "
-            "data (with --partition-data, or a text that is read in order); use a single value for all pipelines"
+            f"{settings.shares_option}: all pipelines need the same batch size under --partition-data, and for a "
+            "language model that reads its text in order; pass a single value"
         )
 
 

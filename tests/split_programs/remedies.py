@@ -211,7 +211,7 @@ def the_model_changes_an_input_that_needs_a_gradient(is_advised):
     return train(Cloning(), lambda model: model(batch()[0], scale * batch()[1]).square().mean()), scale.grad
 
 
-@refused_unless_advised("assign to its .data instead")
+@refused_unless_advised("assign a new tensor to its .data instead")
 def a_weight_changes_its_layout(is_advised):
     model = Net()
     train(model)

@@ -147,8 +147,7 @@ def _only_adapter(directory: Path, where: str) -> tuple[str, Any]:
     folders = [path.parent for path in directory.rglob(ADAPTER_CONFIG)]
     if not folders:
         raise UserError(
-            f"{where} has no adapter config; export it without --merge; if the model does have an adapter, resume the "
-            f"run and {skeletons.IN_THE_SCRIPT}"
+            f"{where} has no adapter config; export it without --merge, or resume the run and {skeletons.IN_THE_SCRIPT}"
         )
     if len(folders) > 1:
         raise UserError(

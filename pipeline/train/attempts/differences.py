@@ -53,9 +53,8 @@ def data_difference(job: Identity, own: Identity) -> UserError | None:
         if not same_samples(theirs, ours) or not has_same_values:
             return UserError(
                 f"the data differ: its {name} samples differ from the job's",
-                remedy="use the same data, in the same order; if the script splits or shuffles them without a seed, "
-                "as with random_split, set a seed and start a new job (with --start-afresh if the job uses a key file "
-                "or an invitation)",
+                remedy="use the same data in the same order, or seed any random_split or shuffle and start a new job "
+                "(with --start-afresh if it has a key file or an invitation)",
             )
     return None
 

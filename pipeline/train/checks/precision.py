@@ -131,9 +131,8 @@ def check_16_bit_updates(bound: BoundOptimizer | None, weights: Weights, world: 
     except ProbeFailed as failure:
         if world.pipeline == 0:
             logger.warning(
-                f"warning: could not check whether {type(bound.optimizer).__name__} diverges or loses small updates "
-                f"on {dtype_name(narrow.dtype)} weights such as {narrow.name}, since {failure}; to be safe, "
-                f"{_float32_remedy(narrow.dtype, world)}"
+                f"warning: could not check whether {type(bound.optimizer).__name__} works on "
+                f"{dtype_name(narrow.dtype)} weights ({failure}); to be safe, {_float32_remedy(narrow.dtype, world)}"
             )
 
 

@@ -73,7 +73,7 @@ def test_nothing_is_claimed_of_an_optimiser_that_cannot_be_tried_on_16_bits(tmp_
     optimizer = OnlyRealShapes(model.parameters(), lr=0.1)
     with logged_lines() as lines:
         heturun.fit(model, (X.bfloat16(), Y), optimizer=optimizer, batch_size=8, epochs=1, device="cpu", out=tmp_path)
-    assert sum("could not check whether OnlyRealShapes diverges" in line for line in lines) == 1
+    assert sum("could not check whether OnlyRealShapes works on bfloat16" in line for line in lines) == 1
     assert not any("loses any update" in line for line in lines)
 
 

@@ -143,7 +143,7 @@ def test_a_script_with_an_unseeded_split_is_told_to_seed_it(compare: Compare) ->
         return lambda: heturun.fit(nn.Linear(2, 2), train)
 
     problem = compare(splitting_by(1), splitting_by(2))["problem"]
-    assert "random_split, set a seed" in problem and "--start-afresh" in problem
+    assert "seed any random_split" in problem and "--start-afresh" in problem
 
 
 @thorough
