@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from pipeline.core.stateless_rng import draw
-from pipeline.simulation.events.job import JobRun
-from pipeline.simulation.events.spec import COORDINATOR, Fault, VirtualJob
+from tests.fuzz.run import CheckedRun
+from tests.fuzz.spec import COORDINATOR, CheckedJob, Fault
 
 GRACE_S = 6.0
 POWER_CUT_S = 15.0  # time to abandon the coordinator and to save; less than the timeout of a round
 
 
-def ending_faults(job: VirtualJob) -> tuple[Fault, ...]:
+def ending_faults(job: CheckedJob) -> tuple[Fault, ...]:
     """Return this job's earlier kills, brief freezes, divergences and checkpoints, then a random end of the job."""
     at, span, kind = (draw(job.seed, 40, what) for what in range(3))
     within_s = (0.03, 0.1, 0.8)[span % 3] + 40 * job.delay_s
@@ -25,7 +25,7 @@ def ending_faults(job: VirtualJob) -> tuple[Fault, ...]:
     return (*brief_freezes, *others, ending)
 
 
-def ending_violations(run: JobRun) -> Iterator[str]:
+def ending_violations(run: CheckedRun) -> Iterator[str]:
     """Report an ended job that has a whole replica and no checkpoint, or whose checkpoint would be wrong."""
     trained = run.done.keys() | run.coordinator.state_machine.skipped_batches
     whole = []

@@ -49,12 +49,6 @@ from pipeline.errors import UserError
 from pipeline.hetero.parse import parse_profile
 from pipeline.replicas.elastic import ElasticReplicas
 from pipeline.replicas.parameter_server.shard_store import LedgerEntry
-from pipeline.simulation.events.checked_averages import CheckedCommunicator
-from pipeline.simulation.events.fake_weights import ManyWeights
-from pipeline.simulation.events.job import JobRun
-from pipeline.simulation.events.spec import COORDINATOR, Fault, VirtualJob
-from pipeline.simulation.events.tracing import record_job
-from pipeline.simulation.events.worker import VirtualWorker
 from pipeline.sync.compression.cast import Uncompressed
 from pipeline.sync.compression.low_rank import LowRank
 from pipeline.sync.compression.sign import ScaledSign
@@ -82,7 +76,11 @@ from pipeline.sync.parameter_server.client import ParameterServerClient
 from pipeline.sync.parameter_server.dist_sync import DistSync
 from pipeline.sync.parameter_server.hetpipe import HetPipe
 from pipeline.sync.protocol import BaseSynchroniser
+from tests.fuzz.checked_averages import CheckedCommunicator
 from tests.fuzz.endings import ending_faults, ending_violations
+from tests.fuzz.run import CheckedRun, record_job
+from tests.fuzz.spec import COORDINATOR, CheckedJob, Fault, ManyWeights
+from tests.fuzz.worker import CheckedWorker
 
 RERUN_EVERY = 10  # every tenth job is run a second time
 FEW_UPDATES = 8  # a fault may leave replicas apart for this many updates: the ones in flight or granted in advance
@@ -172,26 +170,26 @@ class NamedSync:
 class Case:
     """A job that can be written as JSON, with its synchroniser and slowdowns given by name."""
 
-    job: VirtualJob
+    job: CheckedJob
     sync: str
     hetero: str
 
     @classmethod
     def of(cls, **values: Any) -> Case:
-        """Build a case from `VirtualJob` fields; the other fields come from `DEFAULTS`."""
+        """Build a case from `CheckedJob` fields; the other fields come from `DEFAULTS`."""
         chosen = {**DEFAULTS, **values}
         sync = NamedSync(chosen["sync"], chosen.get("team", 1), chosen.get("accumulate", 1))
         named: dict[str, Any] = {"sync": sync, "hetero": parse_profile(chosen["hetero"])}
         if chosen["sync"] == "preduce, overlapped":
             named["numbers"] = ManyWeights
-        return cls(VirtualJob(**{**chosen, **named}), chosen["sync"], chosen["hetero"])
+        return cls(CheckedJob(**{**chosen, **named}), chosen["sync"], chosen["hetero"])
 
     def but(self, **values: Any) -> Case:
         """Return a copy with these fields changed."""
         return Case.of(**{**self._all(), **values})
 
     def _all(self) -> dict[str, Any]:
-        values = {field.name: getattr(self.job, field.name) for field in fields(VirtualJob) if field.name not in CODE}
+        values = {field.name: getattr(self.job, field.name) for field in fields(CheckedJob) if field.name not in CODE}
         return values | {"sync": self.sync, "hetero": self.hetero}
 
     def overrides(self) -> dict[str, Any]:
@@ -242,10 +240,10 @@ def random_case(seed: int, *, unequal: bool = False) -> Case:
 
 def with_ending(case: Case) -> Case:
     """Return a variant of the job that has checkpoints and is ended from outside."""
-    return case.but(faults=ending_faults(case.job), interruptible=True, timeout_s=VirtualJob.timeout_s)
+    return case.but(faults=ending_faults(case.job), interruptible=True, timeout_s=CheckedJob.timeout_s)
 
 
-def _stall(job: VirtualJob) -> Iterator[Fault]:
+def _stall(job: CheckedJob) -> Iterator[Fault]:
     """Yield a freeze of every pipeline, as when their file server stalls; they begin and end at different times."""
     at, lasts, spread = (draw(job.seed, 30, what) for what in range(3))
     spread_s = (0.0, 0.01, 1.0)[spread % 3]
@@ -269,13 +267,13 @@ def _with_partitions(case: Case) -> Case:
     return case.but(partitions=tuple(partitions), stages=max(map(len, partitions)))
 
 
-def _worker_fault(job: VirtualJob, kind: Literal["stuck", "diverged"], number: int) -> Fault:
+def _worker_fault(job: CheckedJob, kind: Literal["stuck", "diverged"], number: int) -> Fault:
     at, pipeline, stage, lasts = (draw(job.seed, 11, number, what) for what in range(4))
     seconds = (0.5, 1.5 * STUCK_TIMEOUT_S, inf, inf)[lasts % 4]
     return Fault(at % 100 / 2000, kind, pipeline % job.pipelines, stage % job.stages, seconds)
 
 
-def _interrupt(job: VirtualJob, number: int) -> Fault:
+def _interrupt(job: CheckedJob, number: int) -> Fault:
     at, span, kind, pipeline, stage, lasts = (draw(job.seed, 13, number, what) for what in range(6))
     within_s = (0.02, 0.05, 0.2, 1.5)[span % 4] + 20 * job.delay_s
     place = (pipeline % job.pipelines, stage % job.stages)
@@ -283,7 +281,7 @@ def _interrupt(job: VirtualJob, number: int) -> Fault:
     return Fault(at % 1000 / 1000 * within_s, "checkpoint" if kind % 3 else "signalled", *place, seconds)
 
 
-def _coordinator_fault(job: VirtualJob, number: int) -> Fault:
+def _coordinator_fault(job: CheckedJob, number: int) -> Fault:
     at, span, kind, lasts = (draw(job.seed, 8, number, what) for what in range(4))
     kinds: tuple[Literal["killed", "frozen"], ...] = ("killed", "killed", "frozen")
     within_s = (0.02, 0.1, 0.4, 2.0)[span % 4] + 20 * job.delay_s  # jobs last from hundredths of a second to seconds
@@ -367,7 +365,7 @@ def _server_fault(seed: int, number: int) -> Fault:
 
 def first_violation(case: Case) -> str:
     """Run a case, and describe the first violated invariant, or return ""."""
-    run = JobRun(case.job)
+    run = CheckedRun(case.job)
     try:
         run.run(LONGEST_S)
     except Exception as error:
@@ -378,23 +376,23 @@ def first_violation(case: Case) -> str:
     if (
         not violation
         and case.job.seed % RERUN_EVERY == 0
-        and JobRun(case.job).run(LONGEST_S).footprint() != run.footprint()
+        and CheckedRun(case.job).run(LONGEST_S).footprint() != run.footprint()
     ):
         return "a second run differs from the first"
     return violation
 
 
-def _harmful_faults(job: VirtualJob) -> list[Fault]:
+def _harmful_faults(job: CheckedJob) -> list[Fault]:
     """Return the faults that may cost a pipeline or a server."""
     return [fault for fault in job.faults if fault.pipeline != COORDINATOR and fault.kind != "checkpoint"]
 
 
-def _may_stay_diverged(job: VirtualJob) -> bool:
+def _may_stay_diverged(job: CheckedJob) -> bool:
     """Return whether other faults may leave a pipeline that has diverged without a healthy pipeline to copy."""
     return job.has_fault("diverged") and len(_harmful_faults(job)) > 1
 
 
-def _violations(case: Case, run: JobRun) -> Iterator[str]:
+def _violations(case: Case, run: CheckedRun) -> Iterator[str]:
     yield from _lockstep_violations(run)
     if run.ending is not None:
         yield from ending_violations(run)
@@ -433,7 +431,7 @@ def _violations(case: Case, run: JobRun) -> Iterator[str]:
                 yield from _server_violations(run, worker, section)
 
 
-def _lockstep_violations(run: JobRun) -> Iterator[str]:
+def _lockstep_violations(run: CheckedRun) -> Iterator[str]:
     """Report replicas that all apply the same update, and that a fault has left apart."""
     for stage in range(run.job.stages):
         rounds = sorted(number for of_stage, number in run.after_rounds if of_stage == stage)
@@ -448,7 +446,7 @@ def _lockstep_violations(run: JobRun) -> Iterator[str]:
             yield f"replicas of stage {section} are apart after segment {segment}: {sorted(states)}"
 
 
-def _checkpoint_violations(run: JobRun) -> Iterator[str]:
+def _checkpoint_violations(run: CheckedRun) -> Iterator[str]:
     for segment, ends in run.sync_points.items():
         if len(ends) > 1:
             yield f"workers disagree on the end of segment {segment}: after {sorted(ends)} batches"
@@ -471,7 +469,7 @@ def _may_hide_who_hangs(case: Case) -> bool:
     return case.sync in GOSSIPS and len(stages) > 1 and len(pipelines) > 1
 
 
-def _hang_violations(case: Case, run: JobRun) -> Iterator[str]:
+def _hang_violations(case: Case, run: CheckedRun) -> Iterator[str]:
     """Report healthy teams that timed out, or that were lost although the only faults were hangs and divergence."""
     job = case.job
     at_fault = {fault.pipeline // job.team for fault in job.faults if fault.kind in ("stuck", "diverged")}
@@ -484,7 +482,7 @@ def _hang_violations(case: Case, run: JobRun) -> Iterator[str]:
                 yield f"{worker.machine.name} was declared lost, although it was healthy"
 
 
-def _replica_violations(case: Case, run: JobRun, *, losses: bool) -> Iterator[str]:
+def _replica_violations(case: Case, run: CheckedRun, *, losses: bool) -> Iterator[str]:
     for (segment, stage), means in run.means.items():
         if any(x.isnan().any() for x in means):
             if not _may_stay_diverged(case.job):
@@ -515,7 +513,7 @@ def _replica_violations(case: Case, run: JobRun, *, losses: bool) -> Iterator[st
             yield f"replicas of stage {stage} made the same updates, and were {apart} apart at the last sync point"
 
 
-def _part_violations(case: Case, run: JobRun, *, losses: bool) -> Iterator[str]:
+def _part_violations(case: Case, run: CheckedRun, *, losses: bool) -> Iterator[str]:
     """Report what rounds in the background have done wrong to the parts of a replica's weights."""
     for worker in run.workers.values():
         for weights, endpoint in zip(worker.sections.values(), worker.elastic_group.endpoints, strict=True):
@@ -528,7 +526,7 @@ def _part_violations(case: Case, run: JobRun, *, losses: bool) -> Iterator[str]:
                 yield f"{worker.machine.name} has averaged some weights more often than others"
 
 
-def _server_violations(run: JobRun, worker: VirtualWorker, section: int) -> Iterator[str]:
+def _server_violations(run: CheckedRun, worker: CheckedWorker, section: int) -> Iterator[str]:
     """Report servers whose count of applied changes differs from this worker's."""
     changes = worker.syncs[section].notes().get("changes", 0) + worker.replica_state.earlier_changes[section]
     ring = worker.elastic_group.comm_context.ring

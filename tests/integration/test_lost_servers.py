@@ -14,10 +14,11 @@ import torch
 
 from pipeline.core.peers import server
 from pipeline.simulation.events.fake_weights import FakeWeights
-from pipeline.simulation.events.job import Fault, JobRun, VirtualJob
 from pipeline.sync.parameter_server.client import ParameterServerClient
 from pipeline.sync.parameter_server.hetpipe import HetPipe
 from tests.conftest import thorough
+from tests.fuzz.run import CheckedRun
+from tests.fuzz.spec import CheckedJob, Fault
 from tests.helpers.faulty_jobs import HEARTBEAT_S, check_final_average, tiny_job
 
 pytestmark = pytest.mark.forkable
@@ -57,9 +58,9 @@ class OrderSensitiveWeights(FakeWeights):
         self.x = self.x + torch.randn(self.size, generator=self._random, dtype=torch.float64)
 
 
-def run(*faults: Fault, numbers: Any = CountingWeights, seed: int = 0, **more: Any) -> JobRun:
+def run(*faults: Fault, numbers: Any = CountingWeights, seed: int = 0, **more: Any) -> CheckedRun:
     values = {"pipelines": 3, "samples": 60, "batch_size": 2, "epochs": 1, "delay_s": 0.002, **more}
-    job = VirtualJob(
+    job = CheckedJob(
         sync=lambda: HetPipe(ParameterServerClient(slice_bytes=128), mean=False),
         numbers=numbers,
         servers=SERVERS,
@@ -68,7 +69,7 @@ def run(*faults: Fault, numbers: Any = CountingWeights, seed: int = 0, **more: A
         seed=seed,
         **values,
     )
-    done = JobRun(job).run()
+    done = CheckedRun(job).run()
     assert not done.unfinished()
     return done
 

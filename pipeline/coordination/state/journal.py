@@ -202,22 +202,6 @@ class JournalledStateMachine(CoordinatorStateMachine):
         return []
 
 
-class MemoryStorage:
-    """A `JournalStorage` in memory, for simulations."""
-
-    def __init__(self) -> None:
-        self.data = bytearray()
-
-    def read(self) -> bytes:
-        return bytes(self.data)
-
-    def append(self, data: bytes) -> None:
-        self.data += data
-
-    def replace(self, data: bytes) -> None:
-        self.data = bytearray(data)
-
-
 # Serialise the coordinator's state, for the dump at the head of its journal.
 #
 # A dump never leaves its host: it is written to, and read from, a directory that only the job's user can access.

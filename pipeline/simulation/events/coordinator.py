@@ -32,13 +32,9 @@ from pipeline.coordination.rpc.messages import (
 )
 from pipeline.coordination.rpc.serializer import JSON_SERIALIZER, Payload, Reply, Serializer
 from pipeline.coordination.rpc.session import MalformedMessage, Resolved, Session
-from pipeline.coordination.state.journal import JournalledStateMachine, MemoryStorage
 from pipeline.coordination.state.machine import CoordinatorStateMachine
 from pipeline.coordination.state.reply_cache import Outgoing
 from pipeline.simulation.events.engine import Engine, Machine
-
-SILENT_S = 1.0  # a coordinator that is frozen for this long is replaced
-DUMP_EVERY = 100  # journal records between dumps; so few that short jobs recover from dumps too
 
 
 class PassThroughSerializer:
@@ -116,85 +112,6 @@ class VirtualCoordinator:
         if self._wake_at == due:
             self._wake_at = None
             self._send(self.state_machine.tick(self.engine.now))
-
-
-class ReplaceableCoordinator(VirtualCoordinator):
-    """A coordinator with a journal, which can be killed and frozen, and is then replaced as heturun would.
-
-    Attributes:
-        number: how often it has been replaced.
-    """
-
-    def __init__(
-        self, engine: Engine, delay_s: Callable[[], float], make_scheduler: Callable[..., GroupScheduler]
-    ) -> None:
-        super().__init__(engine, delay_s, make_scheduler)
-        self._storage = MemoryStorage()
-        self._make_scheduler = make_scheduler
-        self._start(recover=False)
-        self.number = 0
-        self._running = True
-        self._unread: list[Callable[[], None]] = []  # events that have arrived since the coordinator stopped running
-        self._notices: list[tuple[int, str, int]] = []  # notices of lost pipelines, repeated to every replacement
-
-    def _start(self, *, recover: bool) -> None:
-        self.state_machine = JournalledStateMachine(
-            self.engine.now, self._storage, self._make_scheduler, recover=recover, dump_every=DUMP_EVERY
-        )
-
-    @override
-    def hear(self, name: bytes, payload: Payload) -> None:
-        self._when_running(partial(super().hear, name, payload))
-
-    @override
-    def lost(self, pipeline: int, reason: str, incarnation: int) -> None:
-        self._notices.append((pipeline, reason, incarnation))
-        self._when_running(partial(super().lost, pipeline, reason, incarnation))
-
-    @override
-    def _tick(self, due: float) -> None:
-        self._when_running(partial(super()._tick, due))
-
-    def _when_running(self, act: Callable[[], None]) -> None:
-        if self._running:
-            act()
-        else:
-            self._unread.append(act)
-
-    def inject(self, kind: str, seconds: float) -> None:
-        """Kill the coordinator ("killed") or suspend it ("frozen"), unless it is down already."""
-        if not self._running:
-            return
-        self._running = False
-        now = self.engine.now
-        if kind == "killed":
-            for line in self._lines.values():
-                line.cut(0.0)  # replies in flight are lost, so only some members of a group may have theirs
-            self.engine.at(now + seconds, self._replace)
-        elif seconds >= SILENT_S:
-            self.engine.at(now + SILENT_S, self._replace)
-        else:
-            self.engine.at(now + seconds, partial(self._thaw, seconds))
-
-    def _thaw(self, seconds: float) -> None:
-        self.state_machine.paused(seconds, self.engine.now)
-        self._running = True
-        unread = self._unread
-        self._unread = []
-        for act in unread:
-            act()
-
-    def _replace(self) -> None:
-        self._start(recover=True)
-        self._running = True
-        self._unread = []
-        self._wake_at = None
-        self.number += 1
-        for line in self._lines.values():
-            line.cut(self.delay_s())  # each worker learns the new address at its own time
-        for notice in self._notices:
-            super().lost(*notice)
-        self._send([])
 
 
 class VirtualConnection:

@@ -179,10 +179,3 @@ class FakeWeights:
         self.x = self.x + step
         self.moved = self.moved + step
         self.squares += float(step.dot(step))
-
-
-class ManyWeights(FakeWeights):
-    """Enough elements for a round of more parts than one update takes."""
-
-    pairs = 20
-    size = 2 * pairs

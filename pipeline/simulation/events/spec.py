@@ -1,4 +1,4 @@
-"""The description of a simulated job, and of the faults that it meets."""
+"""The description of a simulated job."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import cycle, islice
-from typing import Any, Literal, NamedTuple
+from typing import Any
 
 from pipeline.core.sections import Partitions, Sections
 from pipeline.hetero.slowdowns import Slowdowns
@@ -14,49 +14,19 @@ from pipeline.replicas.p2p.slices import MIN_SLICE_BYTES
 from pipeline.replicas.parameter_server import sharding
 from pipeline.schedules.config import V_SHAPED
 from pipeline.schedules.pipeline_spec import PipelineSpec
-from pipeline.simulation.events.fake_weights import FakeWeights
 from pipeline.sync.compression.rounded_weights import WeightRounding
 from pipeline.sync.protocol import BaseSynchroniser
-
-COORDINATOR = -1  # the value of `Fault.pipeline` for a fault of the coordinator
-
-
-class Fault(NamedTuple):
-    """A fault of a pipeline that begins at time `at` and lasts `seconds`.
-
-    "killed": its processes exit, and restart after `seconds` if that is finite. "frozen": they are suspended. "cut":
-    one stage's connection to the coordinator breaks, losing everything in flight. "stuck": one stage's next update
-    blocks, while its heartbeats continue. "diverged": that update makes its weights NaN.
-
-    Two kinds end a segment early, in an `interruptible` job. "checkpoint": one stage finds a timed checkpoint due.
-    "signalled": the same, but its team then leaves the job, and restarts after `seconds`.
-
-    Two kinds end the job after `seconds`. "power cut": the pipeline and the coordinator fall silent for good.
-    "terminated": all workers are signalled, and no further message between replicas arrives in time.
-
-    `pipeline` may also be a parameter server (`pipeline.core.peers`), which is spared while it holds the only copy of a
-    shard, or `COORDINATOR`, which is replaced `seconds` after it was killed, or once it has been frozen for too long.
-    """
-
-    at: float
-    kind: Literal["killed", "frozen", "cut", "stuck", "diverged", "checkpoint", "signalled", "power cut", "terminated"]
-    pipeline: int
-    stage: int
-    seconds: float
 
 
 @dataclass(frozen=True, kw_only=True)
 class VirtualJob:
-    """The description of a simulated job: layout, speeds and faults. Times are in seconds.
+    """The description of a simulated job: layout, data and stragglers. Times are in seconds.
 
     Attributes:
         stages: the workers per pipeline; each holds `stages_per_worker` stages of the model.
         partitions: the blocks per worker of each pipeline, if pipelines are unequal; `stages` is then the most workers.
         host_pattern: the hosts of the pipelines, a letter each; it repeats if there are more pipelines.
         team: the number of pipelines that split every batch between them.
-        interruptible: whether the job follows the protocol of jobs with --checkpoint, whose segments may end early.
-        prefetch: the micro-batches that a first stage reads ahead, as with loader processes.
-        ordered: whether transfers between stages follow NCCL's rules.
         replica_transport: "tcp" or "nccl".
     """
 
@@ -69,7 +39,6 @@ class VirtualJob:
     team: int = 1
     servers: int = 1
     server_replicas: int = 1
-    numbers: Callable[[int, int, int], FakeWeights] = lambda *place: FakeWeights(*place)  # (seed, section, pipeline)
     schedule: str = "pipedream"
     microbatches: int = 1
     samples: int = 48
@@ -78,17 +47,11 @@ class VirtualJob:
     accumulate: int = 1
     flushes_each_batch: bool = False
     checkpoint_every: int | None = None
-    interruptible: bool = False
-    prefetch: int = 0
-    forward_s: float = 0.001
-    backward_s: float = 0.002
     hetero: Slowdowns = field(default_factory=Slowdowns)
     rules: Mapping[str, Any] = field(default_factory=dict)  # overrides of the coordinator's `JobRules`
     delay_s: float = 0.0  # the maximum latency of a message
-    faults: tuple[Fault, ...] = ()
     norm: bool = False
     lagged_norm: bool = False
-    ordered: bool = False
     replica_transport: str = "tcp"
     min_slice_bytes: int = MIN_SLICE_BYTES
     seed: int = 0
@@ -120,9 +83,6 @@ class VirtualJob:
         """Return the fraction of a section's weights that each parameter server holds."""
         return sharding.even(self.servers or 1)
 
-    def has_fault(self, kind: str) -> bool:
-        return any(fault.kind == kind for fault in self.faults)
-
     def shape(self, pipeline: int = 0, **more: Any) -> PipelineSpec:
         """Return a pipeline's spec; `more` adds the fields that depend on the synchroniser."""
         return PipelineSpec(
@@ -134,6 +94,5 @@ class VirtualJob:
             flushes_each_batch=self.flushes_each_batch,
             norm=self.norm,
             lagged_norm=self.lagged_norm,
-            ordered=self.ordered,
             **more,
         )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -17,11 +16,6 @@ from pipeline.simulation.events.spec import VirtualJob
 
 AnyRun = TypeVar("AnyRun", bound=JobRun)
 ACTIONS = 100_000  # actions kept per worker
-
-
-def record_job(job: VirtualJob, folder: str | Path, *, until: float = 1000.0) -> JobRun:
-    """Run a job, at most until the time `until`, and write its trace."""
-    return recording(folder, partial(JobRun, job), until=until)
 
 
 def recording(

@@ -22,7 +22,7 @@ class Pipe:
         self.queues: defaultdict[Edge, deque[tuple[int, Tensors]]] = defaultdict(deque)
         self.waiting: dict[Edge, VirtualTask] = {}
         self.free_at: defaultdict[Edge, float] = defaultdict(float)
-        # (worker, peer) -> the worker waiting at an exchange (ordered_transport.py)
+        # (worker, peer) -> the worker waiting at an exchange (`tests/fuzz/ordered_transport.py`)
         self.at_exchange: dict[tuple[int, int], Any] = {}
 
     def due(self, edge: Edge) -> float:

@@ -17,7 +17,6 @@ from typing import Any
 
 from typing_extensions import override
 
-from pipeline.coordination.groups.scheduler import GroupScheduler
 from pipeline.coordination.rpc.errors import error_of
 from pipeline.coordination.rpc.messages import GroupFormed, JoinGroup, name_of
 from pipeline.coordination.rpc.serializer import Payload, Reply
@@ -35,7 +34,6 @@ from pipeline.simulation.events.engine import Machine
 from pipeline.simulation.events.job import JobRun
 from pipeline.simulation.events.p2p import VirtualCommunicator, VirtualNetwork
 from pipeline.simulation.events.parameter_server import machine_of
-from pipeline.simulation.events.spec import Fault
 from pipeline.simulation.events.transport import Pipe
 from pipeline.simulation.events.worker import VirtualWorker, Watched
 from pipeline.simulation.perf.allreduce import AllReduceWorker, TimedAllReduce
@@ -151,7 +149,7 @@ class TimedRun(JobRun):
         self.memo: dict[CollectiveKey, int] = {}  # see `MemoizedSynchroniser`
         if job.hetero.leaving:
             self.client_class = VirtualClient
-        super().__init__(job, GroupScheduler, watched)
+        super().__init__(job, watched)
         disturbed = job.hetero.leaving or sync.timing != "blocking" or sync.uses_servers or sync.serves
         # A worker may run ahead of the global clock only if nothing can affect it while it computes; a GPU's host can.
         self.engine.allows_run_ahead = not disturbed and job.launch_costs is None
@@ -226,8 +224,11 @@ class TimedRun(JobRun):
         lifetime = hetero.lifetime(place, incarnation)
         next_lifetime = hetero.lifetime(place, incarnation + 1)
         if lifetime is not None and next_lifetime is not None:
-            end = Fault(self.engine.now + lifetime.stays_s, "killed", pipeline, 0, next_lifetime.away_s)
-            self.engine.at(end.at, partial(self._inject, end))
+            self.engine.at(self.engine.now + lifetime.stays_s, partial(self._preempt, pipeline, next_lifetime.away_s))
+
+    def _preempt(self, pipeline: int, away_s: float) -> None:
+        if self._is_running(pipeline):
+            self._kill(pipeline, away_s)
 
     @override
     def _kill(self, pipeline: int, seconds: float) -> None:

@@ -49,11 +49,12 @@ from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import program
 from pipeline.schedules.validator import WorkerId, simulate
 from pipeline.settings import Settings
-from pipeline.simulation.events.job import VirtualJob
-from pipeline.simulation.events.tracing import record_job, recorded
+from pipeline.simulation.events.tracing import recorded
 from pipeline.simulation.perf.run import TimedRun
 from pipeline.sync.model_averaging.partial_reduce import PartialReduce
 from tests.conftest import thorough
+from tests.fuzz.run import record_job
+from tests.fuzz.spec import CheckedJob
 from tests.integration.test_jobs import heturun
 from tests.unit.cluster.test_authentication import KEY, hub
 
@@ -339,7 +340,7 @@ def test_directory_without_a_trace_is_a_usage_error(tmp_path: Path, capsys: pyte
 def test_simulated_traces_can_be_compared_side_by_side(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folders = [tmp_path / "even", tmp_path / "slow"]
     for folder, hetero in zip(folders, ("0", "slow:stage=1,factor=2"), strict=True):
-        record_job(VirtualJob(sync=PartialReduce, stages=2, epochs=1, hetero=parse_profile(hetero)), folder)
+        record_job(CheckedJob(sync=PartialReduce, stages=2, epochs=1, hetero=parse_profile(hetero)), folder)
     assert main(["trace", *map(str, folders)]) == 0
     text = capsys.readouterr().out
     (row,) = [line for line in text.splitlines() if line.startswith("pipeline 1 stage 1: compute ms")]

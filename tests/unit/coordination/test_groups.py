@@ -16,7 +16,7 @@ from pipeline.coordination.groups.policy import Rules
 from pipeline.coordination.groups.scheduler import GroupScheduler
 from pipeline.core.stateless_rng import draw
 from pipeline.errors import UserError
-from pipeline.simulation.events.job import CheckedScheduler
+from tests.fuzz.coordinator import CheckedScheduler
 
 # --- single decisions
 

@@ -11,17 +11,11 @@ from pipeline.coordination.journal_file import JournalFile
 from pipeline.coordination.rpc.codec import Malformed, Message
 from pipeline.coordination.rpc.messages import BeginSegment, Hello, JobRules, JoinGroup, NextBatch
 from pipeline.coordination.rpc.session import Resolved, Session
-from pipeline.coordination.state.journal import (
-    JournalledStateMachine,
-    JournalStorage,
-    MemoryStorage,
-    load_state,
-    read_records,
-)
-from pipeline.simulation.events.coordinator import ReplaceableCoordinator
-from pipeline.simulation.events.job import JobRun
-from pipeline.simulation.events.spec import COORDINATOR, Fault
+from pipeline.coordination.state.journal import JournalledStateMachine, JournalStorage, load_state, read_records
+from tests.fuzz.coordinator import MemoryStorage, ReplaceableCoordinator
 from tests.fuzz.jobs import LONGEST_S, Case, first_violation
+from tests.fuzz.run import CheckedRun
+from tests.fuzz.spec import COORDINATOR, Fault
 
 
 class OneWorker:
@@ -120,6 +114,6 @@ def test_a_job_trains_every_batch_once_under_three_coordinators(sync: str) -> No
     faults = (Fault(0.03, "killed", COORDINATOR, 0, 0.6), Fault(0.66, "frozen", COORDINATOR, 0, 5.0))
     case = Case.of(sync=sync, seed=1, stages=2, epochs=2, delay_s=0.005, faults=faults)
     assert not first_violation(case)
-    run = JobRun(case.job).run(LONGEST_S)
+    run = CheckedRun(case.job).run(LONGEST_S)
     assert isinstance(run.coordinator, ReplaceableCoordinator) and run.coordinator.number == 2
     assert run.done == dict.fromkeys(range(20), 1)

@@ -20,7 +20,6 @@ from pipeline.errors import UserError
 from pipeline.models import LayeredModel
 from pipeline.schedules.orders import SCHEDULES
 from pipeline.settings import Settings
-from pipeline.simulation.events.job import JobRun, VirtualJob
 from pipeline.sync import make_synchroniser
 from pipeline.sync.comm_ops import Payload
 from pipeline.sync.compression.cast import Uncompressed
@@ -29,6 +28,8 @@ from pipeline.sync.model_averaging.partial_reduce import PartialReduce
 from pipeline.sync.registry import SYNCHRONISERS, SynchroniserEntry
 from pipeline.zoo import make_model
 from pipeline.zoo.registry import MODELS, Model
+from tests.fuzz.run import CheckedRun
+from tests.fuzz.spec import CheckedJob
 from tests.helpers.sync_harness import Replicas
 
 
@@ -123,7 +124,7 @@ def test_newly_registered_components_train(monkeypatch: pytest.MonkeyPatch, tmp_
     monkeypatch.setitem(
         SYNCHRONISERS, "toy", SynchroniserEntry(entry_point=f"{__name__}:toy_synchroniser", help="a toy")
     )
-    run = JobRun(VirtualJob(sync=lambda: make_synchroniser(Settings(sync="toy")))).run()
+    run = CheckedRun(CheckedJob(sync=lambda: make_synchroniser(Settings(sync="toy")))).run()
     assert not run.unfinished() and run.scheduler.sizes[2] > 3
 
 

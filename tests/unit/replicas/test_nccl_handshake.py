@@ -9,8 +9,8 @@ import torch
 
 from pipeline.replicas.nccl.carrier import NcclCarrier
 from pipeline.simulation.events.engine import Engine, Machine
-from pipeline.simulation.events.nccl import VirtualNccl, VirtualPair
 from pipeline.simulation.events.p2p import VirtualCommunicator, VirtualNetwork
+from tests.fuzz.nccl import VirtualNccl, VirtualPair
 
 TIMEOUT_S = 2.0
 LATENCY_S = 0.002

@@ -13,11 +13,12 @@ from pipeline.core.sections import Sections
 from pipeline.replicas.consensus_distance import ConsensusProbe
 from pipeline.replicas.flat_params import StageVector
 from pipeline.replicas.momentum import ResetMomentum
-from pipeline.simulation.events.job import Fault, JobRun
 from pipeline.stage.sections import split_stage
 from pipeline.train.saving.stateful import StageReplicaState
 from tests.conftest import thorough
 from tests.fuzz.jobs import Case, first_violation, random_case
+from tests.fuzz.run import CheckedRun
+from tests.fuzz.spec import Fault
 from tests.helpers.references.plain_loop import RECIPE, plain_loop, samples, task_of
 from tests.helpers.scripts.tiny_task import tiny_settings
 from tests.helpers.threaded_jobs import train_in_threads
@@ -105,7 +106,7 @@ def test_holding_replicas_back_at_one_section_blocks_no_other(transport):
 
 def test_a_worker_that_hangs_is_found_through_the_section_that_waits_for_it():
     stuck = Fault(0.01, "stuck", 2, 1, float("inf"))
-    run = JobRun(unequal(sync="local-sgd", faults=(stuck,), timeout_s=6.0, samples=90).job).run(300)
+    run = CheckedRun(unequal(sync="local-sgd", faults=(stuck,), timeout_s=6.0, samples=90).job).run(300)
     assert [run.workers[pipeline, 0].ended for pipeline in (0, 1)] == ["finished"] * 2
     assert run.workers[0, 0].elastic_group.lost == [2]
 

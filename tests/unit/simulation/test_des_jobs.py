@@ -18,8 +18,6 @@ from pipeline.replicas.group_mean_mixer import GroupMeanMixer
 from pipeline.replicas.mixers import DirectMixer, Mixer
 from pipeline.replicas.p2p import allreduce
 from pipeline.simulation.events.fake_weights import FakeWeights
-from pipeline.simulation.events.job import Fault, JobRun, VirtualJob
-from pipeline.simulation.events.spec import COORDINATOR
 from pipeline.sync.compression.two_bit import TwoBit
 from pipeline.sync.model_averaging.partial_reduce import PartialReduce
 from pipeline.sync.parameter_server.client import ParameterServerClient
@@ -27,6 +25,8 @@ from pipeline.sync.parameter_server.hetpipe import HetPipe
 from pipeline.sync.timing import Timing
 from tests.conftest import thorough
 from tests.fuzz.jobs import ALL_SYNCS, LONGEST_S, Case, first_violation, main, random_case, shrink
+from tests.fuzz.run import CheckedRun
+from tests.fuzz.spec import COORDINATOR, CheckedJob, Fault
 
 
 @thorough
@@ -181,7 +181,7 @@ SLICED_ON_TWO_HOSTS = {"pipelines": 4, "host_pattern": "aaab", "min_slice_bytes"
 def test_losing_a_hosts_sender_breaks_a_round_and_no_invariant(sync: str) -> None:
     def has_broken_round(case: Case) -> bool:
         assert not first_violation(case)
-        workers = JobRun(case.job).run(LONGEST_S).workers.values()
+        workers = CheckedRun(case.job).run(LONGEST_S).workers.values()
         return any(worker.elastic_group.stats.now().broken for worker in workers)
 
     deaths = (Fault(milliseconds / 1000, "killed", 2, 0, float("inf")) for milliseconds in range(20, 60, 3))
@@ -196,7 +196,7 @@ def test_the_fuzzer_notices_hosts_that_are_not_weighted_by_their_members(monkeyp
 
 @pytest.mark.parametrize("sync, mixer", [("preduce", GroupMeanMixer), ("hetpipe", DirectMixer), ("adpsgd", Mixer)])
 def test_virtual_jobs_get_the_mixers_of_real_jobs(sync: str, mixer: type) -> None:
-    run = JobRun(Case.of(sync=sync).job).run(LONGEST_S)
+    run = CheckedRun(Case.of(sync=sync).job).run(LONGEST_S)
     assert {type(worker.mixer) for worker in run.workers.values()} == {mixer}
 
 
@@ -208,7 +208,7 @@ def test_a_subclass_of_partial_reduce_has_its_own_mix_called() -> None:
             steps.append(step)
             return super().mix(x, step, *more, **rest)
 
-    run = JobRun(VirtualJob(sync=Counted, epochs=1)).run(LONGEST_S)
+    run = CheckedRun(CheckedJob(sync=Counted, epochs=1)).run(LONGEST_S)
     assert len(steps) == sum(worker.numbers.updates for worker in run.workers.values()) == 24
 
 
@@ -223,7 +223,7 @@ INTERRUPTED = Case.of(
 
 
 def test_a_signalled_pipeline_leaves_at_an_early_checkpoint_and_rejoins_after_another() -> None:
-    run = JobRun(INTERRUPTED.job).run(LONGEST_S)
+    run = CheckedRun(INTERRUPTED.job).run(LONGEST_S)
     assert len(run.written) == 3 and run.workers[0, 0].elastic_group.lost == [2]
     assert run.workers[2, 0].incarnation == 1 and run.workers[2, 0].numbers.updates > 0
     assert run.done == dict.fromkeys(range(120), 1) and not first_violation(INTERRUPTED)
@@ -243,18 +243,18 @@ def test_sends_that_block_cannot_deadlock_with_any_synchroniser(sync: str) -> No
 
 
 def test_virtual_jobs_mix_through_the_nccl_carrier() -> None:
-    assert JobRun(Case.of(sync="d-psgd", **OVER_NCCL).job).run(LONGEST_S).nccl.transfers > 0
+    assert CheckedRun(Case.of(sync="d-psgd", **OVER_NCCL).job).run(LONGEST_S).nccl.transfers > 0
 
 
 def test_asking_for_a_group_with_a_transfer_in_flight_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pipeline.simulation.events.ordered_transport.OrderedPipeEnd.settle", lambda self: None)
+    monkeypatch.setattr("tests.fuzz.ordered_transport.OrderedPipeEnd.settle", lambda self: None)
     assert "while a pipeline transfer is in flight" in first_violation(Case.of(**OVER_NCCL))
 
 
 def test_a_transfer_during_a_round_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    shape = VirtualJob.shape
+    shape = CheckedJob.shape
     monkeypatch.setattr(
-        VirtualJob, "shape", lambda job, *args, **more: shape(job, *args, **{**more, "first_come": False})
+        CheckedJob, "shape", lambda job, *args, **more: shape(job, *args, **{**more, "first_come": False})
     )
     assert "transfer during an averaging round" in first_violation(Case.of(sync="d-psgd", **OVER_NCCL))
 
@@ -263,7 +263,7 @@ def test_a_transfer_during_a_round_is_found(monkeypatch: pytest.MonkeyPatch) -> 
 @pytest.mark.parametrize("seeds", [range(10), range(10, 40)])
 def test_simulation_is_deterministic(seeds: range) -> None:
     for seed in seeds:
-        first, second = (JobRun(random_case(seed).job).run(LONGEST_S) for _ in range(2))
+        first, second = (CheckedRun(random_case(seed).job).run(LONGEST_S) for _ in range(2))
         assert first.footprint() == second.footprint()
 
 
@@ -339,9 +339,9 @@ FORWARD_S, BACKWARD_S = 0.003, 0.006  # too long a backward for a group to be re
 STEP_S = FORWARD_S + BACKWARD_S
 
 
-def uneven(hetero: str, timing: Timing = "background", **rules: Any) -> JobRun:
+def uneven(hetero: str, timing: Timing = "background", **rules: Any) -> CheckedRun:
     """Run partial reduce on four replicas, which get 100 batches each if they are equally fast."""
-    job = VirtualJob(
+    job = CheckedJob(
         sync=lambda: PartialReduce(timing=timing),
         pipelines=4,
         samples=800,
@@ -352,7 +352,7 @@ def uneven(hetero: str, timing: Timing = "background", **rules: Any) -> JobRun:
         hetero=parse_profile(hetero),
         rules=rules,
     )
-    return JobRun(job).run()
+    return CheckedRun(job).run()
 
 
 def ideal_s(slowness: Sequence[float]) -> float:
@@ -360,7 +360,7 @@ def ideal_s(slowness: Sequence[float]) -> float:
     return 400 * STEP_S / sum(1 / factor for factor in slowness)
 
 
-def memberships(run: JobRun) -> tuple[float, float]:
+def memberships(run: CheckedRun) -> tuple[float, float]:
     """Return the mean group size, and the fraction of requests that got a group of one."""
     sizes = run.scheduler.sizes
     total = sum(size * times for size, times in sizes.items())
@@ -395,7 +395,7 @@ def test_nobody_waits_for_replicas_that_pause_at_random() -> None:
 @pytest.mark.parametrize("kind", ["stuck", "diverged"])
 def test_only_the_pipeline_that_hangs_or_diverges_is_lost(sync: str, kind: Any) -> None:
     fault = Fault(0.01, kind, 1, 1, float("inf"))
-    run = JobRun(Case.of(sync=sync, stages=2, pipelines=3, samples=200, timeout_s=6.0, faults=(fault,)).job).run()
+    run = CheckedRun(Case.of(sync=sync, stages=2, pipelines=3, samples=200, timeout_s=6.0, faults=(fault,)).job).run()
     finished = [worker for worker in run.workers.values() if worker.ended == "finished"]
     assert {worker.place.pipeline for worker in finished} == ({0, 2} if kind == "stuck" else {0, 1, 2})
     assert run.workers[0, 0].elastic_group.lost == [1] and all(each.numbers.x.isfinite().all() for each in finished)
@@ -405,7 +405,7 @@ def test_a_healthy_pipeline_that_is_dropped_among_hangs_in_two_stages_rejoins_an
     faults = (Fault(0.018, "stuck", 2, 1, float("inf")), Fault(0.0085, "stuck", 1, 0, float("inf")))
     layout = {"stages": 2, "pipelines": 4, "microbatches": 4, "accumulate": 2}
     case = Case.of(seed=1589, sync="sgp", samples=45, timeout_s=6.0, faults=faults, **layout)
-    run = JobRun(case.job).run()
+    run = CheckedRun(case.job).run()
     assert run.workers[0, 0].client.generation == 1
     assert {worker.place.pipeline for worker in run.workers.values() if worker.ended == "finished"} == {0, 3}
     assert not first_violation(case)
@@ -414,7 +414,7 @@ def test_a_healthy_pipeline_that_is_dropped_among_hangs_in_two_stages_rejoins_an
 @pytest.mark.parametrize("sync", ["preduce, overlapped", "local-sgd", "hetpipe"])
 def test_a_freeze_of_all_pipelines_within_the_timeout_costs_no_pipeline_and_no_batch(sync: str) -> None:
     faults = tuple(Fault(0.01, "frozen", pipeline, 0, 9.0 + pipeline / 10) for pipeline in range(3))
-    run = JobRun(Case.of(sync=sync, stages=2, pipelines=3, samples=120, timeout_s=12.0, faults=faults).job).run()
+    run = CheckedRun(Case.of(sync=sync, stages=2, pipelines=3, samples=120, timeout_s=12.0, faults=faults).job).run()
     assert run.engine.now > 9.0
     assert {(worker.ended, worker.client.generation) for worker in run.workers.values()} == {("finished", 0)}
     assert run.done == dict.fromkeys(range(30), 1)
@@ -427,10 +427,10 @@ def test_a_checkpoint_does_not_wait_for_the_batches_that_a_straggler_has_prefetc
     faults = (Fault(0.1, "checkpoint", 0, 0, 0.0),)
     case = Case.of(sync=sync, hetero="slow:pipeline=1,factor=20", faults=faults, **layout)
     case = case.but(interruptible=True, checkpoint_every=0)
-    run = JobRun(case.job).run()
+    run = CheckedRun(case.job).run()
     assert len(run.written) == 2 and run.done == dict.fromkeys(range(300), 1)
     # Under local SGD, the straggler must also catch up with the local steps of the other pipeline.
-    without_prefetching = JobRun(case.but(prefetch=0).job).run().workers[1, 0].ends[0]
+    without_prefetching = CheckedRun(case.but(prefetch=0).job).run().workers[1, 0].ends[0]
     assert run.workers[1, 0].ends[0] <= without_prefetching + 8 < case.job.prefetch
 
 
@@ -439,5 +439,5 @@ def test_a_checkpoint_does_not_wait_for_the_batches_that_a_straggler_has_prefetc
 def test_the_batches_of_a_pipeline_that_is_lost_after_the_others_have_drained_are_trained(sync, epochs) -> None:
     faults = (Fault(0.0, "stuck", 1, 0, 5.0), Fault(1.0, "killed", 1, 0, float("inf")))
     case = Case.of(sync=sync, stages=2, pipelines=2, samples=16, epochs=epochs, faults=faults)
-    assert JobRun(case.job).run(LONGEST_S).done == dict.fromkeys(range(4 * epochs), 1)
+    assert CheckedRun(case.job).run(LONGEST_S).done == dict.fromkeys(range(4 * epochs), 1)
     assert not first_violation(case)

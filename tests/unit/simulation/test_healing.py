@@ -9,11 +9,12 @@ from pipeline.replicas.elastic_group import ElasticGroup
 from pipeline.replicas.healing import Healer, Standings
 from pipeline.replicas.state_transfer import pull_state
 from pipeline.replicas.sync_driver import CommContext
-from pipeline.simulation.events.job import Fault, JobRun
 from pipeline.simulation.events.worker import VirtualState
 from pipeline.sync.comm_ops import Exchange
 from tests.conftest import thorough
 from tests.fuzz.jobs import Case, first_violation, random_case, with_ending
+from tests.fuzz.run import CheckedRun
+from tests.fuzz.spec import Fault
 
 RESTART = Case.of(sync="ef-sgd", pipelines=3, samples=300, faults=(Fault(0.01, "killed", 0, 0, 0.015),))
 ENDINGS = [Fault(0.2, "power cut", 0, 0, 15.0), Fault(0.2, "terminated", 0, 0, 6.0)]
@@ -32,7 +33,7 @@ def test_a_replica_that_heals_keeps_its_residual_and_one_that_joins_has_none(mon
 
     monkeypatch.setattr(VirtualState, "load_state_dict", checked_load)
     break_one_exchange(monkeypatch)
-    JobRun(RESTART.job).run()
+    CheckedRun(RESTART.job).run()
     assert any(residual is not None for residual in loaded_residuals)
 
 
@@ -61,7 +62,7 @@ def test_running_statistics_are_neither_compared_nor_copied_by_healing(monkeypat
 
     monkeypatch.setattr("pipeline.simulation.events.worker.VirtualState", Checked)
     break_one_exchange(monkeypatch)
-    JobRun(RESTART.but(faults=()).job).run()
+    CheckedRun(RESTART.but(faults=()).job).run()
     assert kept_its_own == [True], "only the replica whose exchange broke copies another"
 
 
@@ -79,7 +80,7 @@ def break_one_exchange(monkeypatch):
 
 def test_replicas_heal_after_an_exchange_that_breaks_without_a_loss(monkeypatch):
     break_one_exchange(monkeypatch)
-    run = JobRun(RESTART.but(faults=()).job).run()
+    run = CheckedRun(RESTART.but(faults=()).job).run()
     assert len({worker.common_state(0) for worker in run.workers.values()}) == 1
     assert run.done == dict.fromkeys(range(75), 1)
 
@@ -103,7 +104,7 @@ def test_no_stage_heals_from_a_source_that_is_lost_between_the_copies_of_two_sta
     monkeypatch.setattr("pipeline.replicas.healing.pull_state", pull_until_lost)
     monkeypatch.setattr(Healer, "heal", counted_heal)
     break_one_exchange(monkeypatch)
-    run = JobRun(RESTART.but(stages=2, samples=60, faults=()).job).run()
+    run = CheckedRun(RESTART.but(stages=2, samples=60, faults=()).job).run()
     assert lost_sources and (copies[2, 0], copies[2, 1]) == (1, 1), "stage 0 must discard its half of the first copy"
     for stage in (0, 1):
         assert len({run.workers[pipeline, stage].common_state(stage) for pipeline in range(3)}) == 1
@@ -125,18 +126,18 @@ def test_the_fuzzer_notices_a_rate_that_follows_a_replicas_own_batch(monkeypatch
 
 def test_a_restart_during_start_up_counts_as_a_fault_so_that_uneven_epochs_end_with_equal_replicas():
     faults = (Fault(0.0, "cut", 1, 0, 0.6), Fault(0.139, "killed", 2, 0, 0.1))
-    run = JobRun(Case.of(sync="powersgd", stages=2, pipelines=3, samples=40, delay_s=0.03, faults=faults).job).run()
+    run = CheckedRun(Case.of(sync="powersgd", stages=2, pipelines=3, samples=40, delay_s=0.03, faults=faults).job).run()
     assert len({run.workers[pipeline, 0].common_state(0) for pipeline in range(3)}) == 1
 
 
 def test_team_mates_stay_equal_if_a_team_spans_two_hosts():
-    run = JobRun(RESTART.but(sync="powersgd", pipelines=6, team=2, host_pattern="aaabbb", samples=90).job).run()
+    run = CheckedRun(RESTART.but(sync="powersgd", pipelines=6, team=2, host_pattern="aaabbb", samples=90).job).run()
     assert {len(states) for states in run.after_rounds.values()} == {1}
 
 
 def test_a_pause_keeps_fixed_shares():
     case = RESTART.but(rules={"fixed": True})
-    run = JobRun(case.job).run()
+    run = CheckedRun(case.job).run()
     assert {index % 3 for index in range(75) if index not in run.done} == {0}
     assert run.done[72] == 1 and len(run.after_segments[0, 0]) == 1
 
@@ -152,7 +153,7 @@ def test_the_reference_has_the_most_updates_and_has_not_just_joined():
 @pytest.mark.parametrize("sync", ["powersgd", "preduce, overlapped", "local-sgd", "hetpipe"])
 def test_a_survivor_saves_all_but_its_last_few_steps(sync, ending):
     case = Case.of(sync=sync, stages=2, samples=2000, delay_s=0.004, interruptible=True, faults=(ending,))
-    run = JobRun(case.job).run()
+    run = CheckedRun(case.job).run()
     steps = len(run.done) // 2
     assert max(0, steps - 10) < run.workers[1, 0].emergency_offer.batches <= steps
 

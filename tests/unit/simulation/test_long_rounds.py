@@ -9,12 +9,12 @@ from pipeline.hetero.parse import parse_profile
 from pipeline.placement import grid
 from pipeline.replicas.health import ReplicaHealth
 from pipeline.replicas.live_weights import LiveWeights
-from pipeline.simulation.events.spec import Fault
 from pipeline.simulation.perf.job import NO_TIMEOUT_S, TimedJob
 from pipeline.simulation.perf.network import LinkSpeed
 from pipeline.simulation.perf.prediction import predict_job
 from pipeline.sync.model_averaging.partial_reduce import PartialReduce
 from tests.fuzz.jobs import ONE_ELEMENT, Case, first_violation
+from tests.fuzz.spec import Fault
 
 UPDATE_S = 0.3
 WEIGHT_BYTES = 4 * 10**7  # enough for the most parts that a round may have

@@ -6,8 +6,8 @@ import pytest
 
 from pipeline.analysis.simulate import predict, settings_of
 from pipeline.placement import grid
-from pipeline.simulation.events.spec import Fault
 from tests.fuzz.jobs import Case, first_violation
+from tests.fuzz.spec import Fault
 
 BATCH_S = 0.096
 

@@ -16,8 +16,6 @@ from pipeline.hetero.parse import parse_profile
 from pipeline.schedules.waves import Waves
 from pipeline.settings import Settings
 from pipeline.simulation.events.fake_weights import FakeWeights
-from pipeline.simulation.events.job import JobRun, VirtualJob
-from pipeline.simulation.events.spec import Fault
 from pipeline.sync import make_synchroniser
 from pipeline.sync.parameter_server.client import ParameterServerClient
 from pipeline.sync.parameter_server.hetpipe import HetPipe
@@ -26,6 +24,8 @@ from pipeline.sync.timing import Timing
 from tests.conftest import quick, thorough
 from tests.fuzz.hetpipe_staleness import max_staleness, random_staleness_case
 from tests.fuzz.jobs import HETPIPES, Case, first_violation
+from tests.fuzz.run import CheckedRun
+from tests.fuzz.spec import CheckedJob, Fault
 
 MAX_PIPELINES = 5  # pipelines
 
@@ -72,7 +72,7 @@ def staleness(
     only updates that it ever makes. Also asserts the local staleness bound.
     """
     CountingWeights.seen = defaultdict(list)
-    job = VirtualJob(
+    job = CheckedJob(
         sync=lambda: HetPipe(
             ParameterServerClient(),
             length=length,
@@ -94,7 +94,7 @@ def staleness(
         delay_s=0.002 * (seed % 3),
         seed=seed,
     )
-    run = JobRun(job).run()
+    run = CheckedRun(job).run()
     assert not run.unfinished()
     done = {place: worker.numbers.updates for place, worker in run.workers.items()}
     lacking = [0.0]
@@ -220,7 +220,7 @@ def test_unequal_pipelines_accumulate_and_survive_a_loss(sync: str) -> None:
 @pytest.mark.parametrize(("allowed", "ideal_s"), [(1, 400 * 0.015 / 2), (inf, 400 * 0.003 / 1.2)])
 def test_straggler_limits_throughput_unless_staleness_is_unbounded(allowed: float, ideal_s: float) -> None:
     """With a bound, both pipelines run equally many waves, apart from the lead that the fast one is allowed."""
-    job = VirtualJob(
+    job = CheckedJob(
         sync=lambda: HetPipe(ParameterServerClient(), length=2, staleness=allowed),
         pipelines=2,
         samples=800,
@@ -228,7 +228,7 @@ def test_straggler_limits_throughput_unless_staleness_is_unbounded(allowed: floa
         epochs=1,
         hetero=parse_profile("slow:pipeline=1,factor=5"),
     )
-    assert JobRun(job).run().engine.now == pytest.approx(ideal_s, rel=0.05)
+    assert CheckedRun(job).run().engine.now == pytest.approx(ideal_s, rel=0.05)
 
 
 class NoWaveClient(ParameterServerClient):
@@ -253,7 +253,7 @@ def test_equally_fast_pipelines_pull_once_per_wave(stages: int) -> None:
     """The reply to a push already has the weights that the next forward needs."""
     ReadCountingClient.times = 0
     waves = 50
-    job = VirtualJob(
+    job = CheckedJob(
         sync=lambda: HetPipe(ReadCountingClient()),
         stages=stages,
         pipelines=4,
@@ -261,14 +261,14 @@ def test_equally_fast_pipelines_pull_once_per_wave(stages: int) -> None:
         epochs=1,
         delay_s=0.0005,
     )
-    assert not JobRun(job).run().unfinished()
+    assert not CheckedRun(job).run().unfinished()
     assert ReadCountingClient.times < 0.1 * 4 * stages * waves
 
 
 def test_wave_clock_ahead_of_the_servers_is_detected() -> None:
-    job = VirtualJob(sync=lambda: HetPipe(NoWaveClient(), length=2, checks=True), pipelines=2, samples=40, batch_size=2)
+    job = CheckedJob(sync=lambda: HetPipe(NoWaveClient(), length=2, checks=True), pipelines=2, samples=40, batch_size=2)
     with pytest.raises(RuntimeError, match="the servers have only 0 of 1 waves from pipeline"):
-        JobRun(job).run()
+        CheckedRun(job).run()
 
 
 ZERO_STATE = (torch.zeros(2, dtype=torch.float64),) * 2
@@ -322,10 +322,10 @@ def gradient(x: Tensor, pipeline: int) -> Tensor:
 
 
 def final_weights(job: dict[str, Any], numbers: type[Quadratic] = Quadratic, **sync: Any) -> Tensor:
-    made = VirtualJob(
+    made = CheckedJob(
         sync=lambda: HetPipe(ParameterServerClient(), **sync), numbers=numbers, batch_size=2, epochs=1, **job
     )
-    found: Tensor = JobRun(made).run().workers[0, 0].numbers.x
+    found: Tensor = CheckedRun(made).run().workers[0, 0].numbers.x
     return found
 
 
@@ -350,7 +350,7 @@ def test_waves_match_the_papers_recurrence(mean: bool, numbers: type[Quadratic])
 def own_counts(*, allowed: float, hetero: str = "0", faults: tuple[Fault, ...] = ()) -> list[float]:
     """Return what each forward of pipeline 0 has of its own updates, with 4 pipelines and waves of 2."""
     CountingWeights.seen = defaultdict(list)
-    job = VirtualJob(
+    job = CheckedJob(
         sync=lambda: HetPipe(ParameterServerClient(), length=2, staleness=allowed, looks_ahead=True),
         numbers=CountingWeights,
         pipelines=4,
@@ -359,7 +359,7 @@ def own_counts(*, allowed: float, hetero: str = "0", faults: tuple[Fault, ...] =
         hetero=parse_profile(hetero),
         faults=faults,
     )
-    run = JobRun(job).run()
+    run = CheckedRun(job).run()
     first = run.workers[0, 0].numbers
     if not faults:
         assert first.x[0] == first.updates / 4, "the final weights have no look-ahead, and none was pushed"

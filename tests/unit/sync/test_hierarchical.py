@@ -20,10 +20,11 @@ from pipeline.coordination.state.work_queue import WorkQueue
 from pipeline.errors import UserError
 from pipeline.settings import Settings
 from pipeline.simulation.events.fake_weights import FakeWeights
-from pipeline.simulation.events.job import Fault, JobRun
 from pipeline.sync import make_synchroniser
 from tests.conftest import thorough
 from tests.fuzz.jobs import Case
+from tests.fuzz.run import CheckedRun
+from tests.fuzz.spec import Fault
 from tests.helpers.faulty_jobs import tiny_job
 from tests.helpers.sync_harness import Replicas
 from tests.helpers.threaded_jobs import train_here
@@ -145,7 +146,7 @@ def test_team_is_lost_and_rejoins_as_a_unit(name: str) -> None:
     case = Case.of(
         seed=1, sync=name, pipelines=6, team=2, samples=240, epochs=3, faults=(Fault(0.02, "killed", 3, 0, 0.01),)
     )
-    run = JobRun(replace(case.job, numbers=RecordingWeights)).run()
+    run = CheckedRun(replace(case.job, numbers=RecordingWeights)).run()
     assert not run.unfinished() and {worker.ended for worker in run.workers.values()} == {"finished"}
     assert run.workers[0, 0].elastic_group.lost == [2, 3] and run.workers[3, 0].incarnation == 1
     assert all(run.done[batch_index] for batch_index in range(run.segments.batch_indices(2)[1]))
@@ -159,7 +160,7 @@ def test_surviving_member_waits_for_its_team_until_the_job_ends() -> None:
     case = Case.of(
         seed=1, sync="choco", pipelines=6, team=2, samples=240, epochs=2, faults=(Fault(0.02, "killed", 2, 0, inf),)
     )
-    run = JobRun(case.job).run()
+    run = CheckedRun(case.job).run()
     assert {pipeline: run.workers[pipeline, 0].ended for pipeline in range(6) if pipeline != 2} == {
         **dict.fromkeys((0, 1, 4, 5), "finished"),
         3: "the job was over",

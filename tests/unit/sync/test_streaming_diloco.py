@@ -15,7 +15,6 @@ from pipeline.checkpointing.migrations import restore_settings
 from pipeline.cli import parse_resnet
 from pipeline.settings import Settings
 from pipeline.simulation.events.fake_weights import FakeWeights
-from pipeline.simulation.events.job import Fault, JobRun, VirtualJob
 from pipeline.sync import make_synchroniser
 from pipeline.sync.compression.registry import COMPRESSORS
 from pipeline.sync.model_averaging.fragments import FragmentSchedule, WeightOrder, split_into_fragments
@@ -23,6 +22,8 @@ from pipeline.sync.model_averaging.local_sgd import LocalSgd
 from pipeline.sync.model_averaging.streaming_diloco import StreamingDiLoCo
 from pipeline.sync.protocol import Part
 from tests.conftest import thorough
+from tests.fuzz.run import CheckedRun
+from tests.fuzz.spec import CheckedJob, Fault
 from tests.helpers.references.streaming_loop import StreamingLoop, fragments_of, int8, top_k
 
 SHAPES = (Size((40, 16)), Size((16,)), Size((10, 13)), Size((14,)))
@@ -54,9 +55,9 @@ class Weights(FakeWeights):
         self.updates += 1
 
 
-def simulate(options: dict[str, Any], *, batches: int, **job: Any) -> JobRun:
+def simulate(options: dict[str, Any], *, batches: int, **job: Any) -> CheckedRun:
     sync = partial(make_synchroniser, Settings(local_sgd=True, **options))
-    run = JobRun(VirtualJob(sync=sync, numbers=Weights, samples=batches, batch_size=1, **job))
+    run = CheckedRun(CheckedJob(sync=sync, numbers=Weights, samples=batches, batch_size=1, **job))
     run.run(300.0)
     assert not run.unfinished()
     return run
@@ -115,7 +116,7 @@ def test_the_start_copies_only_weights_that_differ_and_no_outer_state(is_alike: 
         return made
 
     sync = partial(make_synchroniser, Settings(local_sgd=True, outer="sparseloco"))
-    run = JobRun(VirtualJob(sync=sync, numbers=numbers, samples=2, batch_size=1, epochs=1)).run(300.0)
+    run = CheckedRun(CheckedJob(sync=sync, numbers=numbers, samples=2, batch_size=1, epochs=1)).run(300.0)
     first, second = run.workers.values()
     assert round(first.elastic_group.p2p.sent.frames / initial().nbytes) == (0 if is_alike else 1)
     assert torch.equal(first.numbers.x, second.numbers.x)

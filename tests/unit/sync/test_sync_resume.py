@@ -13,12 +13,13 @@ from torch import Tensor
 
 from pipeline.core.peers import Group
 from pipeline.errors import UserError
-from pipeline.simulation.events.job import Fault, JobRun, VirtualJob
 from pipeline.sync.all_gather import all_gather
 from pipeline.sync.comm_ops import CommGenerator, locate
 from pipeline.sync.gradient.allreduce import AllReduce
 from pipeline.sync.registry import SYNCHRONISERS
 from tests.conftest import thorough
+from tests.fuzz.run import CheckedRun
+from tests.fuzz.spec import CheckedJob, Fault
 from tests.helpers.threaded_jobs import train_here
 from tests.integration.test_jobs import final
 
@@ -81,9 +82,9 @@ class StepCheckingAllReduce(AllReduce):
 
 
 def test_late_joiner_has_the_same_step_count_as_its_peers() -> None:
-    job = VirtualJob(sync=StepCheckingAllReduce, stages=2, pipelines=3, samples=240, epochs=2)
+    job = CheckedJob(sync=StepCheckingAllReduce, stages=2, pipelines=3, samples=240, epochs=2)
     for at in (0.03, 0.11):
-        run = JobRun(replace(job, faults=(Fault(at, "killed", 1, 0, 0.02),))).run()
+        run = CheckedRun(replace(job, faults=(Fault(at, "killed", 1, 0, 0.02),))).run()
         assert not run.unfinished() and run.workers[1, 0].incarnation == 1
         assert {worker.mixer.step for worker in run.workers.values()} == {run.segments.step_schedule.total_updates}
 

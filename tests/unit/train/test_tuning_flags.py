@@ -6,10 +6,11 @@ import pytest
 import torch
 
 from pipeline.cli import parse_resnet
-from pipeline.simulation.events.job import JobRun, VirtualJob
 from pipeline.sync import make_synchroniser
 from pipeline.train.evaluation.best_metric import BestMetric
 from pipeline.train.lr.schedules import make_learning_rate
+from tests.fuzz.run import CheckedRun
+from tests.fuzz.spec import CheckedJob
 from tests.unit.sync.test_hetpipe import Quadratic
 
 
@@ -32,10 +33,10 @@ def test_early_stopping_counts_a_gain_below_the_threshold_as_none(threshold, wai
 def test_push_scale_sum_moves_two_pipelines_twice_as_far_as_the_mean():
     def change_in_one_wave(scale):
         settings = parse_resnet(f"--pipeline hetpipe --wave 4 --staleness 0 --push-scale {scale}".split())
-        job = VirtualJob(
+        job = CheckedJob(
             sync=lambda: make_synchroniser(settings), numbers=Quadratic, pipelines=2, samples=16, batch_size=2, epochs=1
         )
-        return JobRun(job).run().workers[0, 0].numbers.x - 1  # the weights start at 1
+        return CheckedRun(job).run().workers[0, 0].numbers.x - 1  # the weights start at 1
 
     averaged = change_in_one_wave("mean")
     assert averaged.abs().min() > 0
