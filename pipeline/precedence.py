@@ -94,7 +94,8 @@ class Merged:
             return "pipedream"
         default: str = FLAGS_BY_FIELD["pipeline"].default
         for name in sorted(self.values, key=self.changed_by.__getitem__, reverse=True):
-            suited = [each for each in (default, "pipedream") if suits_schedule(name, self.values[name], each)]
+            flag = FLAGS_BY_FIELD[name]
+            suited = [each for each in (default, "pipedream") if flag.suits_schedule(self.values[name], each)]
             if len(suited) == 1:
                 return suited[0]
         return default
@@ -135,11 +136,6 @@ class Merged:
     def _drop(self, name: str, reason: str, *, by: int, is_replaced: bool) -> None:
         self.dropped.append(Dropped(name, self.values.pop(name), self.layer_of(name), reason, is_replaced))
         self.changed_by[name] = by
-
-
-def suits_schedule(name: str, value: object, schedule: str) -> bool:
-    """Return whether an option with this value can be used under a schedule."""
-    return not any(FLAGS_BY_FIELD[name].unmet_needs(value, {"pipeline": schedule}))
 
 
 def merge(layers: Sequence[Layer], build: Callable[[Merged], T]) -> T:

@@ -86,6 +86,11 @@ class Settings(  # fields, and so the groups of --help, come in the reverse orde
         return field in self.typed or field in self.from_preset
 
     @property
+    def is_parsed(self) -> bool:
+        """Whether the settings come from flags or keywords; those that a program builds are taken literally."""
+        return bool(self.typed)
+
+    @property
     @override
     def looks_ahead(self) -> bool:
         # HetPipe's look-ahead adds estimated updates to the weights, and the moving average would include them.

@@ -62,7 +62,7 @@ from pipeline.planning.problem import LEAST_SAMPLES, MIN_GAIN, GlobalBatch, Prob
 from pipeline.planning.proposals import efficiency, is_synchronous, proposals_for, score, with_speeds
 from pipeline.planning.sample_efficiency import CODEC_GAIN, Efficiency
 from pipeline.planning.shares import BATCH_NORM_SAMPLES
-from pipeline.precedence import layer_of_words, suits_schedule, without_overridden
+from pipeline.precedence import FLAGS_BY_FIELD, layer_of_words, without_overridden
 from pipeline.preset_defaults import with_choice
 from pipeline.schedules.config import DEFAULT_MICROBATCHES
 from pipeline.schedules.orders import V_VERSIONS, schedule_of
@@ -423,7 +423,7 @@ def _may_be_first(proposal: Proposal, estimate: Efficiency, chosen: Collection[s
 def _has_typed_need_of_schedule(settings: Settings) -> bool:
     """Whether a typed option, such as --extra-in-flight, rules out the schedules that flush."""
     fields = [flag.field for flag in FLAGS if flag.field not in settings.from_preset]
-    return not all(suits_schedule(field, getattr(settings, field), "1f1b") for field in fields)
+    return not all(FLAGS_BY_FIELD[field].suits_schedule(getattr(settings, field), "1f1b") for field in fields)
 
 
 def _strategies(settings: Settings, argv: Sequence[str], measured: set[int]) -> tuple[Strategy, ...]:

@@ -14,6 +14,7 @@ from typing_extensions import override
 from pipeline import datasets
 from pipeline.api.recipe_loss import task_with_blocks, task_with_module
 from pipeline.checkpointing.directory import find_latest
+from pipeline.checkpointing.resume import settings_to_resume
 from pipeline.cluster.snapshots.store import local_snapshot
 from pipeline.cluster.world import World, join_world, report_failures
 from pipeline.core.extra_arguments import TRIAL, is_switched_on
@@ -31,6 +32,7 @@ from pipeline.train.attempts.attempt_settings import attempt_decisions
 from pipeline.train.attempts.job_identity import options_of_earlier_attempts
 from pipeline.train.choices.global_batch import with_global_batch
 from pipeline.train.choices.microbatches import script_counts
+from pipeline.train.choices.schedule import kept_schedule
 from pipeline.train.decisions import Decisions
 from pipeline.train.emulated import make_emulated
 from pipeline.train.loop.fit_loop import FitLoop
@@ -75,7 +77,10 @@ def run_recipe(
             max_depth = max(world.placement.depths)
             if not world.placement.is_rectangle and not settings.emulates_profile:  # all pipelines need the same blocks
                 decisions = decisions.add(emulate_blocks=settings.emulate_blocks or max_depth)
-            if settings.has_script_batch_to_cut:  # the emulated times are per micro-batch
+            if settings.attempt is None:  # under --replan, some hosts may not see the checkpoint
+                with logging_rank(world.rank):  # the emulated blocks depend on the schedule
+                    decisions = decisions.add(**kept_schedule(decisions, settings_to_resume(settings), world.placement))
+            if decisions.settings.has_script_batch_to_cut:  # the emulated times are per micro-batch
                 accumulating = with_global_batch(decisions, pipelines=world.num_pipelines).settings
                 decisions = decisions.add(microbatches=script_counts(accumulating, workers=max_depth)[0])
             task = make_emulated(decisions.settings, stages=max_depth, pipelines=world.num_pipelines)

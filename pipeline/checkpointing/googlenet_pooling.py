@@ -11,7 +11,7 @@ from pathlib import Path
 
 from pipeline.checkpointing.export_metadata import GOOGLENET, METADATA, export_metadata
 from pipeline.checkpointing.pretrained import open_source
-from pipeline.checkpointing.resume import ResumeState
+from pipeline.checkpointing.resume import ResumeState, kept_value
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.log import get_logger
 from pipeline.settings import Settings
@@ -29,7 +29,7 @@ def needs_ceil_pooling(settings: Settings, resume: ResumeState | None) -> bool:
         return False
     pooling = settings.pooling
     if pooling is None and resume is not None:
-        pooling = resume.settings.get("pooling")
+        pooling = kept_value("pooling", settings, resume.settings)
     elif pooling is None and settings.init is not None:
         pooling = _pooling_of_initial(settings.init)
     if pooling != "ceil":

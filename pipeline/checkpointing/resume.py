@@ -6,6 +6,7 @@
                         updates                                  counting continues; the learning rate follows the epoch
 
 `MUST_MATCH` and `MAY_CHANGE` generate a table of the manual. Other options may change too, and apply from then on.
+Those in `KEPT` have the checkpoint's value unless they are given.
 After a change of the batch, `fit` keeps the size of the checkpoint's micro-batches if that divides the new batch, and
 `Pipeline` keeps their number. `pipedream` and `2bw` drain at every checkpoint, so a resumed run equals an uninterrupted
 one that saves at the same updates.
@@ -14,17 +15,20 @@ one that saves at the same updates.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from pipeline.cluster.snapshots.store import local_snapshot
+from pipeline.core.config.base import FIT
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.loading.epochs import DataPosition
+from pipeline.schedules.config import STALE_SCHEDULES, stored_microbatches
 from pipeline.settings import Settings, default_settings, option
-from pipeline.sync.registry import chosen
+from pipeline.sync.registry import SERVED, chosen
 from pipeline.zoo.bert_config import read_shape, shape_of
 
 logger = get_logger(__name__)
@@ -85,6 +89,53 @@ MAY_CHANGE: Mapping[tuple[str, ...], str] = MappingProxyType(  # fields -> the e
         ("shuffle",): "unless you set it, the checkpoint's order is kept; changing it within an epoch gives a warning",
     }
 )
+
+
+class Kept(NamedTuple):
+    """The rule by which a resumed run keeps an option.
+
+    Attributes:
+        applies: (this run's settings, the stored ones) -> whether the stored value means something to this run.
+        over_preset: the stored value also takes precedence over a preset's.
+    """
+
+    applies: Callable[[Settings, Mapping[str, Any]], bool] = lambda settings, stored: True
+    over_preset: bool = False
+
+
+def _is_stale_alike(settings: Settings, stored: Mapping[str, Any]) -> bool:
+    synchronisers = {settings.synchroniser, chosen(stored.get)}
+    changes_servers = len(synchronisers) > 1 and any(name in SERVED for name in synchronisers)
+    return settings.pipeline in STALE_SCHEDULES and stored["pipeline"] in STALE_SCHEDULES and not changes_servers
+
+
+# Field of Settings -> its rule. The learning rate and the momentum depend on the synchroniser (`sgd_defaults.py`).
+KEPT: Mapping[str, Kept] = MappingProxyType(
+    {
+        "pipeline": Kept(lambda settings, _: settings.task != FIT),
+        "stages_per_worker": Kept(),  # only together with the schedule
+        "microbatches": Kept(),
+        "predict_weights": Kept(_is_stale_alike, over_preset=True),
+        "overlap_sync": Kept(lambda _, stored: chosen(stored.get) == "preduce", over_preset=True),
+        "norm_rule": Kept(lambda _, stored: stored["norm_rule"] == "exact"),
+        "shuffle": Kept(),
+        "every_sample": Kept(),
+        "pooling": Kept(),
+        "model_ema_decay": Kept(lambda _, stored: stored["model_ema"]),
+    }
+)
+
+
+def kept_value(name: str, settings: Settings, stored: Mapping[str, Any]) -> Any:
+    """Return what a run keeps of an option in its checkpoint's `stored` settings ({} for a new run), or None."""
+    rule = KEPT[name]
+    if getattr(Settings, name) is None:  # the default is None, so any other value was given
+        is_given = getattr(settings, name) is not None
+    else:
+        is_given = name in settings.typed or (name in settings.from_preset and not rule.over_preset)
+    if is_given or name not in stored or not rule.applies(settings, stored):
+        return None
+    return stored_microbatches(stored) if name == "microbatches" else stored[name]
 
 
 @dataclass(frozen=True)
@@ -180,6 +231,14 @@ def checkpoint_partition(directory: str, pipeline: int | None = None) -> tuple[t
     if pipeline is not None and pipeline < len(partitions):
         counts = partitions[pipeline] or counts
     return tuple(counts), values["settings"]
+
+
+def settings_to_resume(settings: Settings) -> Mapping[str, Any]:
+    """Return the settings of the newest checkpoint of --resume, before the ranks agree on one; {} if there is none."""
+    if settings.resume_directory is not None:
+        with suppress(UserError):  # the checkpoint may not exist yet, or be on another host
+            return checkpoint_partition(settings.resume_directory)[1]
+    return {}
 
 
 def resume_invariants(settings: Settings) -> dict[str, Any]:

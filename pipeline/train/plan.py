@@ -16,7 +16,7 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
-from pipeline.checkpointing.resume import Batching, ResumeState
+from pipeline.checkpointing.resume import Batching, ResumeState, kept_value
 from pipeline.core.actions import Op
 from pipeline.core.config.base import FIT
 from pipeline.core.log import STDOUT, get_logger
@@ -407,7 +407,7 @@ def plan_run(
         deepest = max(map(len, (counts, *unequal)))
         decisions = _completed(decisions, resume, pipelines=pipelines, stages=deepest, elastic=elastic)
         if shard_shuffle(task.train) is not None:
-            decisions = decisions.add(shuffle=_chosen_shuffle(settings.shuffle, resume))
+            decisions = decisions.add(shuffle=_chosen_shuffle(settings, resume))
         settings = decisions.settings
     stages = settings.stage_placement(len(counts) // settings.num_stages_per_worker)
     with GENERATOR_LOCK:  # building blocks to inspect them draws random numbers
@@ -467,8 +467,8 @@ def _completed(
     settings = decisions.settings
     stored = {} if resume is None else resume.settings
     decided = choose_sgd_defaults(settings, pipelines=pipelines, synchronised=elastic, stored=stored)
-    if settings.norm_rule is None and stored.get("norm_rule") == "exact":
-        decided["norm_rule"] = "exact"
+    if norm_rule := kept_value("norm_rule", settings, stored):
+        decided["norm_rule"] = norm_rule
     decided |= stored_batching(settings, stored)
     decisions = decisions.add(**decided)
     may_predict = decisions.by_startup.get("predict_weights", True)
@@ -478,21 +478,22 @@ def _completed(
     return decisions
 
 
-def _chosen_shuffle(asked: str | None, resume: ResumeState | None) -> str:
+def _chosen_shuffle(settings: Settings, resume: ResumeState | None) -> str:
     """Return --shuffle for data in shards: as it was given, else as in the resumed run, else by shards."""
     if resume is None:
-        return asked or "shards"
-    stored: str = resume.settings.get("shuffle") or "rows"
-    if asked is None and stored == "rows":
+        return settings.shuffle or "shards"
+    stored = resume.settings.get("shuffle") or "rows"  # data that are not in shards are shuffled by rows
+    shuffle: str = settings.shuffle or kept_value("shuffle", settings, resume.settings) or "rows"
+    if settings.shuffle is None and shuffle == "rows":
         logger.info(
             "keeping --shuffle rows from the checkpoint; --shuffle shards reads far faster, in a different order"
         )
-    if asked not in (None, stored) and resume.position.samples:
+    if shuffle != stored and resume.position.samples:
         logger.warning(
-            f"warning: --shuffle changes from {stored} to {asked} within an epoch, so the rest of the epoch repeats "
+            f"warning: --shuffle changes from {stored} to {shuffle} within an epoch, so the rest of the epoch repeats "
             "some samples and skips others"
         )
-    return asked or stored
+    return shuffle
 
 
 def _check_batch_can_be_split(settings: Settings, *, pipelines: int, min_samples: int) -> None:
@@ -528,8 +529,8 @@ def _first_sampler(
 def stored_batching(settings: Settings, stored: Mapping[str, Any]) -> Decided:
     """Return a resumed run's rule for the last batch of an epoch, which decides the numbers of its steps."""
     decided = Decided()
-    if "every_sample" in stored:
-        decided["every_sample"] = stored["every_sample"]
+    if (every_sample := kept_value("every_sample", settings, stored)) is not None:
+        decided["every_sample"] = every_sample
     if settings.attempt is not None and stored.get("attempt") is not None and settings.nominal_batch_sizes:
         # The stored count is used because the default count changes with the layout.
         stored_total = (stored_microbatches(stored) or 1) * len(settings.nominal_batch_sizes)

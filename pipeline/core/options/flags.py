@@ -122,6 +122,10 @@ class Flag:
             problem = need.problem.format(given=as_typed(self.field, value), other=others[need.field])
             yield UserError(problem, remedy=need.remedy, options=(self.field, need.field))
 
+    def suits_schedule(self, value: object, schedule: str) -> bool:
+        """Return whether the option can have this value under a schedule."""
+        return not any(self.unmet_needs(value, {"pipeline": schedule}))
+
     def applies_to(self, task: str) -> bool:
         return not self.tasks or task in self.tasks
 

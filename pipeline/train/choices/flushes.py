@@ -80,6 +80,11 @@ def changing_tensor(settings: Settings, model: LayeredModel) -> str:
     return ""
 
 
+def load_unless_ample(memory: MemoryModel, resume: ResumeState | None, settings: Settings) -> float:
+    """Return `highest_load`, or 0 without measuring the model if memory is ample."""
+    return 0.0 if memory.is_ample(settings) else highest_load(settings, memory, resume)
+
+
 def highest_load(settings: Settings, memory: MemoryModel, resume: ResumeState | None = None) -> float:
     """Return the share of its memory that the fullest device needs; a generous guess if the model cannot be measured.
 

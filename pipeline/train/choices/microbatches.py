@@ -24,6 +24,7 @@ from math import ceil
 from pathlib import Path
 from typing import Any
 
+from pipeline.checkpointing.resume import kept_value
 from pipeline.cluster.world import World
 from pipeline.core.attempt import current_attempt
 from pipeline.core.host_data import is_host_data
@@ -44,7 +45,7 @@ from pipeline.schedules.config import stored_microbatches
 from pipeline.schedules.orders import schedule_of
 from pipeline.settings import Settings
 from pipeline.stage.rng import GENERATOR_LOCK
-from pipeline.train.choices.flushes import changing_tensor, highest_load
+from pipeline.train.choices.flushes import changing_tensor, load_unless_ample
 from pipeline.train.choices.layout_costs import strategy_of
 from pipeline.train.choices.partitioning import static_partition
 from pipeline.train.decisions import Decisions
@@ -94,7 +95,7 @@ def choose_microbatches(
     """
     workers = max(memory.world.placement.depths)
     coupling = coupling_of(memory.task)
-    if coupling and stored and stored_microbatches(stored) == 1:  # batches stay whole, also at another size
+    if coupling and kept_value("microbatches", settings, stored) == 1:  # batches stay whole, also at another size
         of_checkpoint = _checkpoint_count(settings, stored, workers=workers)
     else:
         of_checkpoint = _count_for_checkpoint_size(settings, stored, workers=workers)
@@ -149,8 +150,7 @@ def choose_script_microbatches(
         if workers > 1 and changing_tensor(settings, memory.task.model):  # see `choose_flushes`
             fewer = []
         for count in fewer:
-            candidate = settings.trying_microbatches(count)
-            if memory.is_ample(candidate) or highest_load(candidate, memory) <= MAX_LOAD:
+            if load_unless_ample(memory, None, settings.trying_microbatches(count)) <= MAX_LOAD:
                 if workers > 1:
                     return count, f"since an update has {settings.accumulate} batches"
                 return count, "to fit in memory" if count > 1 else _ONE_STAGE
@@ -198,20 +198,15 @@ def _log_count(count: int, reason: str, coupling: Coupling | None) -> None:
 def kept_microbatches(decisions: Decisions, stored: Mapping[str, Any], *, workers: int) -> int | None:
     """Return the micro-batch count of a checkpoint's `stored` settings; None if unusable, or if the user gives one."""
     settings = decisions.before_startup
-    if not settings.chooses_microbatches:
-        return None
     of_checkpoint = _checkpoint_count(settings, stored, workers=workers)
-    if of_checkpoint is None:
-        return None
-    count, _ = of_checkpoint
-    return count
+    return of_checkpoint[0] if of_checkpoint and settings.chooses_microbatches else None
 
 
 def _checkpoint_count(settings: Settings, stored: Mapping[str, Any], *, workers: int) -> Choice | None:
     """Return the checkpoint's micro-batch count, if this run can use it."""
-    if not stored or settings.nominal_batch_sizes:  # with nominal sizes, the pipelines' shares have changed
+    if settings.nominal_batch_sizes:  # the pipelines' shares have changed
         return None
-    count = stored_microbatches(stored)
+    count = kept_value("microbatches", settings, stored)
     if count is not None and _min_count(settings, workers) <= count <= settings.smallest_batch_size:
         return count, "as in the checkpoint"
     return None
@@ -219,7 +214,7 @@ def _checkpoint_count(settings: Settings, stored: Mapping[str, Any], *, workers:
 
 def _count_for_checkpoint_size(settings: Settings, stored: Mapping[str, Any], *, workers: int) -> Choice | None:
     """Return the count that keeps the checkpoint's micro-batch size, on which memory and BatchNorm depend."""
-    count = stored_microbatches(stored) if stored else None
+    count = kept_value("microbatches", settings, stored)
     if count is None or stored["batch_size"] == settings.batch_size or stored["batch_sizes"] or settings.batch_sizes:
         return _checkpoint_count(settings, stored, workers=workers)
     count, rest = divmod(count * settings.batch_size, stored["batch_size"])

@@ -9,7 +9,6 @@ for a job, its start-up advice, `simulate` and `plan`.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
@@ -17,17 +16,15 @@ from typing import Any, NamedTuple
 import torch
 from torch.optim import Optimizer
 
-from pipeline.checkpointing.resume import ResumeState, checkpoint_partition
+from pipeline.checkpointing.resume import ResumeState, kept_value, settings_to_resume
 from pipeline.core.log import get_logger
 from pipeline.core.plugins import is_plugin
-from pipeline.errors import UserError
 from pipeline.planning.balance import MAX_LOAD
 from pipeline.replicas.collectives import Collectives
 from pipeline.schedules.config import STALE_SCHEDULES
 from pipeline.settings import Settings
 from pipeline.stage.optim.trial_step import ELEMENTWISE
-from pipeline.sync.registry import chosen
-from pipeline.train.choices.flushes import highest_load
+from pipeline.train.choices.flushes import load_unless_ample
 from pipeline.train.choices.prediction import HOOKED, Load, any_rank_has_post_hook, decide_prediction, with_prediction
 from pipeline.train.decisions import Decided
 from pipeline.train.profiling.memory_model import MemoryModel
@@ -90,8 +87,7 @@ def _floor_keeps_state_valid(settings: Settings, optimizer: Optimizer | None) ->
 
 
 def _is_overlap_typed(settings: Settings) -> bool:
-    is_parsed = bool(settings.typed)  # `Settings` that a program builds itself are taken literally
-    return "overlap_sync" in settings.typed or not is_parsed
+    return "overlap_sync" in settings.typed or not settings.is_parsed
 
 
 def _why_rounds_block(
@@ -99,7 +95,7 @@ def _why_rounds_block(
 ) -> str:
     if _is_overlap_typed(settings):
         return "" if settings.overlap_sync else AS_GIVEN
-    if chosen(stored.get) == "preduce" and not stored["overlap_sync"]:
+    if kept_value("overlap_sync", settings, stored) is False:
         return "as in the resumed run; --overlap-sync overlaps rounds with training"
     if settings.overlap_sync:
         return ""
@@ -156,9 +152,7 @@ def choose_overlap(
     if memory.world.num_pipelines == 1:  # one pipeline has no rounds, but a resumed run with replicas keeps this choice
         return Decided(overlap_sync=not decide().why_block)
 
-    def load(candidate: Settings) -> float:
-        return 0.0 if memory.is_ample(candidate) else highest_load(candidate, memory, resume)
-
+    load = partial(load_unless_ample, memory, resume)
     why_block = memory.ask_leader(collectives, lambda: decide(load).why_block)
     logger.info(describe_rounds(why_block))
     return Decided(overlap_sync=not why_block)
@@ -166,12 +160,8 @@ def choose_overlap(
 
 def predicted_rounds(settings: Settings, load: Load | None = None) -> tuple[Settings, str]:
     """Return the settings as start-up would leave them, and why the rounds of partial reduce block, if they do."""
-    stored: Mapping[str, Any] = {}
-    if settings.resume_directory is not None and (
-        settings.synchroniser == "preduce" or settings.pipeline in STALE_SCHEDULES
-    ):
-        with suppress(UserError):  # the checkpoint may not exist yet, or be on another host
-            _, stored = checkpoint_partition(settings.resume_directory)
+    depends_on_resume = settings.synchroniser == "preduce" or settings.pipeline in STALE_SCHEDULES
+    stored = settings_to_resume(settings) if depends_on_resume else {}
     settings = with_prediction(settings, predicts=decide_prediction(settings, stored, load).predicts)
     if settings.synchroniser != "preduce":
         return settings, ""
@@ -181,6 +171,6 @@ def predicted_rounds(settings: Settings, load: Load | None = None) -> tuple[Sett
 
 def with_least_memory(settings: Settings) -> Settings:
     """Return the settings by which a planner judges what fits: a job blocks if overlapped rounds do not fit."""
-    if settings.synchroniser != "preduce" or not settings.typed or settings.is_chosen("overlap_sync"):
+    if settings.synchroniser != "preduce" or not settings.is_parsed or settings.is_chosen("overlap_sync"):
         return settings
     return with_overlap(settings, overlaps=False)

@@ -13,11 +13,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Any, NamedTuple
 
 from torch.optim import Optimizer
 
-from pipeline.checkpointing.resume import ResumeState
+from pipeline.checkpointing.resume import ResumeState, kept_value
 from pipeline.core.log import get_logger
 from pipeline.core.plugins import is_plugin
 from pipeline.planning.balance import MAX_LOAD
@@ -26,8 +27,8 @@ from pipeline.schedules.config import STALE_SCHEDULES
 from pipeline.settings import Settings
 from pipeline.stage.optim.trial_step import has_global_post_hook
 from pipeline.stage.weight_prediction import prediction_horizon
-from pipeline.sync.registry import SERVED, chosen
-from pipeline.train.choices.flushes import highest_load
+from pipeline.sync.registry import SERVED
+from pipeline.train.choices.flushes import load_unless_ample
 from pipeline.train.decisions import Decided
 from pipeline.train.prediction_rules import suits_second_order
 from pipeline.train.profiling.memory_model import MemoryModel
@@ -76,7 +77,7 @@ def decide_prediction(
     wanted = Prediction(settings.predict_weights)
     if _is_on_by_default(settings, optimizer):
         wanted = Prediction(False, MAY_BE_CLAMPED) if has_global_post_hook() else Prediction(True, BY_DEFAULT)
-    kept = _kept(settings, stored)
+    kept = kept_value("predict_weights", settings, stored)
     if has_post_hook and (wanted.predicts or kept):
         return Prediction(False, f"--predict-weights: no stage predicts its weights, since {HOOKED}")
     if kept is not None and kept != wanted.predicts:
@@ -94,23 +95,11 @@ def decide_prediction(
 
 
 def _is_on_by_default(settings: Settings, optimizer: Optimizer | None) -> bool:
-    is_parsed = bool(settings.typed)  # `Settings` that a program builds itself are taken literally
-    if not is_parsed or settings.is_chosen("predict_weights"):
+    if not settings.is_parsed or settings.is_chosen("predict_weights"):
         return False
     if settings.pipeline != "pipedream" or settings.synchroniser in SERVED:
         return False
     return suits_second_order(settings) if optimizer is None else prediction_horizon(optimizer) > 0
-
-
-def _kept(settings: Settings, stored: Mapping[str, Any]) -> bool | None:
-    """Return the choice of the resumed run; None if one is typed, or if that run had another algorithm."""
-    is_stale = settings.pipeline in STALE_SCHEDULES and stored.get("pipeline") in STALE_SCHEDULES
-    if not is_stale or "predict_weights" in settings.typed:
-        return None
-    synchronisers = {settings.synchroniser, chosen(stored.get)}
-    if len(synchronisers) > 1 and any(name in SERVED for name in synchronisers):
-        return None
-    return bool(stored.get("predict_weights"))
 
 
 def with_prediction(settings: Settings, *, predicts: bool) -> Settings:
@@ -143,11 +132,7 @@ def choose_prediction(
     if settings.pipeline not in STALE_SCHEDULES or drains_each_step:
         return Decided()
     has_post_hook = any_rank_has_post_hook(settings, memory, collectives)
-
-    def load(candidate: Settings) -> float:
-        if candidate.no_memory_check or memory.is_ample(candidate):
-            return 0.0
-        return highest_load(candidate, memory, resume)
+    load = None if settings.no_memory_check else partial(load_unless_ample, memory, resume)
 
     def decide() -> list[Any]:
         optimizer = memory.own_optimizer(settings)

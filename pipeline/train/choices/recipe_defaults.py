@@ -14,6 +14,7 @@ import os
 from collections.abc import Mapping
 from typing import Any
 
+from pipeline.checkpointing.resume import kept_value
 from pipeline.core.config.images import WeightAverageConfig
 from pipeline.core.log import get_logger
 from pipeline.core.options.flags import as_typed
@@ -89,8 +90,8 @@ def _average_decay(settings: Settings, epoch_samples: int, stored: Mapping[str, 
     is_default = settings.model_ema_decay == WeightAverageConfig.model_ema_decay
     if not settings.model_ema or not is_default or settings.is_chosen("model_ema_decay"):
         return Decided()
-    if stored.get("model_ema"):
-        return Decided(model_ema_decay=stored["model_ema_decay"])
+    if (kept := kept_value("model_ema_decay", settings, stored)) is not None:
+        return Decided(model_ema_decay=kept)
     span = 1 / ((1 - settings.model_ema_decay) * epoch_samples)  # as a fraction of the run; see `average_rate`
     if span <= LONG_SPAN:
         return Decided()

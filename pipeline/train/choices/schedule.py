@@ -10,8 +10,7 @@ from typing import Any, cast
 
 from torch import nn
 
-from pipeline.checkpointing.resume import ResumeState
-from pipeline.core.config.base import FIT
+from pipeline.checkpointing.resume import ResumeState, kept_value
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError, attempt
 from pipeline.models.layered import LayeredModel
@@ -39,24 +38,23 @@ LIBRARIES = ("torch", "transformers", "peft")
 def kept_schedule(decisions: Decisions, stored: Mapping[str, Any], placement: Placement) -> Decided:
     """Return and log the schedule of a checkpoint's `stored` settings, if a script has none and can still run it."""
     settings = decisions.settings
-    name = stored.get("pipeline")
-    is_open = settings.task != FIT and not settings.is_chosen("pipeline") and "pipeline" not in decisions.by_launcher
-    if not is_open or name in (None, settings.pipeline):
+    name = kept_value("pipeline", settings, stored)
+    if name in (None, settings.pipeline) or "pipeline" in decisions.by_launcher | decisions.by_startup:
         return Decided()
     if name == "hetpipe" or name not in SCHEDULES:  # only the command chooses the synchroniser, and what code runs
         logger.info(f"running {settings.pipeline}; pass --pipeline {name} to keep the checkpoint's schedule")
-        return Decided()
+        return Decided(pipeline=settings.pipeline)
 
     kept: dict[str, Any] = {"pipeline": name}
-    if not settings.is_chosen("stages_per_worker"):
-        kept["stages_per_worker"] = stored["stages_per_worker"]
+    if stages := kept_value("stages_per_worker", settings, stored):
+        kept["stages_per_worker"] = stages
     for flag in FLAGS:
-        if flag.field in settings.from_preset and any(flag.unmet_needs(getattr(settings, flag.field), kept)):
+        if flag.field in settings.from_preset and not flag.suits_schedule(getattr(settings, flag.field), name):
             kept[flag.field] = flag.default
     decided = cast(Decided, kept)
     if isinstance(attempt(lambda: check_layout(decisions.add(**decided).settings, placement)), UserError):
         logger.info(f"running {settings.pipeline}, since the checkpoint's --pipeline {name} does not suit this run")
-        return Decided()
+        return Decided(pipeline=settings.pipeline)
     logger.info(f"keeping --pipeline {name} from the checkpoint; pass --pipeline {settings.pipeline} to change that")
     return decided
 
