@@ -586,9 +586,8 @@ def _write_manifest(
         for stage in stage_metadata:
             shutil.rmtree(folder / f"stage-{stage}")
         files[METADATA_FILE] = file_checksum(folder / METADATA_FILE)
-        self_contained = not any(name.startswith(BASE) for name in merged.state_dict_metadata)
         job, number = _job_and_number(directory, step, writer, pipelines=values.get("pipelines"))
-        manifest = Manifest(step, dict(values), files, writer.run, job, number, self_contained)
+        manifest = Manifest(step, dict(values), files, writer.run, job, number)
         write_bytes(folder / VALUES_FILE, to_text(manifest).encode())
     except OSError as error:
         raise UserError(describe_write_error(error, folder)) from error

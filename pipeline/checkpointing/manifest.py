@@ -1,12 +1,11 @@
 """The manifest of a checkpoint, checkpoint.json.
 
-    {"format": 2, "run": "5f0c91", "job": "77a0b2", "number": 7, "step": 200, "values": {...},
+    {"format": 3, "run": "5f0c91", "job": "77a0b2", "number": 7, "step": 200, "values": {...},
      "files": {"__0_0.distcp": [size, CRC-32], ...},
      "sum": CRC-32 of all the above, serialised with sorted keys and without spaces}
 
 A run spans a fresh start and all the jobs that resume it; its checkpoints are numbered in the order of writing. Format
-1 had no run, job, number or sum. Format 3 is format 2 for a checkpoint that leaves frozen weights out
-(`base_weights.py`); a release that cannot restore those weights refuses the checkpoint by its format number.
+1 had no run, job, number or sum. Format 2 could not leave frozen weights out (`base_weights.py`).
 """
 
 from __future__ import annotations
@@ -22,7 +21,6 @@ from pipeline.core.io.atomic_write import FileChecksum
 from pipeline.core.io.safe_parse import parse_json
 
 FORMAT = 3
-SELF_CONTAINED_FORMAT = 2
 HEAD_BYTES = 512
 _HEAD = re.compile(
     rb'^\{\s*"format": [23],\s*"run": "([^"\\]*)",\s*"job": "([^"\\]*)",\s*"number": (\d+),\s*"step": (\d+),'
@@ -43,7 +41,6 @@ class Manifest:
     run: str = ""
     job: str = ""
     number: int = 0
-    self_contained: bool = True
 
     @property
     def resumed_from(self) -> str:
@@ -80,7 +77,7 @@ def to_text(manifest: Manifest) -> str:
         TypeError, ValueError: a value cannot be represented in JSON.
     """
     fields = {
-        "format": SELF_CONTAINED_FORMAT if manifest.self_contained else FORMAT,
+        "format": FORMAT,
         "run": manifest.run,
         "job": manifest.job,
         "number": manifest.number,
@@ -121,8 +118,7 @@ def from_text(text: str | bytes) -> Manifest:
     if not (isinstance(run, str) and isinstance(job, str) and isinstance(number, int)):
         raise ValueError("is damaged")
     sums = {name: _file_sum(pair) for name, pair in files.items()}
-    self_contained = fields["format"] <= SELF_CONTAINED_FORMAT
-    return Manifest(step, values, sums, run, job, number, self_contained)
+    return Manifest(step, values, sums, run, job, number)
 
 
 def _file_sum(pair: Any) -> FileChecksum:

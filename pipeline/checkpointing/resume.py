@@ -26,7 +26,7 @@ from pipeline.core.config.base import FIT
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.loading.epochs import DataPosition
-from pipeline.schedules.config import STALE_SCHEDULES, stored_microbatches
+from pipeline.schedules.config import STALE_SCHEDULES, stored_batch_size, stored_microbatches
 from pipeline.settings import Settings, default_settings, option
 from pipeline.sync.registry import SERVED, chosen
 from pipeline.zoo.bert_config import read_shape, shape_of
@@ -167,9 +167,8 @@ class ResumeState:
     @classmethod
     def from_values(cls, values: Mapping[str, Any]) -> ResumeState:
         position = DataPosition.of(*values["position"])
-        damaged = tuple(values.get("damaged", ()))
-        settings = values.get("settings", {})
-        return cls(values["folder"], position, values["updates"], settings, damaged, values.get("init_checksum"))
+        damaged = tuple(values["damaged"])
+        return cls(values["folder"], position, values["updates"], values["settings"], damaged, values["init_checksum"])
 
 
 class Batching(NamedTuple):
@@ -289,8 +288,8 @@ def _check_same_samples(
             "resume it with that API, or pass --init to load the weights only"
         )
     is_same_size = values["samples"] == samples
-    if batching.drops_last and "global_batch" not in values:  # up to 0.2.0, the size was stored after truncation
-        is_same_size |= values["samples"] == samples - samples % sum(_stored_batch_sizes(values))
+    if batching.drops_last:
+        is_same_size |= values["samples"] == samples - samples % values["samples_multiple"]
     if batching.sets_order and (values["position"]["samples"] or not is_same_size):
         stored_size = values["settings"]["batch_size"]
         if stored_size != settings.batch_size:
@@ -306,19 +305,12 @@ def _check_same_samples(
         )
 
 
-def _stored_batch_sizes(values: Mapping[str, Any]) -> list[int]:
-    """Return --batch-size for each pipeline of the run that wrote a checkpoint."""
-    stored = values["settings"]
-    sizes = stored.get("nominal_batch_sizes") or stored["batch_sizes"]
-    if sizes:
-        return list(sizes)
-    pipelines: int = values.get("data", values)["pipelines"]
-    return [stored["batch_size"]] * pipelines
-
-
 def stored_global_batch(values: Mapping[str, Any]) -> int:
-    """Return the samples per update of a checkpoint's run; up to 0.2.0, they follow only from its options."""
-    return int(values.get("global_batch") or sum(_stored_batch_sizes(values)) * values["settings"]["accumulate"])
+    """Return the samples per update of a checkpoint's run: as recorded, else by its options."""
+    stored = values["settings"]
+    return int(
+        values["global_batch"] or stored_batch_size(stored, pipelines=values["pipelines"]) * stored["accumulate"]
+    )
 
 
 def global_batch_warning(stored: int, global_batch: int, *, folder: str) -> str:

@@ -7,12 +7,28 @@ from typing import Any
 
 from pipeline.checkpointing.migrations import migrate_settings
 from pipeline.loading.sampler import TrainSampler
+from pipeline.schedules.config import stored_batch_size
+
+# Key -> its value in a checkpoint that lacks it. None stands for unknown.
+ABSENT_VALUES: Mapping[str, Any] = {
+    "partition": (),
+    "partitions": (),
+    "fingerprint": None,
+    "order": None,
+    "threads": None,
+    "global_batch": None,
+    "command": None,  # up to release 0.11.0
+}
 
 
 def migrate_checkpoint_values(values: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the values of a checkpoint of any release in today's form, with its settings migrated."""
+    """Return the values of a checkpoint of any release in today's form, with its settings migrated.
+
+    They gain "samples_multiple": under `drop_last`, "samples" may have been cut to a multiple of it.
+    """
+    values = _with_current_scheduler(values)
     if "settings" not in values:  # a replica's own checkpoint has only states
-        return dict(values)
+        return values
     settings = migrate_settings(values["settings"])
     if "position" not in values:
         values = _from_first_release(values, settings)
@@ -21,8 +37,21 @@ def migrate_checkpoint_values(values: Mapping[str, Any]) -> dict[str, Any]:
     stream = values.get("stream")
     if not (isinstance(stream, dict) and "start" in stream):  # up to 0.8.0, only a stream's bookmark was stored
         stream = {"start": None, "bookmark": stream}
-    optional: dict[str, Any] = {"partition": [], "partitions": [], "fingerprint": None, "order": None}
-    return {**optional, **values, "settings": settings, "states": states, "same": same, "stream": stream}
+    multiple = 1
+    if "global_batch" not in values:  # up to 0.2.0, the samples were counted after truncation
+        multiple = stored_batch_size(settings, pipelines=values["pipelines"])
+    converted = {"settings": settings, "states": states, "same": same, "stream": stream, "samples_multiple": multiple}
+    return {**ABSENT_VALUES, **values, **converted}
+
+
+def _with_current_scheduler(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Complete the state of a user's scheduler. Its length and its arguments are None if they were not recorded."""
+    states = values.get("states", {})
+    scheduler = states.get("scheduler") or {}
+    if "update" not in scheduler:
+        return dict(values)
+    absent = {"steps": scheduler["update"], "pace": [], "length": None, "functions": None, "built": None}
+    return {**values, "states": {**states, "scheduler": absent | scheduler}}
 
 
 def _from_first_release(values: Mapping[str, Any], settings: Mapping[str, Any]) -> dict[str, Any]:
@@ -47,5 +76,6 @@ def _from_first_release(values: Mapping[str, Any], settings: Mapping[str, Any]) 
         **values,
         "position": sampler.position(values["batches"]).to_values(),
         "samples": data["samples"],
+        "pipelines": data["pipelines"],
         "same": {},
     }

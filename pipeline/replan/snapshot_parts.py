@@ -31,7 +31,6 @@ from pipeline.cluster.snapshots.store import Peers, SnapshotStore, locked, repla
 from pipeline.core.io.atomic_write import FileChecksum, describe_write_error, file_checksum, write_bytes
 from pipeline.core.startup import report_progress
 from pipeline.errors import PeerLost, UserError
-from pipeline.models.origins import BASE
 
 
 def write_part(
@@ -150,9 +149,8 @@ def _is_merged(store: SnapshotStore, snapshot: SnapshotId) -> bool:
 
 def _merge(store: SnapshotStore, snapshot: SnapshotId) -> None:
     directory = store.folder(snapshot)
-    is_whole = not any(name.startswith(BASE) for name in _index_of(directory))
     manifest = from_text((directory / MANIFEST).read_bytes())
-    manifest = replace(manifest, files=store.files(snapshot), self_contained=is_whole)
+    manifest = replace(manifest, files=store.files(snapshot))
     replace_file(directory / VALUES_FILE, [to_text(manifest).encode()])
 
 

@@ -306,6 +306,11 @@ class ScheduleConfig(TrainingConfig):
         )
 
 
+def stored_batch_size(stored: Mapping[str, Any], *, pipelines: int) -> int:
+    """Return the samples in one batch of each pipeline together, by a checkpoint's settings."""
+    return sum(stored["nominal_batch_sizes"] or stored["batch_sizes"] or [stored["batch_size"]] * pipelines)
+
+
 def stored_microbatches(stored: Mapping[str, Any]) -> int | None:
     """Return the micro-batches per batch in a checkpoint's settings; None if its run did not split batches."""
     smallest: int = min(stored["batch_sizes"] or [stored["batch_size"]])

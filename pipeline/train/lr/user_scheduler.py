@@ -47,7 +47,7 @@ REMEMBERED_RATES = 256  # the log asks for the rates of recent updates only
 SCHEDULED_OPTIONS = ("lr", "initial_lr", "max_lr", "min_lr", "momentum", "betas", "max_momentum", "base_momentum")
 PROGRESS_FIELDS = ("last_epoch", "_step_count", "_last_lr", "T_cur", "T_i", "_is_initial", "_get_lr_called_within_step")
 RATE_FIELDS = ("base_lrs", "max_lrs")
-BUILT = "built"  # key in the values: the arguments that the run began with; absent up to release 0.10.0
+BUILT = "built"  # key in the values: the arguments that the run began with, or None if they are unknown
 LONGEST_ARGUMENT = 60  # characters; a longer value is shown by its beginning and a checksum
 PROBED_STEPS = sorted({int(1.1**power) for power in range(150)})  # steps at which a scheduler's functions are compared
 
@@ -107,9 +107,8 @@ class UserLRScheduler(ValuesOnly):
         self._progress = Pace()
         self._rates: dict[int, float] = {}
         schedule = plan.steps
-        stored = {} if plan.resume is None else plan.resume.settings
+        self._resumed_settings = {} if plan.resume is None else plan.resume.settings
         self._length = [schedule.updates_per_epoch, schedule.epochs, schedule.max_updates]
-        self._stored_length = [stored.get("epochs"), stored.get("max_steps")]  # fallback for older checkpoints
         self._is_endless = task.training_data.size == ENDLESS
         self._has_reported = False
         self._is_new = all(getattr(part, "last_epoch", 0) <= 0 for part in _nested(self._scheduler))
@@ -227,18 +226,30 @@ class UserLRScheduler(ValuesOnly):
         if not values:
             return
         self._update = values["update"]
-        self._steps = values.get("steps", values["update"])
-        self._progress = Pace(*values.get("pace", ()))
+        self._steps = values["steps"]
+        self._progress = Pace(*values["pace"])
         decode(values["state"], like=self._scheduler)
         schedule = self._step_schedule
-        # Older checkpoints record no length. Their updates per epoch follow from the updates that they have made.
-        old_updates_per_new = Fraction(schedule.made, max(1, schedule.made - schedule.shift))
-        estimated_per_epoch = round(schedule.updates_per_epoch * old_updates_per_new)
-        stored_length = list(values.get("length", [estimated_per_epoch, *self._stored_length]))
+        if values["length"] is None:
+            values = {**values, **self._guessed_schedule()}
+        stored_length = list(values["length"])
         has_batches_left = schedule.start < schedule.total_batches
         if has_batches_left and stored_length != self._length and not isinstance(self._scheduler, ReduceLROnPlateau):
             self._follow_new_length(values, updates_per_epoch=stored_length[0])
-        self._began_with = values.get(BUILT) or _arguments(self._scheduler, torch_only=True)
+        self._began_with = values[BUILT] or _arguments(self._scheduler, torch_only=True)
+
+    def _guessed_schedule(self) -> dict[str, Any]:
+        """Guess the length and the functions that a checkpoint does not record, from the updates that it has made."""
+        schedule = self._step_schedule
+        stored = self._resumed_settings
+        old_updates_per_new = Fraction(schedule.made, max(1, schedule.made - schedule.shift))
+        length = [
+            round(schedule.updates_per_epoch * old_updates_per_new),
+            stored.get("epochs"),
+            stored.get("max_steps"),
+        ]
+        ends_at_max_steps = schedule.total_updates == schedule.max_updates
+        return {"length": length, "functions": self._functions if ends_at_max_steps else None}
 
     def edits(self) -> list[str]:
         """Describe the script's arguments that differ from those that the run began with, and are not in effect."""
@@ -277,11 +288,9 @@ class UserLRScheduler(ValuesOnly):
         built_state, _ = self._as_built
         ends_at_max_steps = schedule.total_updates == schedule.max_updates  # the scheduler may be sized for --max-steps
         epoch_has_changed = updates_per_epoch != schedule.updates_per_epoch
-        assumed_functions = self._functions if ends_at_max_steps else None  # fallback for older checkpoints
-        stored_functions = values.get("functions", assumed_functions)
         resized = False
         if self._is_new:
-            resized = not same_schedule(values["state"], built_state) or stored_functions != self._functions
+            resized = not same_schedule(values["state"], built_state) or values["functions"] != self._functions
         if resized:
             self._restart_as_built()
             first_update = 0 if self._is_endless else schedule.shift

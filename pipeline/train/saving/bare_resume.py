@@ -41,7 +41,7 @@ from pipeline.sync.config import SyncConfig
 from pipeline.sync.registry import SYNC_FIELDS
 from pipeline.train.plan import RunPlan, Task
 
-COMMAND = "command"  # key in a checkpoint's values; absent up to release 0.11.0
+COMMAND = "command"  # key in a checkpoint's values; its value is None if the command is unknown
 NO_INIT = ""  # the checksum of a run that began with the model's own weights
 COMPARED_VALUES = 1 << 24  # of the initial weights
 
@@ -160,7 +160,7 @@ def changed_training_options(stored: Mapping[str, Any], plan: RunPlan, world: Wo
     Another layout is no such change, nor is what follows from it: the options of the replicas, of the batch and of the
     run's length, and those that a script may derive from WORLD_SIZE.
     """
-    if COMMAND not in stored:
+    if stored[COMMAND] is None:
         return []
     before = stored[COMMAND]["options"]
     now = _given_options(plan.decisions.asked)

@@ -176,8 +176,7 @@ def _check_inputs(
     folder = Path(resume.folder)
     values = dcp.read_values(folder)
     is_bare = is_bare_resume(asked)
-    # in checkpoints up to 0.2.0, the fingerprint covers only the samples that drop_last leaves
-    if values["samples"] != untrimmed_size(task.training_data):
+    if values["samples"] != untrimmed_size(task.training_data):  # it counts only the samples that drop_last leaves
         fingerprint = stored_fingerprint(task.training_data, values["samples"])
     if all(resume.settings.get(name) == getattr(settings, name) for name in ("image_size", "fast_decode", "vocab")):
         branches_off = bool(asked.resume) and settings.checkpoint is not None and not _is_own(resume, settings)
@@ -189,7 +188,7 @@ def _check_inputs(
             ways_out=ways_out(asked) if is_bare else "",
         )
 
-    stored: str | None = values.get(COMMAND, {}).get("init")
+    stored: str | None = None if values[COMMAND] is None else values[COMMAND]["init"]
     init = init_of(asked, task)
     now = checksum_of_init(init) if is_bare or asked.resume else None
     if init is None or now is None:
@@ -352,7 +351,7 @@ class CheckpointManager:
         residuals: tuple[str, ...] = ()  # kinds of state to skip: the writer's residuals would count once per replica
         if self._settings.attempt is not None:
             residuals = tuple(kind for kind in self._replicas.per_replica_kinds if kind.startswith("sync."))
-        elif isinstance(self._replicas, ElasticReplicas) and values.get("pipelines") != self._world.num_pipelines:
+        elif isinstance(self._replicas, ElasticReplicas) and values["pipelines"] != self._world.num_pipelines:
             residuals = tuple(f"sync.{key}" for key in self._replicas.sync.residual_keys)
         shapes = {name: shape for name, shape in shapes.items() if not kind_of(name).startswith(residuals)}
         if self._settings.evaluate:  # only the weights have to fit
@@ -365,7 +364,7 @@ class CheckpointManager:
         self._edits.after_load(reports=True)
         self._check_finished_run(values)
         self._stage.updates = resume.updates - self._stage.skipped_updates
-        if values.get("pipelines") == self._world.num_pipelines:
+        if values["pipelines"] == self._world.num_pipelines:
             self._resumed_from = Path(resume.folder)
             self._load_unaveraged(self._resumed_from, unaveraged)
         self._log.restore(values["journal"])
@@ -380,7 +379,7 @@ class CheckpointManager:
         if sync_warning and not self._settings.evaluate:
             rank_zero_logger.warning(sync_warning)
         threads = torch.get_num_threads()
-        stored_threads = values.get("threads", threads)
+        stored_threads = values["threads"] or threads
         if self._world.device.type == "cpu" and stored_threads != threads:
             self._log.warning(
                 f"the checkpoint was written with {plural(stored_threads, 'thread')} per process, but this run has "
@@ -396,7 +395,7 @@ class CheckpointManager:
         if self._has_batches_left and not self.ends_run():
             return
         changes = changed_training_options(values, self._plan, self._world) + self._edits.of_optimizer
-        if values.get("pipelines") == self._plan.pipelines:  # else a scheduler may have been sized for the layout
+        if values["pipelines"] == self._plan.pipelines:  # else a scheduler may have been sized for the layout
             changes += self._edits.of_scheduler
         if changes:
             raise UserError(
@@ -701,12 +700,10 @@ class CheckpointManager:
             "stream": stream_bookmark(self._task.train, position),
             "threads": torch.get_num_threads(),
             "partition": list(self._plan.counts),
+            "partitions": [list(counts) for counts in self._plan.unequal],
+            "pipelines": world.num_pipelines,
+            COMMAND: self._command,
         }
-        if self._command is not None:
-            values[COMMAND] = self._command
-        if self._plan.unequal:
-            values["partitions"] = [list(counts) for counts in self._plan.unequal]
-        values["pipelines"] = world.num_pipelines
         if self.unvalidated:
             values[UNVALIDATED] = True
         values["journal"] = self._collectives.from_last_stage(log_state)

@@ -76,7 +76,7 @@ class ScriptEdits:
         elif self._optimizer is not None and self._optimizer.world_size is not None:
             workers = plural(self._optimizer.world_size, "worker")
             remedy = f"resume on {workers}, since the script may derive them from WORLD_SIZE"
-        else:  # up to release 0.11.0, checkpoints do not record WORLD_SIZE
+        else:  # the WORLD_SIZE of the stored options is unknown
             remedy = "set them in a one-off hook registered with optimizer.register_step_pre_hook"
         for name, edits in (("optimiser", of_optimizer), ("scheduler", of_scheduler)):
             if edits:

@@ -10,14 +10,17 @@ from typing import Any
 import pytest
 import torch
 
+import train_resnet
 from pipeline.checkpointing import dcp
 from pipeline.checkpointing.resume import (
     MAY_CHANGE,
     MUST_MATCH,
     check_same,
+    kept_value,
     resume_invariants,
 )
 from pipeline.checkpointing.value_migrations import migrate_checkpoint_values
+from pipeline.cli import parse_resnet
 from pipeline.errors import UserError
 from pipeline.settings import Settings, default_settings
 from tests.conftest import thorough
@@ -209,3 +212,34 @@ def test_old_checkpoint_values_are_migrated() -> None:
         "loss scale"
         not in migrate_checkpoint_values({**old, "settings": {**settings, "amp": "off"}, "scaler": [1.0, 0]})["states"]
     )
+
+
+@pytest.mark.parametrize(
+    ("name", "flags", "kept"),
+    [
+        ("pipeline", "", "pipedream"),
+        ("pipeline", "--pipeline 1f1b", None),
+        ("pipeline", "--preset own.yml", None),
+        ("norm_rule", "", "exact"),
+        ("norm_rule", "--pipeline pipedream --norm-rule lagged", None),
+        ("predict_weights", "--preset own.yml", False),
+        ("predict_weights", "--preset own.yml --predict-weights", None),
+        ("predict_weights", "--pipeline 1f1b", None),
+    ],
+)
+def test_a_resumed_run_keeps_an_option_unless_it_is_given(name, flags, kept, tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("own.yml").write_text("pipeline: pipedream\npredict-weights: true\n")
+    settings = parse_resnet(flags.split())
+    assert kept_value(name, settings, Settings(pipeline="pipedream", norm_rule="exact").to_values()) == kept
+    assert kept_value(name, settings, {}) is None
+
+
+def test_an_emulated_run_keeps_its_schedule(tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    for flags in ("--pipeline pipedream --batch-size 8 --epochs 1", "--batch-size 8 --epochs 2 --resume"):
+        command = f"train_resnet.py --emulate 0.01,0.01,0.001 --no-plots --checkpoint ck {flags}"
+        monkeypatch.setattr("sys.argv", command.split())
+        train_resnet.main()
+    values = dcp.read_values(dcp.latest("ck"))
+    assert (values["updates"], values["settings"]["pipeline"]) == (200, "pipedream")

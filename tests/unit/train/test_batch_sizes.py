@@ -80,7 +80,13 @@ def test_resume_warns_of_another_global_batch_size(capsys):
     def resume(was, pipelines_were, now, pipelines):
         before = Settings(batch_size=was)
         values = {"same": resume_invariants(before), "settings": before.to_values(), "pipelines": pipelines_were}
-        check_same(values | {"samples": 9}, Settings(batch_size=now), samples=9, folder="ck", pipelines=pipelines)
+        check_same(
+            values | {"samples": 9, "global_batch": None},
+            Settings(batch_size=now),
+            samples=9,
+            folder="ck",
+            pipelines=pipelines,
+        )
 
     resume((6, 2), 2, (3, 3, 2), 3)
     resume((6, 2), 2, 8, 1)

@@ -87,7 +87,7 @@ def test_a_relaunch_keeps_the_samples_and_the_rate_of_every_update(options, pipe
     assert with_scaled_lr(later, pipelines=pipelines).learning_rate == with_scaled_lr(first, pipelines=2).learning_rate
     for (was, count), (now, number) in [((first, 2), (later, pipelines)), ((later, pipelines), (first, 2))]:
         values = {"same": resume_invariants(was), "settings": was.to_values(), "pipelines": count, "samples": 9}
-        check_same(values, now, samples=9, folder="ck", pipelines=number)
+        check_same(values | {"global_batch": None}, now, samples=9, folder="ck", pipelines=number)
     assert "warning" not in "".join(capsys.readouterr())
 
 
