@@ -90,7 +90,7 @@ def resnet(
     side = image_size or (224 if depth in IMAGENET else SMALL)
     layout = layout_of(depth, side)
     blocks = [
-        Block("stem", "", partial(_stem, channels, layout.widths[0], shrinks=side > SMALL_STEM)),
+        Block("stem", "", partial(normalising_stem, channels, layout.widths[0], shrinks=side > SMALL_STEM)),
         *residual_stages(layout, partial(ResidualUnit, bottleneck=layout.bottleneck)),
         Block("head", "", partial(_head, layout.widths[-1], num_classes)),
     ]
@@ -123,11 +123,7 @@ class ResidualUnit(nn.Module):
 
     def __init__(self, inputs: int, outputs: int, stride: int, *, bottleneck: bool, projects: bool) -> None:
         super().__init__()
-        convolutions = (
-            _bottleneck_convolutions(inputs, outputs, stride)
-            if bottleneck
-            else _basic_convolutions(inputs, outputs, stride)
-        )
+        convolutions = unit_convolutions(inputs, outputs, stride, narrows=4 if bottleneck else 1)
         self._count = len(convolutions)
         for number, convolution in enumerate(convolutions, start=1):
             self.add_module(f"bn{number}", batch_norm(convolution.in_channels))
@@ -146,23 +142,25 @@ class ResidualUnit(nn.Module):
         return y + shortcut
 
 
-def _basic_convolutions(inputs: int, outputs: int, stride: int) -> Sequence[nn.Conv2d]:
+def unit_convolutions(
+    inputs: int, outputs: int, stride: int, *, narrows: int, groups: int = 1, strides_first: bool = False
+) -> Sequence[nn.Conv2d]:
+    """Return a basic unit's convolutions if `narrows` is 1, else a bottleneck's, whose first or second one strides."""
+    if narrows == 1:
+        return (
+            nn.Conv2d(inputs, outputs, 3, stride=stride, padding=1, bias=False),
+            nn.Conv2d(outputs, outputs, 3, padding=1, bias=False),
+        )
+    narrow = outputs // narrows
+    first, second = (stride, 1) if strides_first else (1, stride)
     return (
-        nn.Conv2d(inputs, outputs, 3, stride=stride, padding=1, bias=False),
-        nn.Conv2d(outputs, outputs, 3, padding=1, bias=False),
-    )
-
-
-def _bottleneck_convolutions(inputs: int, outputs: int, stride: int) -> Sequence[nn.Conv2d]:
-    narrow = outputs // 4
-    return (
-        nn.Conv2d(inputs, narrow, 1, bias=False),
-        nn.Conv2d(narrow, narrow, 3, stride=stride, padding=1, bias=False),
+        nn.Conv2d(inputs, narrow, 1, stride=first, bias=False),
+        nn.Conv2d(narrow, narrow, 3, stride=second, padding=1, groups=groups, bias=False),
         nn.Conv2d(narrow, outputs, 1, bias=False),
     )
 
 
-def _stem(channels: int, width: int, *, shrinks: bool) -> nn.Module:
+def normalising_stem(channels: int, width: int, *, shrinks: bool) -> nn.Module:
     return sequence(bn_data=input_batch_norm(channels), **stem_layers(channels, width, shrinks=shrinks))
 
 

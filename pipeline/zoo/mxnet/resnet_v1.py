@@ -11,7 +11,6 @@ Depths and widths are those of `resnet`, but a resnext has the CIFAR widths for 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from functools import partial
 
 import torch
@@ -26,11 +25,12 @@ from pipeline.zoo.mxnet.resnet import (
     SMALL_STEM,
     batch_norm,
     head_layers,
-    input_batch_norm,
     layout_of,
+    normalising_stem,
     random_images,
     residual_stages,
     stem_layers,
+    unit_convolutions,
 )
 from pipeline.zoo.registry import numbers_of
 from pipeline.zoo.resnet import sequence
@@ -68,7 +68,7 @@ def resnext(
         PostActivationUnit, narrows=narrows, groups=GROUPS if layout.bottleneck else 1, shortcut=("sc", "sc_bn")
     )
     blocks = [
-        Block("stem", "", partial(_normalising_stem, channels, widths[0], shrinks=side > SMALL_STEM)),
+        Block("stem", "", partial(normalising_stem, channels, widths[0], shrinks=side > SMALL_STEM)),
         *residual_stages(layout, unit),
         Block("head", "", partial(_head, widths[-1], num_classes)),
     ]
@@ -96,7 +96,9 @@ class PostActivationUnit(nn.Module):
         groups: int = 1,
     ) -> None:
         super().__init__()
-        convolutions = _convolutions(inputs, outputs, stride, narrows=narrows, groups=groups)
+        convolutions = unit_convolutions(
+            inputs, outputs, stride, narrows=narrows, groups=groups, strides_first=groups == 1
+        )
         self._count = len(convolutions)
         for number, convolution in enumerate(convolutions, start=1):
             self.add_module(f"conv{number}", convolution)
@@ -118,29 +120,10 @@ class PostActivationUnit(nn.Module):
         return torch.relu_(y + x)
 
 
-def _convolutions(inputs: int, outputs: int, stride: int, *, narrows: int, groups: int) -> Sequence[nn.Conv2d]:
-    if narrows == 1:
-        return (
-            nn.Conv2d(inputs, outputs, 3, stride=stride, padding=1, bias=False),
-            nn.Conv2d(outputs, outputs, 3, padding=1, bias=False),
-        )
-    narrow = outputs // narrows
-    (first, second) = (1, stride) if groups > 1 else (stride, 1)
-    return (
-        nn.Conv2d(inputs, narrow, 1, stride=first, bias=False),
-        nn.Conv2d(narrow, narrow, 3, stride=second, padding=1, groups=groups, bias=False),
-        nn.Conv2d(narrow, outputs, 1, bias=False),
-    )
-
-
 def _plain_stem(channels: int, width: int, *, shrinks: bool) -> nn.Module:
     return sequence(
         **{**stem_layers(channels, width, shrinks=shrinks), **({} if shrinks else {"bn0": batch_norm(width)})}
     )
-
-
-def _normalising_stem(channels: int, width: int, *, shrinks: bool) -> nn.Module:
-    return sequence(bn_data=input_batch_norm(channels), **stem_layers(channels, width, shrinks=shrinks))
 
 
 def _head(width: int, num_classes: int) -> nn.Module:
