@@ -21,8 +21,7 @@ from pipeline.replicas.unused import UnusedParameters
 from pipeline.stage.optim.loss_scaler import LossScaler
 from pipeline.stage.protocols import WeightMixer
 from pipeline.stage.weights import Weights
-from pipeline.sync.all_gather import all_gather
-from pipeline.sync.comm_ops import CommGenerator
+from pipeline.sync.comm_ops import CommGenerator, all_gather
 from pipeline.sync.protocol import BaseSynchroniser, Part
 
 OVERFLOWS = "overflows"  # the stream on which replicas say whether their gradients are finite

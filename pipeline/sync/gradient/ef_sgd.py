@@ -33,8 +33,7 @@ from typing_extensions import override
 from pipeline.core.peers import Group
 from pipeline.core.stateless_rng import draw
 from pipeline.errors import GroupBroken
-from pipeline.sync.all_gather import all_gather
-from pipeline.sync.comm_ops import CommGenerator, ReplicaContext, locate
+from pipeline.sync.comm_ops import CommGenerator, ReplicaContext, all_gather, locate
 from pipeline.sync.compression.error_feedback import ErrorFeedbackCodec, is_biased
 from pipeline.sync.compression.per_parameter import buckets
 from pipeline.sync.compression.protocol import Compressor

@@ -28,8 +28,7 @@ from typing_extensions import override
 from pipeline.core.config.optimizer import OptimizerConfig
 from pipeline.core.peers import Group
 from pipeline.errors import GroupBroken
-from pipeline.sync.all_gather import all_gather
-from pipeline.sync.comm_ops import CommGenerator, ReplicaContext, locate
+from pipeline.sync.comm_ops import CommGenerator, ReplicaContext, all_gather, locate
 from pipeline.sync.compression.ops.bit_packing import flags, pack, unpack
 from pipeline.sync.compression.ops.chunking import pieces
 from pipeline.sync.compression.per_parameter import check_finite

@@ -22,8 +22,7 @@ from typing_extensions import override
 
 from pipeline.core.peers import Group
 from pipeline.errors import GroupBroken
-from pipeline.sync.all_gather import all_gather
-from pipeline.sync.comm_ops import CommGenerator, ReplicaContext, average, locate
+from pipeline.sync.comm_ops import CommGenerator, ReplicaContext, all_gather, average, locate
 from pipeline.sync.compression.error_feedback import ErrorFeedbackCodec, is_biased
 from pipeline.sync.compression.per_parameter import buckets
 from pipeline.sync.compression.sign import ScaledSign

@@ -41,8 +41,16 @@ from pipeline.core.io.formatting import plural
 from pipeline.core.peers import Group
 from pipeline.core.stateless_rng import draw
 from pipeline.errors import GroupBroken, UntrustedMessage
-from pipeline.sync.all_gather import all_gather
-from pipeline.sync.comm_ops import CommGenerator, Payload, ReplicaContext, average, exchange, locate, run_all
+from pipeline.sync.comm_ops import (
+    CommGenerator,
+    Payload,
+    ReplicaContext,
+    all_gather,
+    average,
+    exchange,
+    locate,
+    run_all,
+)
 from pipeline.sync.compression.per_parameter import PerParameterCodec, buckets, part_view
 from pipeline.sync.compression.protocol import Compressor
 from pipeline.sync.model_averaging.fragments import FragmentSchedule, WeightOrder, split_into_fragments

@@ -13,8 +13,7 @@ from torch import Tensor
 
 from pipeline.core.peers import Group
 from pipeline.errors import UserError
-from pipeline.sync.all_gather import all_gather
-from pipeline.sync.comm_ops import CommGenerator, locate
+from pipeline.sync.comm_ops import CommGenerator, all_gather, locate
 from pipeline.sync.gradient.allreduce import AllReduce
 from pipeline.sync.registry import SYNCHRONISERS
 from tests.conftest import thorough
