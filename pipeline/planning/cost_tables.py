@@ -29,7 +29,6 @@ from pipeline.core.host_path import MEASURED_HOST_PATH
 from pipeline.core.launch_costs import MAX_QUEUED_FORWARDS, MEASURED_LAUNCH_COSTS
 from pipeline.core.memory_footprint import NO_FOOTPRINT, STAGED_SHARE
 from pipeline.core.nccl_kernels import transfer_cost
-from pipeline.core.round_trips import ring_latency_s
 from pipeline.models.memory_terms import block_memory
 from pipeline.planning.all_reduce_time import (
     AllReduceCost,
@@ -40,6 +39,7 @@ from pipeline.planning.all_reduce_time import (
     exact_share_of,
     gradients_of,
     powersgd_s,
+    ring_latency_s,
     widening_of,
 )
 from pipeline.planning.links import occupied_links

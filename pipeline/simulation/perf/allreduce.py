@@ -17,11 +17,10 @@ from typing_extensions import override
 
 from pipeline.core.actions import Action, Handlers, Op
 from pipeline.core.all_reduce_codecs import INT8
-from pipeline.core.round_trips import ring_latency_s
 from pipeline.core.sections import Sections
 from pipeline.loading.epochs import Segments
 from pipeline.loading.sampler import TrainSampler
-from pipeline.planning.all_reduce_time import BlockGradients, Bucket, buckets_of
+from pipeline.planning.all_reduce_time import BlockGradients, Bucket, buckets_of, ring_latency_s
 from pipeline.replicas.mixers import NullMixer
 from pipeline.replicas.static import StaticReplicas
 from pipeline.simulation.events.engine import Engine
