@@ -41,6 +41,7 @@ from heturun.replan.slowdowns import (
     Timing,
     break_even_s,
 )
+from pipeline.core.io.formatting import numbered
 from pipeline.placement import Device
 
 MIN_GAIN = 1.1
@@ -276,7 +277,7 @@ class ReplanState:
         if leaving:
             step = Step.DRAIN if situation.saves or self.training_since < inf else Step.STOP
             verb = "leaves" if len(leaving) == 1 else "leave"
-            return self, Decision(step, f"{_hosts(leaving)} {verb}")
+            return self, Decision(step, f"{numbered('host', sorted(leaving))} {verb}")
         before = self.considered
         if now < self.training_since + self._rest_s:
             if before is not None:  # a host that goes and comes back meanwhile counts as having joined
@@ -304,7 +305,9 @@ class ReplanState:
             return Decision(Step.PLAN, f"pipeline {min(lost)} is lost", restores=True)
         joined = situation.hosts - self.considered.hosts
         if joined:
-            return Decision(Step.PLAN, f"{_hosts(joined)} joined", restores=bool(joined & self.proven))
+            return Decision(
+                Step.PLAN, f"{numbered('host', sorted(joined))} joined", restores=bool(joined & self.proven)
+            )
         recovered = [part for part in self.considered.left_out - situation.left_out if part.host in situation.hosts]
         if recovered:
             return Decision(Step.PLAN, f"{', '.join(sorted(map(str, recovered)))} can be retried", restores=True)
@@ -614,7 +617,3 @@ class HostWait:
         if now >= self.deadline:
             return self, WaitStep.TIME_OUT
         return self, WaitStep.WAIT
-
-
-def _hosts(names: frozenset[str]) -> str:
-    return f"host{'s' if len(names) > 1 else ''} {', '.join(sorted(names))}"

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from time import monotonic
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
+from heturun.replan.admission import in_parallel
 from pipeline.cluster.secure.channel import ControlMessage
 from pipeline.cluster.snapshots import plan
 from pipeline.cluster.snapshots.frozen import total_bytes
@@ -22,7 +22,6 @@ from pipeline.cluster.snapshots.plan import Copy, Inventories, Inventory, Snapsh
 from pipeline.cluster.snapshots.store import FINISHED, WAS_SAFE
 from pipeline.core.deadlines import DEADLINES
 
-T = TypeVar("T")
 ROUND_S = 0.3  # shortest interval between two polls of the inventories
 PER_HOST_S = 0.03  # shortest interval per host, for jobs with many hosts
 ANSWER_S = DEADLINES.member_answer_s
@@ -134,7 +133,7 @@ class SnapshotKeeper:
         self._completed &= held
         incomplete = list(held - self._completed)
         if incomplete and self.lacking_frozen():  # otherwise the job has no frozen weights
-            _in_parallel(partial(self._make, inventories), incomplete)
+            in_parallel(partial(self._make, inventories), incomplete)
         else:
             self._completed |= held
 
@@ -232,7 +231,7 @@ class SnapshotKeeper:
             planned = [copy for copy in planned if copy.snapshot == snapshot]
             if not planned:
                 return
-            succeeded = _in_parallel(partial(self._make, inventories), planned)
+            succeeded = in_parallel(partial(self._make, inventories), planned)
             if all(succeeded):
                 return
             failed.update(planned)
@@ -272,7 +271,7 @@ class SnapshotKeeper:
             return None
 
         names = list(hosts)
-        return {host: reply for host, reply in zip(names, _in_parallel(ask, names), strict=True) if reply is not None}
+        return {host: reply for host, reply in zip(names, in_parallel(ask, names), strict=True) if reply is not None}
 
     def _ask(self, host: str, message: ControlMessage) -> ControlMessage:
         deadline = monotonic() + WORK_S
@@ -282,8 +281,3 @@ class SnapshotKeeper:
                 return reply
             if self._closed.is_set() or monotonic() > deadline:
                 raise TimeoutError(f"{host} did not complete the snapshot request within {WORK_S:g} s")
-
-
-def _in_parallel(act: Callable[[Any], T], items: Sequence[Any]) -> list[T]:
-    with ThreadPoolExecutor(max(1, len(items))) as pool:
-        return list(pool.map(act, items))

@@ -21,7 +21,7 @@ from torch import Tensor
 from pipeline.core.agreement import Fold
 from pipeline.core.log import get_logger
 from pipeline.errors import DamagedSample, UserError
-from pipeline.loading.loader import Batch, Key, Locatable, MicrobatchSampler, Samples, is_device_normalisable
+from pipeline.loading.loader import Batch, Key, MicrobatchSampler, Samples, is_device_normalisable, place_of
 from pipeline.loading.own_split import read_example
 from pipeline.stage.protocols import Hooks
 from pipeline.transport.protocol import Transport
@@ -62,7 +62,7 @@ class WithStandIns:
         raise _too_many(self.limit, problem)
 
     def place(self, index: int) -> str:
-        return self.samples.place(index) if isinstance(self.samples, Locatable) else f"sample {index}"
+        return place_of(self.samples, index)
 
     def split_normalisation(self, device: torch.device) -> tuple[WithStandIns, Callable[[Tensor], Tensor]] | None:
         parts = self.samples.split_normalisation(device) if is_device_normalisable(self.samples) else None

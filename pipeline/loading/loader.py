@@ -115,6 +115,11 @@ class Locatable(Protocol):
     def place(self, index: int, /) -> str: ...
 
 
+def place_of(samples: Samples, index: int) -> str:
+    """Name a sample in an error message."""
+    return samples.place(index) if isinstance(samples, Locatable) else f"sample {index}"
+
+
 @runtime_checkable
 class Comparable(Protocol):
     """Targets that say little about their samples, and so offer other tensors for the check that all ranks agree."""
@@ -499,13 +504,12 @@ class _BatchReader:
         reads = []
         for worker, (first, index) in enumerate(zip(self._first_indices or (), self._indices or (), strict=True)):
             if index != NO_SAMPLE:
-                reads.append(f"process {worker} was reading {self._place(index)}")
+                reads.append(f"process {worker} was reading {place_of(self._samples, index)}")
             elif first != NO_SAMPLE:
-                reads.append(f"process {worker} was reading or collating the micro-batch of {self._place(first)}")
+                reads.append(
+                    f"process {worker} was reading or collating the micro-batch of {place_of(self._samples, first)}"
+                )
         return ", ".join(reads) or "none of them was reading a sample"
-
-    def _place(self, index: int) -> str:
-        return self._samples.place(index) if isinstance(self._samples, Locatable) else f"sample {index}"
 
     def _one_by_one(self, samples: Samples, keys: list[tuple[int, int]]) -> Batch:
         columns = zip(*(self._one(samples, key) for key in keys), strict=True)
@@ -525,7 +529,9 @@ class _BatchReader:
     def _one(self, samples: Samples, key: tuple[int, int]) -> Batch:
         _publish(self._indices, key[1])
         return read_sample(
-            lambda: sample_of(samples, key), lambda: self._place(key[1]), reads_others=lambda: self._reads_others(key)
+            lambda: sample_of(samples, key),
+            lambda: place_of(self._samples, key[1]),
+            reads_others=lambda: self._reads_others(key),
         )
 
 

@@ -17,7 +17,7 @@ import torch
 from torch.utils.data import get_worker_info
 
 from pipeline.core.stateless_rng import draw
-from pipeline.loading.loader import Batch, Key, Locatable, Samples
+from pipeline.loading.loader import Batch, Key, Samples, place_of
 from pipeline.loading.startup_process import StartupProcess
 from pipeline.models.global_rng import forked_generators, seeded
 from pipeline.stage.rng import GENERATOR_LOCK
@@ -88,4 +88,4 @@ class SeededSamples:
         return self.samples
 
     def place(self, index: int) -> str:
-        return self.samples.place(index) if isinstance(self.samples, Locatable) else f"sample {index}"
+        return place_of(self.samples, index)

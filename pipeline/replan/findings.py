@@ -16,7 +16,6 @@ import os
 from collections.abc import Callable
 from typing import Any, Protocol, TypeVar, runtime_checkable
 
-import torch
 from torch import nn
 
 from pipeline.cluster.exit_handler import control_channel
@@ -25,6 +24,7 @@ from pipeline.cluster.rendezvous import LauncherConnection
 from pipeline.core.extra_arguments import HOST_DIRECTORY
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.log import get_logger
+from pipeline.models.profiler import device_name
 from pipeline.models.replay.plan import Plan
 from pipeline.models.replay.plan_values import plan_from_values, plan_to_values
 from pipeline.models.replay.trial import Conditions
@@ -73,7 +73,7 @@ def reuse(
     code = loss.determinants() if isinstance(loss, StatefulLoss) else loss
     try:
         sources = users_sources()
-        key = program_digest([what, question, conditions, _device_name(conditions.device), model, code])
+        key = program_digest([what, question, conditions, device_name(conditions.device), model, code])
     except NoDigest as reason:
         logger.info(f"{what} cannot be cached, so a relaunch will repeat it: {reason}")
         return find()
@@ -126,7 +126,3 @@ def _launcher() -> LauncherConnection | None:
     if HOST_DIRECTORY not in os.environ:
         return None
     return control_channel()
-
-
-def _device_name(device: torch.device) -> str:
-    return torch.cuda.get_device_name(device) if device.type == "cuda" else device.type

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Iterator
 from queue import Queue
 from typing import TYPE_CHECKING
 
+from pipeline.cluster.secure.pending_connections import hang_up
 from pipeline.core.device_thread import DeviceThread
 from pipeline.replicas.p2p import frames
 from pipeline.replicas.p2p.frames import Header, SentBytes
@@ -57,7 +58,7 @@ class ReplySender:
                     self.send(*reply)
                 except Exception as error:  # re-raised by the reader thread, which the shutdown wakes
                     self._failure = error
-                    frames.shutdown(self._wire.sock)
+                    hang_up(self._wire.sock)
 
     def __enter__(self) -> ReplySender:
         return self
@@ -65,7 +66,7 @@ class ReplySender:
     def __exit__(self, error: object, *_: object) -> None:
         """Wait for the queued replies. After a failed send the rest are dropped, and its error is raised."""
         if error is not None:
-            frames.shutdown(self._wire.sock)
+            hang_up(self._wire.sock)
         if self._sender is not None:
             self._waiting.put(None)
             self._sender.join()
@@ -122,12 +123,12 @@ class OutgoingConnection:
         if self._sock is None:
             return
         if not self._using.acquire(blocking=False):
-            frames.shutdown(self._sock)
+            hang_up(self._sock)
             return
         try:
             if self._wire is not None:
                 frames.send_bye(self._wire)
-            frames.shutdown(self._sock)
+            hang_up(self._sock)
             self._sock.close()
         finally:
             self._using.release()
@@ -154,4 +155,4 @@ def end_all(links: Iterable[OutgoingConnection], callers: Iterable[IncomingConne
     for link in links:
         link.end()
     for caller in callers:
-        frames.shutdown(caller.sock)
+        hang_up(caller.sock)

@@ -236,12 +236,6 @@ def send_bye(wire: Wire) -> None:
     wire.send_without_waiting(_HEADER.pack(*Header(FrameKind.BYE, 0, 0)))
 
 
-def shutdown(sock: socket.socket) -> None:
-    """Shut a connection down, which wakes any thread that is blocked on it."""
-    with contextlib.suppress(OSError):  # the socket is no longer connected
-        sock.shutdown(socket.SHUT_RDWR)
-
-
 def is_disconnected(sock: socket.socket) -> bool:
     """Whether the peer has closed the connection; valid only if the peer never sends on it."""
     try:

@@ -17,6 +17,7 @@ from typing import Any
 
 from torch import Tensor
 
+from pipeline.cluster.secure.pending_connections import hang_up
 from pipeline.core.device_thread import DeviceThread
 from pipeline.core.replica_link import LinkQueue
 from pipeline.replicas.p2p import frames
@@ -118,7 +119,7 @@ class SocketRpcConnection:
             self._send(header, requests)
         except Exception as error:  # re-raised by the wait for the reply
             self._failure = error
-            frames.shutdown(self._wire.sock)
+            hang_up(self._wire.sock)
 
     def read_ahead(self, num_replies: int, take: Callable[[int], Any]) -> None:
         self._replies = SimpleQueue()

@@ -117,7 +117,7 @@ CHANGES = {
     "a tie": lambda model, patch: setattr(model.layers[3], "weight", model.layers[0].weight),
     "a library's forward": lambda model, patch: patch.setattr(nn.Linear, "forward", lambda self, x: x @ self.weight),
     "a library's version": lambda model, patch: patch.setattr(program_digest, "_installation", lambda: ["other"]),
-    "the device": lambda model, patch: patch.setattr(findings, "_device_name", lambda device: "other"),
+    "the device": lambda model, patch: patch.setattr(findings, "device_name", lambda device: "other"),
 }
 
 

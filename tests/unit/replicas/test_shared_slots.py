@@ -14,8 +14,8 @@ from unittest import mock
 import pytest
 import torch
 
+from pipeline.cluster.secure.pending_connections import hang_up
 from pipeline.core.peers import server
-from pipeline.replicas.p2p import frames
 from pipeline.replicas.p2p.packing import pack, unpack
 from pipeline.replicas.p2p.tcp import TcpCommunicator
 from pipeline.replicas.parameter_server import shared_slots
@@ -204,7 +204,7 @@ def test_a_push_whose_connection_breaks_is_applied_once(stack):
     def cut_once(stream):
         if store.shared == 4:
             for sock in list(servers[0]._callers):
-                frames.shutdown(sock)
+                hang_up(sock)
 
     store.before = cut_once
     assert torch.equal(worker.add(1), after(1))
