@@ -57,7 +57,7 @@ class Console:
         self.bar: ProgressUpdate | None = None  # the latest update
         self.broken = False
         self.on_broken: Callable[[], None] = lambda: None
-        self._bars = _Terminal(sys.stderr) if _is_terminal(sys.stderr) else None
+        self._bars = _Terminal(sys.stderr) if sys.stderr is not None and sys.stderr.isatty() else None
         self._err = self._make_writer(sys.stderr, self._bars)
         self._out = self._err if _same_file(sys.stdout, sys.stderr) else self._make_writer(sys.stdout, None)
         self.add(*processes)
@@ -222,10 +222,6 @@ class _Terminal:
         self._bars = Bars(*columns, console=Screen(stderr=True), **options)  # type: ignore[arg-type]
         self._bars.start()
         return self._bars
-
-
-def _is_terminal(stream: TextIO | None) -> bool:
-    return stream is not None and stream.isatty()
 
 
 def _same_file(one: TextIO | None, other: TextIO | None) -> bool:

@@ -91,11 +91,7 @@ class Straggler:
 
 def slowed(handlers: Handlers, straggler: Straggler) -> Handlers:
     """Return the handlers with forwards and backwards slowed down."""
-    return handlers | {op: _slowed(handlers[op], straggler) for op in SLOWED if op in handlers}
-
-
-def _slowed(handler: Callable[[Action], object], straggler: Straggler) -> Callable[[Action], object]:
-    return lambda action: straggler.carry_out(action, handler)
+    return handlers | {op: partial(straggler.carry_out, handler=handlers[op]) for op in SLOWED if op in handlers}
 
 
 def make_straggler(

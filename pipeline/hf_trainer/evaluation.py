@@ -167,7 +167,7 @@ class Evaluations:
         job = self._jobs.running
         steps = EvaluationSteps(trainer, job)
         step = trainer.prediction_step
-        library_steps = list(self._steps_of_transformers())
+        library_steps: list[Callable[..., Any]] = [self._inherited_step, transformers.Seq2SeqTrainer.prediction_step]
         if (library_class := trl_class(trainer)) is not None:
             library_steps.append(library_class.prediction_step)
         with replaced(self, _evaluation_steps=steps), ExitStack() as stack:
@@ -187,9 +187,6 @@ class Evaluations:
         if self._evaluation_steps is None:
             return step(model, inputs, prediction_loss_only, ignore_keys=ignore_keys)
         return self._evaluation_steps.inherited_step(step, model, inputs, prediction_loss_only, ignore_keys)
-
-    def _steps_of_transformers(self) -> tuple[Callable[..., Any], ...]:
-        return self._inherited_step, transformers.Seq2SeqTrainer.prediction_step
 
     def _batches_of(
         self, loader: Any, *, own_step: Any, loss_only: bool, ignore_keys: list[str] | None, is_reused: bool

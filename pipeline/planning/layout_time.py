@@ -211,15 +211,13 @@ class LayoutTimes:
         users = self._costs.stage_link_users([link for row in links for link in row])
         return [tuple(users[link] for link in row) for row in links]
 
-    def _times(self, pipelines: Pipelines) -> list[PipelineTime]:
-        return [self.time_of(plan, len(pipelines)) for plan in pipelines]
-
     def with_shares(self, pipelines: Pipelines) -> Pipelines | None:
         """Return the pipelines with the micro-batches that make them fastest; None if there is no valid division."""
         shares = [self.typical_share(len(pipelines))] * len(pipelines)
         total = self.total or sum(shares)
         if self.strategy.allows_shares:
-            shares = fastest_shares(total, self._times(pipelines)) or shares
+            times = [self.time_of(plan, len(pipelines)) for plan in pipelines]
+            shares = fastest_shares(total, times) or shares
         if sum(shares) != total:
             return None
         divided = tuple(plan._replace(microbatches=share) for plan, share in zip(pipelines, shares, strict=True))

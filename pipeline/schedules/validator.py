@@ -26,19 +26,6 @@ from pipeline.schedules.orders import Program, Schedule
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import programs as programs_of
 
-__all__ = [
-    "Cost",
-    "DeadlockError",
-    "MessageKey",
-    "WorkerId",
-    "collective_key",
-    "message_key",
-    "participants",
-    "simulate",
-    "validate",
-    "validate_sections",
-]
-
 WorkerId = tuple[int, int]  # (pipeline, worker)
 Cost = Callable[[int, int, Action], float]  # (pipeline, worker, action) -> seconds
 MessageKey = tuple[int, str, int]  # (pipeline, channel, stage boundary or link)

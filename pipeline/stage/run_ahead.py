@@ -18,7 +18,7 @@ from pipeline.transport.device_wait import DeviceWaiter
 
 
 class RunAheadLimit:
-    """Makes a forward wait until fewer than `limit` earlier forwards are unfinished on the device.
+    """Makes a forward wait until fewer than `MAX_QUEUED_FORWARDS` earlier forwards are unfinished on the device.
 
     The host waits only just before a forward, where the schedule validator allows for a wait.
 
@@ -26,10 +26,9 @@ class RunAheadLimit:
         record_event: records an event on the compute stream and returns it.
     """
 
-    def __init__(self, record_event: Callable[[], Any], waiter: DeviceWaiter, limit: int = MAX_QUEUED_FORWARDS) -> None:
+    def __init__(self, record_event: Callable[[], Any], waiter: DeviceWaiter) -> None:
         self._record_event = record_event
         self._waiter = waiter
-        self._limit = limit
         self._unfinished: deque[Any] = deque()
 
     def wrap(self, handlers: Handlers) -> Handlers:
@@ -40,7 +39,7 @@ class RunAheadLimit:
         def limited_forward(action: Action) -> None:
             while unfinished and unfinished[0].query():
                 unfinished.popleft()
-            if len(unfinished) >= self._limit:
+            if len(unfinished) >= MAX_QUEUED_FORWARDS:
                 self._waiter.wait_event(unfinished.popleft(), "an earlier forward")
             forward(action)
             unfinished.append(self._record_event())

@@ -30,10 +30,6 @@ class StageSection:
     statistics: tuple[Home, ...]
     foreign: frozenset[str]
 
-    @property
-    def parameter_names(self) -> tuple[str, ...]:
-        return tuple(self.stage.weights.slots[slot].name for slot in self.slots)
-
     def homes(self) -> dict[str, Home]:
         """Return this section's part of `Stage.homes`. State outside all blocks is in every worker and section."""
         return {name: home for name, home in self.stage.homes().items() if name not in self.foreign}

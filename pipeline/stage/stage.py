@@ -680,11 +680,8 @@ class Stage:
 
     def reset_momentum(self, slots: Sequence[int] | None = None) -> None:
         """Zero the optimiser's momenta and step counts of these slots, or of all slots."""
-        states = self._parameter_states()
+        states = list(zip(self.weights.newest.leaves, self.optimizer_states, strict=True))
         reset(states if slots is None else [states[slot] for slot in slots])
-
-    def _parameter_states(self) -> list[tuple[nn.Parameter, dict[str, Any]]]:
-        return list(zip(self.weights.newest.leaves, self.optimizer_states, strict=True))
 
     def leaf_and_group(self, slot: int) -> tuple[nn.Parameter, dict[str, Any]]:
         """Return a parameter's newest leaf, and its group in a built-in optimiser."""

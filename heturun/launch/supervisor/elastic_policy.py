@@ -152,11 +152,6 @@ class PipelineLoss(NamedTuple):
     had_joined: bool
     was_blocked: bool = False
 
-    @property
-    def is_failed_try(self) -> bool:
-        """Whether the pipeline was lost before, and could not start again."""
-        return self.incarnation > 0 and self.was_blocked
-
 
 @dataclass(frozen=True)
 class PipelineState:

@@ -97,7 +97,9 @@ class MxLogger:
         elif event == "train":
             self._epoch_ended(self._first_epoch + values["epoch"], seconds=values["seconds"])
         elif event == "validation":
-            self._log_metrics(self._first_epoch + values["epoch"], "Validation", values)
+            epoch = self._first_epoch + values["epoch"]
+            for name, value in self._named(values):
+                self._print(f"Epoch[{epoch}] Validation-{name}={value:f}")
 
     def close(self) -> None:
         return None
@@ -135,7 +137,3 @@ class MxLogger:
         for name, value in self._take_metrics():
             self._print(f"Epoch[{epoch}] Train-{name}={value:f}")
         self._print(f"Epoch[{epoch}] Time cost={seconds:.3f}")
-
-    def _log_metrics(self, epoch: int, what: str, means: Mapping[str, float]) -> None:
-        for name, value in self._named(means):
-            self._print(f"Epoch[{epoch}] {what}-{name}={value:f}")

@@ -232,9 +232,6 @@ class Records:
         offsets: NDArray[np.int64] = before[self.spans[:, 0]] + self.spans[:, 1]
         return offsets
 
-    def only(self, chosen: slice) -> Records:
-        return replace(self, spans=self.spans[chosen])
-
     def labels(self) -> NDArray[np.float32]:
         """Return each record's label, (records,), without reading the images.
 

@@ -40,35 +40,20 @@ class ImageFiles(EncodedImages):
         return self.path(index)
 
 
-def class_names(root: Path) -> list[str]:
-    """Return the sorted names of the subdirectories of `root`."""
-    names = sorted(entry.name for entry in os.scandir(root) if entry.is_dir() and not entry.name.startswith("."))
-    if not names:
-        raise UserError(f"{root}: contains no class directories; expected {root}/<class>/*.jpg")
-    return names
-
-
-def scan(
-    root: Path,
-    present: list[str],
-    classes: list[str] | None = None,
-    *,
-    ignore: Callable[[Path], None] = lambda path: None,
-) -> ImageFiles:
-    """List the images of the classes `present`, labelled by position in `classes` (default: in `present`).
+def scan(root: Path, classes: list[str], *, ignore: Callable[[Path], None] = lambda path: None) -> ImageFiles:
+    """List the images of `classes`, labelled by position in that list.
 
     `ignore` is called with every file that is not named as an image.
     """
-    numbers = {name: number for number, name in enumerate(classes or present)}
     paths: list[bytes] = []
     labels: list[int] = []
-    for name in present:
+    for number, name in enumerate(classes):
         report_progress()
         class_paths = sorted(_images_below(root, name, ignore))
         if not class_paths:
             raise UserError(f"{root / name}: no images in this class directory; add some or remove the directory")
         paths += class_paths
-        labels += [numbers[name]] * len(class_paths)
+        labels += [number] * len(class_paths)
     return ImageFiles(root, np.array(paths), torch.tensor(labels))
 
 

@@ -120,7 +120,7 @@ def _match_lines(labels: Sequence[str], stems: Sequence[str], path: Path) -> dic
 def _read(path: Path) -> _LabelFile:
     if path.is_dir():
         return _read_text_file(_in_devkit(path, GROUND_TRUTH) or path / "data" / GROUND_TRUTH)
-    if not _is_archive(path):
+    if not path.name.endswith((".tar.gz", ".tgz", ".tar")):
         return _read_text_file(path)
     lines = _from_archive(path, GROUND_TRUTH).decode(errors="replace").split()
     return _through_devkit(lines, _from_archive(path, META), path)
@@ -248,10 +248,6 @@ def _devkit_names(meta: bytes, path: Path) -> dict[str, str]:
 
 def _in_devkit(directory: Path, name: str) -> Path | None:
     return next((path for path in (directory / name, directory / "data" / name) if path.is_file()), None)
-
-
-def _is_archive(path: Path) -> bool:
-    return path.name.endswith((".tar.gz", ".tgz", ".tar"))
 
 
 def _from_archive(path: Path, name: str) -> bytes:

@@ -7,10 +7,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from pipeline.core.actions import Action, Op, parse
+from pipeline.errors import DeadlockError
 from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import forward_only, program
-from pipeline.schedules.validator import DeadlockError, simulate, validate
+from pipeline.schedules.validator import simulate, validate
 
 COSTS = {Op.FORWARD: 1.0, Op.BACKWARD: 2.0}
 

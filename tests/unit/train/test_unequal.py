@@ -104,7 +104,7 @@ def test_pipelines_have_the_same_tensors_in_a_section_and_a_tie_is_in_its_owners
             parts = split_stage(stage, sections.held_by(pipeline, worker))
             assert [slot for part in parts for slot in part.slots] == list(range(len(stage.weights.slots)))
             for part in parts:
-                late = stage.late_gradient_names.intersection(part.parameter_names)
+                late = stage.late_gradient_names.intersection(stage.weights.slots[slot].name for slot in part.slots)
                 found.setdefault(part.section.number, []).append((part.describe(), sorted(part.homes()), late))
     assert all(each == [each[0]] * 3 for each in found.values())
     layers = [{name.split(".")[2] for name in each[0][1]} for each in found.values()]
