@@ -12,23 +12,25 @@ import argparse
 import csv
 import os
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
+from types import MappingProxyType
 
 from heturun.commands.run import parser as launcher_parser
 from pipeline.checkpointing.resume import table_as_markdown
-from pipeline.cli import flags_as_markdown
+from pipeline.cli import GROUPS, accepted_names, flag_description, format_default
 from pipeline.compat.chocosgd.architectures import DATA, NETWORKS
 from pipeline.core.config.optimizer import OPTIMIZERS
+from pipeline.core.options.flags import Flag, option
 from pipeline.core.options.hetero_presets import PROFILES
-from pipeline.core.registry import as_markdown
+from pipeline.core.registry import RegistryEntry
 from pipeline.core.topologies.registry import TOPOLOGIES
-from pipeline.datasets.registry import DATASETS, datasets_as_markdown
+from pipeline.datasets.registry import DATASETS
 from pipeline.errors import UserError
 from pipeline.placement import load_placement
 from pipeline.schedules.orders import SCHEDULES
-from pipeline.settings import Settings
+from pipeline.settings import TASKS, Settings, default_settings
 from pipeline.sync.compression.registry import COMPRESSORS
 from pipeline.sync.registry import SYNCHRONISERS
 from pipeline.train.checks.unequal import check_unequal
@@ -39,6 +41,7 @@ EFFICIENCIES = DOCS.parent / "pipeline/planning/sample_efficiency.csv"
 BATCH_EFFICIENCIES = DOCS.parent / "bench/batch_efficiency.csv"
 PREDICTION_RULES = DOCS.parent / "bench/prediction_rules.csv"
 EFFICIENCIES_AT_SDPIPE_RATES = DOCS.parent / "bench/prediction_at_sdpipe_rates.csv"
+MOST_LISTED_NAMES = 12  # most names listed in a cell of the manual's table
 TABLES_OF_CHOICES = {"model": "models", "sync": "synchronisers", "compressor": "compressors", "topology": "topologies"}
 MEASURED_SYNCHRONISERS = {  # in the order of the table's rows
     "allreduce": "all-reduce",
@@ -79,6 +82,57 @@ def page_with(table: str) -> Path:
     raise LookupError(f"no page in {DOCS} has <!-- table {table} -->")
 
 
+def as_markdown(heading: str, entries: Iterable[tuple[str, RegistryEntry]]) -> str:
+    """Return a Markdown table of names and descriptions; names with the same description share a row."""
+    rows: dict[str, list[str]] = {}
+    for name, entry in entries:
+        names = rows.setdefault(entry.help, [])
+        names += [] if name in names else [name]
+    lines = [f"| {', '.join(f'`{name}`' for name in names)} | {text} |" for text, names in rows.items()]
+    return "\n".join([heading, "|---|---|", *lines])
+
+
+def flags_as_markdown(
+    data_sets: Mapping[str, Collection[str]] = MappingProxyType({}), pages: Mapping[str, str] = MappingProxyType({})
+) -> str:
+    """Return one Markdown table per group of options: option, default (ResNet / BERT), description.
+
+    Args:
+        data_sets: task -> the names of its data sets.
+        pages: field -> the page that lists its choices; a link to it replaces a long list.
+    """
+    return "\n\n".join(
+        "\n".join(
+            [
+                f"### {title.capitalize()}\n\n| option | default | description |\n|---|---|---|",
+                *(row for flag in flags for row in flag_rows(flag, data_sets, pages.get(flag.field))),
+            ]
+        )
+        for title, flags in GROUPS.items()
+    )
+
+
+def flag_rows(flag: Flag, data_sets: Mapping[str, Collection[str]], page: str | None) -> Iterator[str]:
+    """Yield the table row of a flag, or one row per task if the descriptions differ."""
+    tasks_by_text: dict[str, list[str]] = {}  # description -> tasks
+    for task in filter(flag.applies_to, TASKS):
+        names = accepted_names(flag, task, data_sets.get(task, ()))
+        tasks_by_text.setdefault(markdown_description(flag, names, page), []).append(task)
+    for text, tasks in tasks_by_text.items():
+        defaults = [format_default(getattr(default_settings(task), flag.field)) for task in tasks]
+        value = " / ".join(dict.fromkeys(word for word in defaults if word))
+        only = "" if len(tasks) == len(TASKS) else f" ({', '.join(tasks)})"
+        alias = f", `{option(flag.alias)}`" if flag.alias else ""
+        yield f"| `{option(flag.field)}`{alias}{only} | {value} | {text} |"
+
+
+def markdown_description(flag: Flag, names: Collection[str], page: str | None) -> str:
+    """Return a flag's description for the manual, with a link to `page` in place of a long list of names."""
+    if page is not None and len(names) > MOST_LISTED_NAMES:
+        return flag_description(flag, [f"[one of {len(names)}]({page})"])
+    return flag_description(flag, [f"`{name}`" for name in names])
+
+
 def options_as_markdown() -> str:
     """Return the tables of the training options, which link to the tables of their longest lists of choices."""
     directory = page_with("options").parent
@@ -95,8 +149,8 @@ def launcher_row(action: argparse.Action) -> str:
     if action.choices:
         choices = ", ".join(f"`{choice}`" for choice in action.choices)
         description = f"{description}. Choices: {choices}"
-    option = ", ".join(f"`{spelling}`" for spelling in spellings)
-    return f"| {option} | {description} |"
+    cell = ", ".join(f"`{spelling}`" for spelling in spellings)
+    return f"| {cell} | {description} |"
 
 
 def launcher_as_markdown() -> str:
@@ -127,6 +181,12 @@ def networks_as_markdown() -> str:
 def models_as_markdown() -> str:
     """Return the table of the values of --model."""
     return as_markdown("| `--model` | description |", ((name, model) for name, model in MODELS.items() if model.task))
+
+
+def datasets_as_markdown() -> str:
+    """Return the table of the values of --dataset."""
+    entries = [item for table in DATASETS.values() for item in table.items()]
+    return as_markdown("| `--dataset` | what it reads |", entries)
 
 
 def profiles_as_markdown() -> str:

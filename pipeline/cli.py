@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import os
 from argparse import SUPPRESS, Action, ArgumentTypeError, Namespace, RawDescriptionHelpFormatter
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from itertools import groupby
@@ -34,7 +34,7 @@ from pipeline.errors import UserError
 from pipeline.path_options import with_expanded_paths
 from pipeline.precedence import Layer, Merged, merge
 from pipeline.preset_defaults import settings_with_preset
-from pipeline.settings import FIT_FLAGS, FLAGS, TASKS, Settings, default_settings
+from pipeline.settings import FIT_FLAGS, FLAGS, Settings, default_settings
 from pipeline.zoo.bert_config import config_beside_weights
 
 logger = get_logger(__name__, rank_zero_only=True)
@@ -63,7 +63,6 @@ _EXAMPLES = {
       --data DIR --pipeline pipedream --preduce --checkpoint checkpoints --resume""",
 }
 _NEGATIONS = "--no-NAME turns off the switch --NAME, and --plots turns off --no-plots."
-_MOST_LISTED_NAMES = 12  # most names listed in a cell of the manual's table
 _COMMON_MODELS = {"resnet": "resnet50, resnet20, torchvision:NAME", "bert": "bert-base, bert-large, lstm-2-200"}
 _SHORT_HELP = {
     "sync": "synchroniser: allreduce (default), preduce, adpsgd, local_sgd or hetpipe; --help-all lists more",
@@ -127,7 +126,7 @@ def _add_common_options(parser: Parser, task: str, data_sets: Collection[str]) -
     group = parser.add_argument_group("common options")
     for field in COMMON_OPTIONS:
         if field in by_field:
-            names = _names(by_field[field], task, data_sets)
+            names = accepted_names(by_field[field], task, data_sets)
             group.add_argument(option(field), **_argument(by_field[field], names, getattr(defaults, field)))
 
 
@@ -140,53 +139,19 @@ def _add_options(parser: Parser, task: str, data_sets: Collection[str] = ()) -> 
         group = parser.add_argument_group(title)
         for flag in flags:
             if flag in FIT_FLAGS if task == FIT else flag.applies_to(task):
-                names = _names(flag, task, data_sets)
+                names = accepted_names(flag, task, data_sets)
                 group.add_argument(*flag.spellings, **_argument(flag, names, getattr(defaults, flag.field)))
                 if flag.negations:
                     turned_off = {"action": "store_const", "const": flag.default, "dest": flag.field}
                     group.add_argument(*flag.negations, default=SUPPRESS, help=SUPPRESS, **turned_off)
 
 
-def flags_as_markdown(
-    data_sets: Mapping[str, Collection[str]] = MappingProxyType({}), pages: Mapping[str, str] = MappingProxyType({})
-) -> str:
-    """Return one Markdown table per group of options: option, default (ResNet / BERT), description.
-
-    Args:
-        data_sets: task -> the names of its data sets.
-        pages: field -> the page that lists its choices; a link to it replaces a long list.
-    """
-    return "\n\n".join(
-        "\n".join(
-            [
-                f"### {title.capitalize()}\n\n| option | default | description |\n|---|---|---|",
-                *(row for flag in flags for row in _rows(flag, data_sets, pages.get(flag.field))),
-            ]
-        )
-        for title, flags in GROUPS.items()
-    )
-
-
-def _rows(flag: Flag, data_sets: Mapping[str, Collection[str]], page: str | None) -> Iterator[str]:
-    """Yield the table row of a flag, or one row per task if the descriptions differ."""
-    tasks_by_text: dict[str, list[str]] = {}  # description -> tasks
-    for task in filter(flag.applies_to, TASKS):
-        names = _names(flag, task, data_sets.get(task, ()))
-        tasks_by_text.setdefault(_markdown_description(flag, names, page), []).append(task)
-    for text, tasks in tasks_by_text.items():
-        defaults = [_format_default(getattr(default_settings(task), flag.field)) for task in tasks]
-        value = " / ".join(dict.fromkeys(word for word in defaults if word))
-        only = "" if len(tasks) == len(TASKS) else f" ({', '.join(tasks)})"
-        alias = f", `{option(flag.alias)}`" if flag.alias else ""
-        yield f"| `{option(flag.field)}`{alias}{only} | {value} | {text} |"
-
-
-def _names(flag: Flag, task: str, data_sets: Collection[str]) -> Collection[str]:
+def accepted_names(flag: Flag, task: str, data_sets: Collection[str]) -> Collection[str]:
     """Return the names that a flag accepts; for --dataset, the script supplies them."""
     return data_sets if flag.field == "dataset" else flag.choices_for(task)
 
 
-def _description(flag: Flag, names: Collection[str]) -> str:
+def flag_description(flag: Flag, names: Collection[str]) -> str:
     """Return a flag's help with its valid names, in place of `NAMES` or else at the end."""
     listed = ", ".join(names) + (f" or {PLUGIN_SYNTAX}" if flag.plugin else "")
     if NAMES in flag.help:
@@ -194,13 +159,6 @@ def _description(flag: Flag, names: Collection[str]) -> str:
     if names:
         return f"{flag.help}. Choices: {listed}"
     return flag.help
-
-
-def _markdown_description(flag: Flag, names: Collection[str], page: str | None) -> str:
-    """Return a flag's description for the manual, with a link to `page` in place of a long list of names."""
-    if page is not None and len(names) > _MOST_LISTED_NAMES:
-        return _description(flag, [f"[one of {len(names)}]({page})"])
-    return _description(flag, [f"`{name}`" for name in names])
 
 
 class _ScriptParser(Parser):
@@ -324,9 +282,9 @@ def _parse(argv: Sequence[str], parser: OneLineParser, *, task: str) -> Settings
 
 
 def _argument(flag: Flag, names: Collection[str], default: Any) -> dict[str, Any]:
-    shown = _format_default(default)
+    shown = format_default(default)
     text = (
-        _description(flag, names)
+        flag_description(flag, names)
         if NAMES in flag.help
         else flag.help + (f", or {PLUGIN_SYNTAX}" if flag.plugin else "")
     )
@@ -355,9 +313,9 @@ def _converter(convert: Convert) -> Convert:
     return converted
 
 
-def _format_default(default: Any) -> str:
+def format_default(default: Any) -> str:
     if default is None or isinstance(default, bool) or default == "":
         return ""
     if isinstance(default, tuple):
-        return ",".join(map(_format_default, default))
+        return ",".join(map(format_default, default))
     return f"{default:g}" if isinstance(default, float) else str(default)

@@ -70,13 +70,3 @@ def did_you_mean(word: str, known: Iterable[str]) -> str:
     """Return a suffix for an error message, such as "; did you mean resnet50?", or "" if no name is close."""
     near = nearest(word, known)
     return f"; did you mean {near}?" if near else ""
-
-
-def as_markdown(heading: str, entries: Iterable[tuple[str, RegistryEntry]]) -> str:
-    """Return a Markdown table of names and descriptions; names with the same description share a row."""
-    rows: dict[str, list[str]] = {}
-    for name, entry in entries:
-        names = rows.setdefault(entry.help, [])
-        names += [] if name in names else [name]
-    lines = [f"| {', '.join(f'`{name}`' for name in names)} | {text} |" for text, names in rows.items()]
-    return "\n".join([heading, "|---|---|", *lines])

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from pipeline.core.registry import FilteredNames, RegistryEntry, as_markdown
+from pipeline.core.registry import FilteredNames, RegistryEntry
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -83,9 +83,3 @@ DATASETS: Mapping[str, dict[str, DatasetEntry]] = {  # kind of sample -> name ->
     },
 }
 PHOTOS = FilteredNames(DATASETS["images"], lambda data: data.imagenet_style)
-
-
-def datasets_as_markdown() -> str:
-    """Return the manual's table of data sets."""
-    entries = [item for table in DATASETS.values() for item in table.items()]
-    return as_markdown("| `--dataset` | what it reads |", entries)

@@ -12,10 +12,10 @@ import torch
 from torch import Tensor, nn
 
 import train_resnet
-from docs.write_tables import compressors_as_markdown, models_as_markdown
+from docs.write_tables import compressors_as_markdown, datasets_as_markdown, models_as_markdown
 from pipeline import datasets
 from pipeline.cli import make_parser, parse_resnet
-from pipeline.datasets.registry import DatasetEntry, datasets_as_markdown
+from pipeline.datasets.registry import DatasetEntry
 from pipeline.errors import UserError
 from pipeline.models import LayeredModel
 from pipeline.schedules.orders import SCHEDULES

@@ -12,7 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from pipeline.cli import COMMON_OPTIONS, GROUPS, flags_as_markdown, make_parser, parse_bert, parse_resnet
+from docs.write_tables import flags_as_markdown
+from pipeline.cli import COMMON_OPTIONS, GROUPS, make_parser, parse_bert, parse_resnet
 from pipeline.core.config.optimizer import OptimizerConfig
 from pipeline.core.options.flags import from_values
 from pipeline.core.options.value_parsers import parse_bandwidth
