@@ -45,15 +45,10 @@ def read_text(path: str | Path, *, option: str = "", remedy: str = "", limit: in
             raise _unreadable(name, error, remedy) from error
     if len(data) > limit:
         raise UserError(f"{name}: larger than the limit of {limit / 1e6:g} MB; is it the right file?")
-    encoding = json.detect_encoding(data)
-    try:
-        text = _with_lf(data.decode(encoding))
-    except UnicodeDecodeError as error:
-        line = _with_lf(error.object[: error.start].decode(encoding, "replace")).count("\n") + 1
-        raise UserError(f"{name}: line {line} is not {_spelled(encoding)} text; {_SAVE_AS_UTF8}") from None
+    text = "".join(decoded_lines(io.BufferedReader(io.BytesIO(data)), name))
     if "\0" in text:
         raise UserError(f"{name}: not a text file; {_SAVE_AS_UTF8}")
-    return text.replace("\n" + _BOM, "\n")  # files joined with `cat` keep their marks
+    return text
 
 
 @contextmanager
@@ -96,17 +91,15 @@ def content_lines(text: str) -> Iterator[tuple[int, str]]:
 
 def decoded_lines(file: io.BufferedReader, name: str, errors: str = "strict") -> Iterator[str]:
     """Yield the lines of an open file as `open_text` does, and close it; `name` starts every error message."""
-    encoding = "utf-8"
     done = 0
     try:
-        encoding = json.detect_encoding(file.peek(4))
-        with io.TextIOWrapper(file, encoding=encoding, errors=errors) as text:
+        with io.TextIOWrapper(file, encoding=json.detect_encoding(file.peek(4)), errors=errors) as text:
             for line in text:
                 done += 1
-                yield line.removeprefix(_BOM)
+                yield line.removeprefix(_BOM)  # files joined with `cat` keep their marks
     except UnicodeDecodeError as error:  # raised for a whole chunk, which starts within the next line
-        number = done + 1 + _with_lf(error.object[: error.start].decode(encoding, "replace")).count("\n")
-        raise UserError(f"{name}: line {number} is not {_spelled(encoding)} text; {_SAVE_AS_UTF8}") from None
+        number = done + 1 + _with_lf(error.object[: error.start].decode(error.encoding, "replace")).count("\n")
+        raise UserError(f"{name}: line {number} is not {error.encoding.upper()} text; {_SAVE_AS_UTF8}") from None
     except OSError as error:
         raise _unreadable(name, error, "") from error
 
@@ -131,7 +124,3 @@ def _name(path: str | Path, option: str) -> str:
 
 def _with_lf(text: str) -> str:
     return text.replace("\r\n", "\n").replace("\r", "\n")
-
-
-def _spelled(encoding: str) -> str:
-    return encoding.upper().removesuffix("-SIG")

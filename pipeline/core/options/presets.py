@@ -16,6 +16,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
+from pipeline.core.io.safe_parse import parse_yaml
 from pipeline.core.io.text_files import read_text
 from pipeline.core.limits import shorten
 from pipeline.core.options.paths import expand_path
@@ -72,9 +73,7 @@ def _path_of(name: str) -> Path:
 
 
 def _flags_in(text: str) -> dict[str, str]:
-    from pipeline.core.io.yaml_loader import load_yaml  # most commands need no YAML
-
-    document = load_yaml(text, as_text=True)
+    document = parse_yaml(text, as_text=True)
     if not isinstance(document, dict) or not document:
         raise ValueError("expected a flag and its value on each line, as in `epochs: 90`")
     flags: dict[str, str] = {}
