@@ -7,6 +7,7 @@ from time import perf_counter
 
 from pipeline.core.config.output import CheckpointConfig
 from pipeline.loading.epochs import StepSchedule
+from pipeline.report.step_lines import short_duration
 
 MEASURED_S = 20.0  # how long training is timed, after the first update, which includes warming up
 WORTH_TELLING_S = 60.0
@@ -20,18 +21,6 @@ def steps_line(schedule: StepSchedule) -> str:
     if schedule.made:
         line += f"; {total - schedule.made:,} are left"
     return line
-
-
-def human_duration(seconds: float) -> str:
-    """Format a duration in the largest unit of which it has at least two, or else in minutes.
-
-    >>> human_duration(70), human_duration(9000), human_duration(1e6), human_duration(1e8)
-    ('1.2 minutes', '2.5 hours', '12 days', '3.2 years')
-    """
-    units = {"years": 365 * 86400, "days": 86400, "hours": 3600}
-    unit = next((name for name, length in units.items() if seconds >= 2 * length), "minutes")
-    count = seconds / units.get(unit, 60)
-    return f"{count:.1f} {unit}" if count < 10 else f"{count:,.0f} {unit}"
 
 
 class DurationForecast:
@@ -76,14 +65,14 @@ class DurationForecast:
     def _report(self, batch_s: float, batches_left: int) -> None:
         left_s = batch_s * batches_left
         if left_s >= WORTH_TELLING_S:
-            self._info(f"at this speed, training will take another {human_duration(left_s)}")
+            self._info(f"at this speed, training will take another {short_duration(left_s)}")
         schedule = self._schedule
         is_saved_by_time = self._saving.snapshot_every is not None or self._saving.checkpoint_interval_s is not None
         if is_saved_by_time or self._has_recovery or left_s < LONG_S:
             return
         if schedule.checkpoint_every is None:
             self._warning(
-                f"warning: this run writes no checkpoint, so a failure loses up to {human_duration(left_s)} of "
+                f"warning: this run writes no checkpoint, so a failure loses up to {short_duration(left_s)} of "
                 "training; pass --checkpoint DIR --checkpoint-every 30m --resume"
             )
             return
@@ -92,6 +81,6 @@ class DurationForecast:
             interval = min(interval, schedule.checkpoint_every * schedule.accumulate)
         if batch_s * interval >= 2 * LONG_S:
             self._warning(
-                f"warning: this run writes a checkpoint only every {human_duration(batch_s * interval)}, so a failure "
+                f"warning: this run writes a checkpoint only every {short_duration(batch_s * interval)}, so a failure "
                 "can lose that much training; pass --checkpoint-every 30m"
             )

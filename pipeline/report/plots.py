@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from itertools import accumulate
 from pathlib import Path
 from typing import Any
 
@@ -206,17 +205,16 @@ def smooth(values: Sequence[float], *, window: int | None = None) -> list[float]
 
     Non-finite values are skipped; a window without finite values gives NaN.
     """
+    import numpy as np
+
+    if not values:
+        return []
     half = (window or max(1, len(values) // 30)) // 2
-    finite = [math.isfinite(value) for value in values]
-    sums = [0.0, *accumulate(value if good else 0.0 for value, good in zip(values, finite, strict=True))]
-    counts = [0, *accumulate(finite)]
-    means = []
-    for middle in range(len(values)):
-        start = max(0, middle - half)
-        end = min(len(values), middle + half + 1)
-        count = counts[end] - counts[start]
-        means.append((sums[end] - sums[start]) / count if count else math.nan)
-    return means
+    ones = np.ones(2 * half + 1)
+    finite = np.isfinite(values)
+    with np.errstate(invalid="ignore"):
+        means = np.convolve(np.where(finite, values, 0.0), ones) / np.convolve(finite, ones)
+    return [float(mean) for mean in means[half : half + len(values)]]
 
 
 def _boxes(spans: Sequence[Span]) -> list[tuple[Box, list[Span]]]:

@@ -1,10 +1,4 @@
-r"""Portable output: text that any terminal can encode, and JSON that any parser accepts.
-
-A character that a terminal, pipe or log cannot encode must not crash a job:
-
-    ┏━━━┳━━━┓                    +---+---+
-    ┃ a ┃ é ┃   in ASCII becomes | a | \xe9 |
-    └───┴───┘                    +---+---+
+"""Portable output: text that any terminal can encode, and JSON that any parser accepts.
 
 JSON has no NaN or infinity. Python writes them anyway, and few other parsers read them.
 """
@@ -16,25 +10,13 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any, TextIO
 
-_LINES = dict.fromkeys(map(ord, "─━═╌╍"), "-") | dict.fromkeys(map(ord, "│┃║╎╏"), "|")
-_BOXES = dict.fromkeys(range(0x2500, 0x2580), "+") | _LINES  # Unicode's box-drawing block
-
-
-def to_ascii(text: str) -> str:
-    """Convert text to ASCII: box-drawing characters become - | +, and others backslash escapes.
-
-    >>> to_ascii("┃ é ┃")
-    '| \\\\xe9 |'
-    """
-    return text.translate(_BOXES).encode("ascii", errors="backslashreplace").decode("ascii")
-
 
 def write_line(line: str, stream: TextIO) -> None:
-    """Write and flush a line, falling back to ASCII if the stream cannot encode it."""
+    """Write and flush a line. If the stream cannot encode it, all but ASCII becomes backslash escapes."""
     try:
         stream.write(line + "\n")
     except UnicodeEncodeError:
-        stream.write(to_ascii(line) + "\n")
+        stream.write(line.encode("ascii", errors="backslashreplace").decode() + "\n")
     stream.flush()
 
 

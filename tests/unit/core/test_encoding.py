@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from pipeline.core.io.encoding import finite, to_ascii, to_json, write_line
+from pipeline.core.io.encoding import finite, to_json, write_line
 from tests.conftest import ROOT
 
 
@@ -27,15 +27,11 @@ def written_text(line: str, encoding: str) -> str:
     return stream.buffer.getvalue().decode(encoding)
 
 
-def test_to_ascii_replaces_box_characters_and_escapes_other_letters() -> None:
-    assert to_ascii("┏━━┓\n┃ é│\n└──┘") == "+--+\n| \\xe9|\n+--+"
-
-
 @pytest.mark.parametrize(
-    ("encoding", "expected"), [("utf-8", "┃ é ┃\n"), ("ascii", "| \\xe9 |\n"), ("latin-1", "| \\xe9 |\n")]
+    ("encoding", "expected"), [("utf-8", "é λ\n"), ("ascii", "\\xe9 \\u03bb\n"), ("latin-1", "\\xe9 \\u03bb\n")]
 )
 def test_write_line_falls_back_to_ascii_if_the_encoding_requires_it(encoding: str, expected: str) -> None:
-    assert written_text("┃ é ┃", encoding) == expected
+    assert written_text("é λ", encoding) == expected
 
 
 def test_write_line_keeps_encodable_characters() -> None:

@@ -28,10 +28,10 @@ def lines_of(saving, *, epochs, batches_per_epoch, start=0, has_recovery=False):
 
 def test_a_long_run_without_checkpoints_says_so_once_in_its_first_minute():
     assert lines_of(CheckpointConfig(), epochs=100, batches_per_epoch=360, start=18_000) == [
-        (50, "at this speed, training will take another 5.0 hours"),
+        (50, "at this speed, training will take another 5h 00m"),
         (
             50,
-            "warning: this run writes no checkpoint, so a failure loses up to 5.0 hours of training; pass "
+            "warning: this run writes no checkpoint, so a failure loses up to 5h 00m of training; pass "
             "--checkpoint DIR --checkpoint-every 30m --resume",
         ),
     ]
@@ -40,8 +40,8 @@ def test_a_long_run_without_checkpoints_says_so_once_in_its_first_minute():
 @pytest.mark.parametrize(
     ("options", "batches_per_epoch", "warning"),
     [
-        ({"checkpoint": "c"}, 36_000, "only every 10 hours"),
-        ({"checkpoint": "c", "checkpoint_every": 9000}, 36_000, "only every 2.5 hours"),
+        ({"checkpoint": "c"}, 36_000, "only every 10h 00m"),
+        ({"checkpoint": "c", "checkpoint_every": 9000}, 36_000, "only every 2h 30m"),
         ({"checkpoint": "c", "checkpoint_every": 900}, 36_000, None),
         ({"checkpoint": "c", "checkpoint_every": "30m"}, 36_000, None),
         ({"snapshot_every": "2m"}, 36_000, None),
@@ -56,7 +56,7 @@ def test_only_hours_of_unsaved_work_give_a_warning(options, batches_per_epoch, w
 
 def test_a_long_epoch_with_recovery_checkpoints_gives_no_warning():
     lines = lines_of(CheckpointConfig(checkpoint="c"), epochs=10, batches_per_epoch=36_000, has_recovery=True)
-    assert [line for _, line in lines] == ["at this speed, training will take another 4.2 days"]
+    assert [line for _, line in lines] == ["at this speed, training will take another 4d 03h"]
 
 
 def test_the_steps_are_those_that_will_be_made():
