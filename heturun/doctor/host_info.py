@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import platform
 import resource
@@ -15,11 +14,11 @@ from heturun.agent.main import advertised_address
 from heturun.launch.backends.mpi import find_mpirun
 from pipeline.cluster.hardware import nvidia
 from pipeline.cluster.hardware.gpus import count_rocm_gpus, installed_torch
+from pipeline.cluster.interfaces import networks
 from pipeline.cluster.version_check import version_string
 
 SHARED_MEMORY = "/dev/shm"
 PORTS = Path("/proc/sys/net/ipv4/ip_local_port_range")
-CONNECTIONS = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -119,7 +118,7 @@ def look(*, address: str | None, interface: str | None, connected: str, director
         mpirun=None if mpirun is None else mpirun.major,
         address=advertised,
         no_address=why,
-        networks=_networks(),
+        networks=networks().reachable_by_interface(),
         ports=free_ports(),
         gpus=gpu_lines,
         driver=gpus[0].driver if gpus else None,
@@ -132,30 +131,11 @@ def look(*, address: str | None, interface: str | None, connected: str, director
 
 def free_ports() -> int | None:
     """Return the number of unused ephemeral ports, or None if the kernel does not report it."""
-    try:
-        first, last = map(int, PORTS.read_text().split())
-    except (OSError, ValueError):
-        return None
-    used: set[int] = set()
-    for path in CONNECTIONS:
-        with contextlib.suppress(OSError):
-            used |= {int(line.split()[1].rpartition(":")[2], 16) for line in path.read_text().splitlines()[1:]}
-    return last - first + 1 - sum(first <= port <= last for port in used)
-
-
-def _networks() -> dict[str, list[str]]:
-    """Return the addresses of the interfaces that are up, without loopback and link-local ones."""
     import psutil
 
-    up = {name for name, state in psutil.net_if_stats().items() if state.isup}
-    families = (socket.AF_INET, socket.AF_INET6)
-    all_addresses = {
-        name: [entry.address for entry in entries if entry.family in families]
-        for name, entries in psutil.net_if_addrs().items()
-        if name in up
-    }
-    routable = {
-        name: [address for address in addresses if not address.startswith(("127.", "::1", "fe80:"))]
-        for name, addresses in all_addresses.items()
-    }
-    return {name: addresses for name, addresses in routable.items() if addresses}
+    try:
+        first, last = map(int, PORTS.read_text().split())
+        used = {connection.laddr.port for connection in psutil.net_connections("tcp") if connection.laddr}
+    except (OSError, ValueError, psutil.Error):
+        return None
+    return last - first + 1 - sum(first <= port <= last for port in used)

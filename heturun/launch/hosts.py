@@ -9,6 +9,7 @@ from pathlib import Path
 
 from pipeline.cluster.addresses import Address, resolve
 from pipeline.cluster.hardware.gpus import count_gpus
+from pipeline.cluster.interfaces import networks
 from pipeline.errors import UserError
 
 LOCAL = "localhost"
@@ -72,12 +73,8 @@ def num_gpus(environ: Mapping[str, str], devices: Path = Path("/dev")) -> int:
 
 def common_subnet(own: str, others: Iterable[str]) -> str | None:
     """Return the subnet of the local address `own`, e.g. "10.0.0.0/24", if it also contains all `others`."""
-    import psutil
-
-    for addresses in psutil.net_if_addrs().values():
-        for entry in addresses:
-            if entry.address.partition("%")[0] == own and entry.netmask and ":" not in own:
-                network = ipaddress.ip_network(f"{own}/{entry.netmask}", strict=False)
-                resolved = [resolve(other) for other in others]
-                return str(network) if all(address is not None and address in network for address in resolved) else None
+    for entry in map(ipaddress.ip_interface, networks().reachable()):
+        if entry.version == 4 and str(entry.ip) == own:
+            has_all = all(address is not None and address in entry.network for address in map(resolve, others))
+            return str(entry.network) if has_all else None
     return None

@@ -16,9 +16,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-import psutil
-
 from heturun.replan.host.keys import INVITATION, read_secret, squeezed, write_secret
+from pipeline.cluster.interfaces import networks
 from pipeline.cluster.secure import channel as wire
 from pipeline.errors import UserError
 
@@ -140,9 +139,9 @@ def _own_address() -> str:
     with suppress(OSError):  # a sandbox's kernel may lack this file
         routes = [line.split() for line in _ROUTES.read_text().splitlines()[1:]]
         default_interfaces = [route[0] for route in routes if route[1] == "00000000"]
-    interfaces = psutil.net_if_addrs()
+    interfaces = networks().reachable_by_interface()
     for interface in (*default_interfaces, *interfaces):
-        for entry in interfaces.get(interface, ()):
-            if entry.family == socket.AF_INET and not ipaddress.ip_address(entry.address).is_loopback:
-                return str(entry.address)
+        for address in interfaces.get(interface, ()):
+            if ipaddress.ip_address(address).version == 4:
+                return address
     return socket.gethostname()

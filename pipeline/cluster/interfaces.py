@@ -6,6 +6,7 @@ import ipaddress
 import socket
 from collections.abc import Collection, Mapping, MutableMapping, Sequence
 
+from pipeline.cluster.addresses import resolve
 from pipeline.core.nccl_config import is_configured
 from pipeline.errors import UserError
 
@@ -39,22 +40,25 @@ class Networks(dict[str, tuple[str, ...]]):
         outside = [entry for entry in entries if not ipaddress.ip_interface(entry).is_loopback]
         return tuple(sorted(outside, key=lambda entry: ipaddress.ip_interface(entry).version))
 
+    def reachable_by_interface(self) -> dict[str, list[str]]:
+        """Return the non-loopback addresses, without prefix lengths, of each interface that has any; IPv4 first."""
+        outside = {name: [_bare(entry) for entry in self.reachable() if entry in self[name]] for name in self}
+        return {name: addresses for name, addresses in outside.items() if addresses}
+
 
 def networks() -> Networks:
     """Return this host's network interfaces."""
     import psutil
 
     up = {name for name, state in psutil.net_if_stats().items() if state.isup}
-    addresses_by_interface: dict[str, list[str]] = {name: [] for name in psutil.net_if_addrs() if name in up}
+    found = Networks()
     for name, entries in psutil.net_if_addrs().items():
-        if name not in up:
-            continue
         for entry in entries:
-            if entry.family in (socket.AF_INET, socket.AF_INET6):
+            if name in up and entry.family in (socket.AF_INET, socket.AF_INET6):
                 address = ipaddress.ip_address(entry.address.partition("%")[0])
                 if not address.is_link_local:
-                    addresses_by_interface[name].append(f"{address}/{_prefix(entry.netmask, address.max_prefixlen)}")
-    return Networks({name: tuple(entries) for name, entries in addresses_by_interface.items() if entries})
+                    found[name] = (*found.get(name, ()), f"{address}/{_prefix(entry.netmask, address.max_prefixlen)}")
+    return found
 
 
 def _prefix(netmask: str | None, longest: int) -> int:
@@ -97,12 +101,12 @@ def _resolve(given: str, here: Networks) -> str:
         return str(ipaddress.ip_address(given))
     except ValueError:
         pass  # a host name
-    try:
-        addresses = [str(entry[4][0]) for entry in socket.getaddrinfo(given, None, type=socket.SOCK_STREAM)]
-    except OSError as error:
-        raise UserError(f"address {given}: {error}; use an IP address such as 10.0.0.1 in the cluster file") from error
-    outside = [address for address in addresses if not ipaddress.ip_address(address).is_loopback]
-    return next(iter(outside), None) or next(map(_bare, here.reachable()), LOCAL_ADDRESS)
+    resolved = resolve(given)
+    if resolved is None:
+        raise UserError(f"address {given}: cannot be resolved; use an IP address such as 10.0.0.1 in the cluster file")
+    if resolved.is_loopback:
+        return next(map(_bare, here.reachable()), LOCAL_ADDRESS)
+    return str(resolved)
 
 
 def _address_of_interface(name: str, here: Networks) -> str:

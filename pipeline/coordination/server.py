@@ -19,7 +19,6 @@ from __future__ import annotations
 import argparse
 import os
 import select
-import socket
 import subprocess
 import sys
 import time
@@ -36,6 +35,7 @@ import zmq
 from zmq.utils.monitor import parse_monitor_message
 from zmq.utils.z85 import encode as z85_encode
 
+from pipeline.cluster.addresses import resolve
 from pipeline.cluster.launcher_client import (
     COORDINATOR,
     COORDINATOR_ALIVE,
@@ -121,7 +121,10 @@ class Coordinator:
         router.maxmsgsize = 2 * FRAME_BYTES  # longer messages close the connection; shorter ones get a warning
         router.sndhwm = QUEUED
         router.backlog = 1024
-        place = _resolve(address)
+        resolved = resolve(address)
+        if resolved is None:
+            raise UserError(f"the coordinator cannot resolve {address}; use an address of its host")
+        place = str(resolved)
         router.ipv6 = ":" in place
         try:
             router.bind(f"tcp://{join_address(place, 0)}")
@@ -306,15 +309,6 @@ def _text_of(frames: list[bytes]) -> bytes:
     if len(frames[1]) > FRAME_BYTES:
         raise Malformed(f"it is longer than {FRAME_BYTES} bytes")
     return frames[1]
-
-
-def _resolve(address: str) -> str:
-    """Resolve a host name to an IP address, preferring one that is not the loopback."""
-    try:
-        addresses = [str(entry[4][0]) for entry in socket.getaddrinfo(address, None, type=socket.SOCK_STREAM)]
-    except OSError as error:
-        raise UserError(f"the coordinator cannot listen on {address}: {error}; use an address of its host") from error
-    return next((number for number in addresses if not number.startswith("127.")), addresses[0])
 
 
 def spawn_coordinator(key: bytes, address: str) -> tuple[subprocess.Popen[bytes], str]:

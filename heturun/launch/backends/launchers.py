@@ -407,11 +407,10 @@ class LaunchedProcess(Launched):
 
 
 def _session(leader: int) -> list[int]:
-    """Return the pids in a session; empty on systems without Linux's /proc."""
+    """Return the pids in a session."""
     pids = []
-    for entry in Path("/proc").glob("[0-9]*/stat"):
+    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
         with contextlib.suppress(OSError):  # the process has just exited
-            fields = entry.read_bytes().rpartition(b")")[2].split()  # state, parent, group, session, ...
-            if int(fields[3]) == leader:
-                pids.append(int(entry.parent.name))
+            if os.getsid(pid) == leader:
+                pids.append(pid)
     return pids
