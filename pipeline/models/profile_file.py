@@ -27,6 +27,7 @@ from pathlib import Path
 from typing import Any
 
 from pipeline.core.activation_compression import compressed_share
+from pipeline.core.io.atomic_write import atomic_replace
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.io.text_files import UnreadableFile, read_text
 from pipeline.core.limits import quoted, shorten
@@ -370,14 +371,8 @@ def save_profile(path: Path, profile: Profile) -> None:
     Raises:
         UserError: the file cannot be written.
     """
-    partial = path.with_name(path.name + ".partial")
-    try:
-        partial.write_text(json.dumps(profile_values(profile), indent=1) + "\n", encoding="utf-8")
-        partial.replace(path)
-    except OSError as error:
-        raise UserError(
-            f"cannot write profile {path}: {error.strerror}; use a path in an existing directory"
-        ) from error
+    with atomic_replace(f"profile {path}", path) as temporary:
+        temporary.write_text(json.dumps(profile_values(profile), indent=1) + "\n", encoding="utf-8")
 
 
 def read_profile_file(path: Path) -> Profile:

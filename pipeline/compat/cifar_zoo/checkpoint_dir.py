@@ -8,7 +8,6 @@ checkpoint/earlier-1/        the same files of a previous run
 
 from __future__ import annotations
 
-import os
 import re
 import secrets
 import shutil
@@ -20,6 +19,7 @@ from pipeline.checkpointing.directory import checkpoints, head_of
 from pipeline.checkpointing.lock import DirectoryLock
 from pipeline.compat.cifar_zoo.log_format import ZooEpoch, best_accuracy, with_row
 from pipeline.compat.cifar_zoo.translate import BEST
+from pipeline.core.io.atomic_write import atomic_replace
 
 LOG = "log.txt"
 _RUN_FILE = re.compile(rf"step-\d+(-\d+)?|latest|{BEST}|{re.escape(LOG)}|report|tensorboard")
@@ -65,10 +65,8 @@ class ZooCheckpointDir:
         *before, _ = now.splitlines(keepends=True)
         if best_accuracy(now) > best_accuracy("".join(before)):
             self._best = updates
-        temporary = self._log.with_name(f".{LOG}.tmp")
-        temporary.parent.mkdir(parents=True, exist_ok=True)
-        temporary.write_text(now, encoding="utf-8")
-        os.replace(temporary, self._log)
+        with atomic_replace(str(self._log), self._log) as temporary:
+            temporary.write_text(now, encoding="utf-8")
 
     def settle(self) -> None:
         """Copy the checkpoint of a new best epoch to best/."""

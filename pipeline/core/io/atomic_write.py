@@ -13,6 +13,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from pipeline.core.error_report import error_chain
 from pipeline.errors import UserError, first_line
 
 OVER_QUOTA = "the disk is full: the quota is exhausted"
@@ -106,12 +107,7 @@ def is_disk_full(error: BaseException, *, free_bytes: int, needed_bytes: int) ->
 
 
 def _error_numbers(error: BaseException) -> list[int]:
-    causes: list[BaseException] = []
-    cause: BaseException | None = error
-    while cause is not None and cause not in causes:
-        causes.append(cause)
-        cause = cause.__cause__ or cause.__context__
-    return [cause.errno for cause in causes if isinstance(cause, OSError) and cause.errno is not None]
+    return [cause.errno for cause in error_chain(error) if isinstance(cause, OSError) and cause.errno is not None]
 
 
 def _disk_of(directory: Path) -> str:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import astuple
 from pathlib import Path
 
@@ -37,8 +36,6 @@ def shared_profile(
     path = directory / f"{hashlib.sha256(identity.encode()).hexdigest()[:16]}.json"
     if not path.exists():
         (measured,) = measure().all_devices
-        with suppress(OSError):  # `save_profile` reports the failure
-            directory.mkdir(parents=True, exist_ok=True)
         # The saved profile includes estimates for the job's other kinds of GPU.
         save_profile(path, profile_of(cache.devices.for_all_kinds(measured)))
     return read_profile_file(path)
