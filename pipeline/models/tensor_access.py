@@ -1,4 +1,4 @@
-"""Classify what a torch function does with its tensors, and replace the memory of a tensor object."""
+"""Classify what a torch function does with its tensors, walk their autograd graph, and replace a tensor's memory."""
 
 from __future__ import annotations
 
@@ -100,6 +100,18 @@ def set_value(tensor: Tensor, value: Tensor) -> None:
             patches.TENSOR_HOOKS.set(tensor, _backward_hooks=hooks)
         if accumulation_hooks is not None:
             patches.TENSOR_HOOKS.set(tensor, _post_accumulate_grad_hooks=accumulation_hooks)
+
+
+def autograd_graph(roots: Iterable[Any]) -> dict[Any, list[Any]]:
+    """Map each node that a backward from the nodes `roots` would run to the nodes that it passes gradients to."""
+    graph: dict[Any, list[Any]] = {}
+    pending = list(roots)
+    while pending:
+        node = pending.pop()
+        if node is not None and node not in graph:
+            graph[node] = [child for child, _ in node.next_functions if child is not None]
+            pending += graph[node]
+    return graph
 
 
 def hook_tables(tensor: Tensor) -> list[dict[int, Any]]:

@@ -21,7 +21,7 @@ from typing_extensions import override
 from pipeline.core import patches
 from pipeline.core.program_code import is_users_file
 from pipeline.models.forward_code import may_recompute, may_watch_gradients
-from pipeline.models.tensor_access import tensors_in
+from pipeline.models.tensor_access import autograd_graph, tensors_in
 from pipeline.split.operations import is_shared
 from pipeline.split.refusal import refusal
 from pipeline.split.remote import is_query, only_read
@@ -110,14 +110,7 @@ def feeds_other_outputs(pause: Any, position: int) -> bool:
 
 def nodes_below(outputs: Sequence[Any]) -> set[Any]:
     """Return the nodes of the graph that a backward from these tensors or edges would run."""
-    pending = [output.grad_fn if isinstance(output, Tensor) else output.node for output in outputs]
-    nodes = set()
-    while pending:
-        node = pending.pop()
-        if node is not None and node not in nodes:
-            nodes.add(node)
-            pending += [child for child, _ in node.next_functions]
-    return nodes
+    return set(autograd_graph(output.grad_fn if isinstance(output, Tensor) else output.node for output in outputs))
 
 
 class Watched(Tensor):

@@ -35,6 +35,7 @@ from torch.autograd.graph import GradientEdge, get_gradient_edge
 
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
+from pipeline.models.tensor_access import autograd_graph
 from pipeline.torch_internals import engine_run_backward, saved_tensors_show_hooks
 
 logger = get_logger(__name__)
@@ -141,7 +142,7 @@ def backward_inputs(outputs: Sequence[Tensor], gradients: Gradients, inputs: Seq
         The rest of that backward.
     """
     roots = [get_gradient_edge(output).node for output in outputs]
-    graph = _graph_from(roots)
+    graph = autograd_graph(roots)
     rest = WeightGradients()
     is_plain = any(_NEEDS_PLAIN_BACKWARD.search(kind.__name__) for kind in set(map(type, graph)))
     groups = [] if is_plain or not can_split() else _groups(graph, _input_path(graph, inputs), roots)
@@ -157,17 +158,6 @@ def backward_inputs(outputs: Sequence[Tensor], gradients: Gradients, inputs: Seq
         for hook in hooks:
             hook.remove()
     return rest
-
-
-def _graph_from(roots: Iterable[Node]) -> Graph:
-    graph: dict[Node, list[Node]] = {}
-    pending = list(roots)
-    while pending:
-        node = pending.pop()
-        if node not in graph:
-            children = graph[node] = [child for child, _ in node.next_functions if child is not None]
-            pending += children
-    return graph
 
 
 def _input_path(graph: Graph, inputs: Iterable[Tensor]) -> set[Node]:

@@ -32,7 +32,7 @@ from pipeline.models.replay.errors import CannotCut
 from pipeline.models.replay.intercept import Unit, UnitSeeds
 from pipeline.models.replay.trial import Trial, explained, trial_of, without_collectives
 from pipeline.models.replay.units import COPY_REMEDY
-from pipeline.models.tensor_access import tensors_in
+from pipeline.models.tensor_access import autograd_graph, tensors_in
 from pipeline.torch_internals import DisableTorchFunction, has_storage
 
 TOLERANCE = 1e-4  # relative to a value's norm, as are the next two tolerances
@@ -172,7 +172,9 @@ def _run(recipe: Recipe, model: nn.Module, starts: Sequence[int], *, training: b
         names = {id(parameter): name for name, parameter in model.named_parameters()}
         # All stages run in this process, so a tensor that bypasses a cut in a global store still arrives. But the
         # store then holds the last forward's tensor for both forwards.
-        graphs = [{node for node in _nodes(loss) if not hasattr(node, "variable")} for loss, *_ in tensors]
+        graphs = [
+            {node for node in autograd_graph([loss.grad_fn]) if not hasattr(node, "variable")} for loss, *_ in tensors
+        ]
         outcomes[0].crosses_forwards = training and not graphs[0].isdisjoint(graphs[1])
         for outcome, (loss, *_) in zip(outcomes, tensors, strict=True):
             outcome.loss = loss.detach().float()
@@ -213,31 +215,19 @@ def fold(tensor: Tensor) -> Tensor:
     return folded.nan_to_num(0.0, 0.0, 0.0)
 
 
-def _nodes(loss: Tensor) -> list[Any]:
-    """Return the nodes of the graph of `loss`, its own first."""
-    nodes = [] if loss.grad_fn is None else [loss.grad_fn]
-    seen = set(nodes)
-    for node in nodes:
-        for child, _ in node.next_functions:
-            if child is not None and child not in seen:
-                seen.add(child)
-                nodes.append(child)
-    return nodes
-
-
 def _paths(loss: Tensor) -> dict[int, int]:
     """Return id(leaf) -> the number of paths to it in the graph of `loss`; a custom Function multiplies them."""
-    nodes = _nodes(loss)
-    waiting = Counter(child for node in nodes for child, _ in node.next_functions)
-    counts = Counter(nodes[:1])
-    ready = nodes[:1]
+    graph = autograd_graph([loss.grad_fn])
+    waiting = Counter(child for children in graph.values() for child in children)
+    ready: list[Any] = [] if loss.grad_fn is None else [loss.grad_fn]
+    counts = Counter(ready)
     path_counts = Counter[int]()
     for node in ready:
         is_custom = isinstance(node, torch.autograd.function.BackwardCFunction)
         count = counts[node] * (zlib.crc32(node.name().encode()) if is_custom else 1) % PRIME
         if hasattr(node, "variable") and not is_custom:
             path_counts[id(node.variable)] = (path_counts[id(node.variable)] + count) % PRIME
-        for child in (child for child, _ in node.next_functions if child is not None):
+        for child in graph[node]:
             counts[child] += count
             waiting[child] -= 1
             if not waiting[child]:
