@@ -331,11 +331,6 @@ LOSS_WEIGHTS = Patch(
     "Module._parameters",
     "A model holds the weights of its loss for the stages, but its files and its size are without them.",
 )
-MODEL_SIZE = Patch(
-    "transformers",
-    "PreTrainedModel.num_parameters",
-    "Trainer counts at every batch, which is slow, and would count the 4-bit weights of other stages by half.",
-)
 GRADIENT_EVENTS = Patch(
     "transformers",
     "Trainer.training_step CallbackHandler.on_substep_end CallbackHandler.on_optimizer_step",

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -45,7 +44,7 @@ class Jobs:
     def __init__(self, trainer: Any, args: Any) -> None:
         self.world = _join(args)
         self.latest: TrainerJob | None = None
-        self._model_size: int | None = None  # number of the model's parameters, without the embeddings
+        self.model_size: int | None = None  # number of the model's parameters, without the embeddings
         self.identify: Callable[[], None]
         self._trainer = trainer
         self._is_making_loader = False  # whether the arguments show the global batch's size
@@ -101,7 +100,7 @@ class Jobs:
             code = {**loss.own_code(), "models": loss.other_models()}
             add_loss_weights(trainer.model, _unwrapped(trainer.optimizer), code)
             self.latest = TrainerJob(trainer.model, _unwrapped(trainer.optimizer), loss, self.world, trainer.args)
-            self._model_size = None
+            self.model_size = None
             self.follow_main()
         elif _unwrapped(trainer.optimizer) is not self.running.optimizer:
             raise UserError("the trainer's optimiser was replaced after its first step or evaluation; set it earlier")
@@ -123,13 +122,7 @@ class Jobs:
         count: Any = getattr(self._trainer.model, "num_parameters", None)
         if getattr(count, "__func__", None) is transformers.PreTrainedModel.num_parameters:
             with without_loss_weights(self._trainer.model):
-                self._model_size = count(exclude_embeddings=True)
-
-    def counting_the_whole_model(self) -> AbstractContextManager[None]:
-        """Return a context in which the model has the size that `count_parameters` has noted."""
-        if self._model_size is None:
-            return nullcontext()
-        return patches.MODEL_SIZE.applied(self._trainer.model, num_parameters=lambda **_: self._model_size)
+                self.model_size = count(exclude_embeddings=True)
 
     def start(self, batch: Batch) -> None:
         trainer = self._trainer

@@ -228,8 +228,13 @@ class Trainer(transformers.Trainer):
 
     @override
     def floating_point_ops(self, inputs: dict[str, Any]) -> int:
-        with self.__jobs.counting_the_whole_model():
-            return super().floating_point_ops(inputs)
+        """Use the recorded size: Trainer's count is slow, and halves the 4-bit weights of other stages."""
+        inherited = super().floating_point_ops
+        size = self.__jobs.model_size
+        if size is None or getattr(inherited, "__func__", None) is not transformers.Trainer.floating_point_ops:
+            return inherited(inputs)
+        main_input = getattr(self.model, "main_input_name", "input_ids")
+        return 6 * int(inputs[main_input].numel()) * size if main_input in inputs else 0
 
     @override
     def _move_model_to_device(self, model: nn.Module, device: torch.device) -> None:
