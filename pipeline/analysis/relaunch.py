@@ -14,10 +14,11 @@ from typing import NamedTuple
 from pipeline.analysis.stage_costs import StageCosts, check_model
 from pipeline.core.attempt import Attempt
 from pipeline.core.config.base import FIT
+from pipeline.core.io.records import LARGEST_COUNT
 from pipeline.errors import UserError
 from pipeline.hetero.slowdowns import Selector, Slow, Slowdowns
 from pipeline.models.min_batch_size import has_batch_norm
-from pipeline.models.profile_file import LARGEST_COUNT, BlockCost, Conditions, DeviceCosts, Profile, ProfiledData
+from pipeline.models.profile_file import BlockCost, Conditions, DeviceCosts, Profile, ProfiledData
 from pipeline.placement import Place, Placement
 from pipeline.planning.links import CPU, is_of_gpus
 from pipeline.planning.problem import SHORTEST_S

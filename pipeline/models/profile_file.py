@@ -19,23 +19,23 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import asdict, dataclass, fields
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from functools import partial
 from itertools import pairwise
 from math import isfinite, prod
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any, TypeVar
+
+import msgspec
 
 from pipeline.core.activation_compression import compressed_share
 from pipeline.core.io.atomic_write import atomic_replace
+from pipeline.core.io.records import Share, convert, read_record
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.io.text_files import UnreadableFile, read_text
-from pipeline.core.limits import quoted, shorten
-from pipeline.core.registry import did_you_mean
+from pipeline.core.limits import quoted
 from pipeline.errors import UserError
-
-LARGEST_COUNT = 10**18
-
 
 FORMAT = 2
 MAX_SPREAD = 2
@@ -43,92 +43,7 @@ MAX_SECONDS = 1e6  # longest time of one block or one message
 MAX_SAMPLE_SIZE = 10**12  # most elements in one input of one sample
 
 
-class JsonFields:
-    """A JSON object with known keys. Keys named "comment" or starting with "_" are ignored; null means absent.
-
-    Args:
-        raw: the parsed value.
-        where: its name in error messages, such as "block 3"; empty for the top level.
-        keys: all keys that it may have.
-
-    Raises:
-        ValueError: here and in every method, for an unknown or missing key, or a value of the wrong kind.
-    """
-
-    def __init__(self, raw: Any, where: str, keys: Collection[str]) -> None:
-        self._prefix = f"{where}: " if where else ""
-        if not isinstance(raw, dict):
-            raise self.error(f"expected an object with {', '.join(keys)}, found {quoted(raw)}")
-        for key in raw:
-            if key not in keys and key != "comment" and not key.startswith("_"):
-                raise self.error(f"unknown key {quoted(key)}{did_you_mean(shorten(key), keys)}")
-        self._raw: dict[str, Any] = raw
-
-    def error(self, what: str) -> ValueError:
-        """Return an error about this object."""
-        return ValueError(self._prefix + what)
-
-    def __contains__(self, key: str) -> bool:
-        return self._raw.get(key) is not None
-
-    def __getitem__(self, key: str) -> Any:
-        if key not in self:
-            raise self.error(f"the key {key!r} is missing")
-        return self._raw[key]
-
-    def text(self, key: str) -> str:
-        """Return a string; a number is converted to a string."""
-        if isinstance(self[key], dict | list | bool):
-            raise self.error(f"{key} is {quoted(self[key])}, expected text")
-        return str(self[key])
-
-    def switch(self, key: str) -> bool:
-        """Return true or false; false if the key is absent."""
-        value = self._raw.get(key)
-        if not isinstance(value, bool | None):
-            raise self.error(f"{key} is {quoted(value)}, expected true or false")
-        return bool(value)
-
-    def array(self, key: str) -> list[Any]:
-        """Return a list; an empty list if the key is absent."""
-        value = self._raw.get(key)
-        if not isinstance(value, list | None):
-            raise self.error(f"{key} is {quoted(value)}, expected a list")
-        return value or []
-
-    def number(self, key: str, *, most: float) -> float:
-        """Return a number from 0 to `most`; it may be in quotes."""
-        return self._number(key, self[key], most)
-
-    def count(self, key: str) -> int:
-        """Return a whole number from 0 on; it may be in quotes, or written as 1e6."""
-        return self._count(key, self[key])
-
-    def optional_count(self, key: str) -> int | None:
-        """Return `count(key)`, or None if the key is absent."""
-        return self.count(key) if key in self else None
-
-    def numbers(self, key: str, *, most: float) -> tuple[float, ...]:
-        """Return a list of numbers, each checked as by `number`."""
-        return tuple(self._number(key, element, most) for element in self.array(key))
-
-    def counts(self, key: str) -> tuple[int, ...]:
-        """Return a list of whole numbers, each checked as by `count`."""
-        return tuple(self._count(key, element) for element in self.array(key))
-
-    def _number(self, key: str, value: Any, most: float) -> float:
-        try:
-            if not isinstance(value, bool) and 0 <= float(value) <= most:
-                return float(value)
-        except (TypeError, ValueError, OverflowError):
-            pass
-        raise self.error(f"{key} is {quoted(value)}, expected a number from 0 to {most:g}")
-
-    def _count(self, key: str, value: Any) -> int:
-        number = self._number(key, value, LARGEST_COUNT)
-        if not number.is_integer():
-            raise self.error(f"{key} is {quoted(value)}, expected a whole number")
-        return value if isinstance(value, int) else int(number)
+Seconds = Annotated[float, msgspec.Meta(le=MAX_SECONDS)]
 
 
 @dataclass(frozen=True)
@@ -149,19 +64,19 @@ class BlockCost:
     """
 
     name: str
-    forward_s: float
-    backward_s: float
+    forward_s: Seconds
+    backward_s: Seconds
     output_bytes: int
     parameter_bytes: int
     activation_bytes: int | None = None
     workspace_bytes: int | None = None
     largest_bytes: int = 0
-    update_s: float = 0.0
+    update_s: Seconds = 0.0
     frozen_bytes: int | None = None
-    output_float32: float | None = None
-    output_float16: float | None = None
-    launch_s: float | None = None
-    trained_float16: float | None = None
+    output_float32: Share | None = None
+    output_float16: Share | None = None
+    launch_s: Seconds | None = None
+    trained_float16: Share | None = None
 
     @property
     def trained_bytes(self) -> int:
@@ -288,7 +203,7 @@ class LinkCost:
     source: str
     target: str
     sizes: tuple[int, ...]
-    seconds: tuple[float, ...]
+    seconds: tuple[Seconds, ...]
 
     def __post_init__(self) -> None:
         if not self.sizes or len(self.sizes) != len(self.seconds):
@@ -347,6 +262,9 @@ class Profile:
         """Return the link from `source` to `target`, else the reverse one; None if neither was measured."""
         by_hosts = {(link.source, link.target): link for link in self.links}
         return by_hosts.get((source, target)) or by_hosts.get((target, source))
+
+
+Device = TypeVar("Device", DeviceCosts, Profile)
 
 
 def profile_of(devices: Sequence[DeviceCosts], links: Sequence[LinkCost] = ()) -> Profile:
@@ -440,102 +358,60 @@ def parse_profile_values(raw: Mapping[str, Any]) -> Profile:
             f"has format {quoted(number)}, and this version of heturun reads formats up to {FORMAT}; "
             "upgrade heturun, or measure again"
         )
-    top = JsonFields(raw, "", ("format", *_keys(DeviceCosts), "devices", "links"))
-    devices = [_read_device(top, "")]
-    for index, device_values in enumerate(top.array("devices")):
-        devices.append(
-            _read_device(JsonFields(device_values, f"devices[{index}]", _keys(DeviceCosts)), f"devices[{index}], ")
-        )
-    return profile_of(
-        devices, [link_of(link_values, f"links[{index}]") for index, link_values in enumerate(top.array("links"))]
-    )
+    if isinstance(raw, dict):
+        raw = {key: value for key, value in raw.items() if key != "format"}
+    devices = partial(_read_each, "devices", device_of)
+    return _read_device(Profile, raw, "", devices=devices, links=partial(_read_each, "links", link_of))
 
 
-def device_of(raw: Mapping[str, Any]) -> DeviceCosts:
+def device_of(raw: Mapping[str, Any], where: str = "") -> DeviceCosts:
     """Parse the result of `device_values`."""
-    return _read_device(JsonFields(raw, "", _keys(DeviceCosts)), "")
+    return _read_device(DeviceCosts, raw, where)
 
 
 def link_of(raw: Mapping[str, Any], where: str = "link") -> LinkCost:
     """Parse the result of `link_values`."""
-    link = JsonFields(raw, where, ("from", "to", "bytes", "seconds"))
-    values = link.text("from"), link.text("to"), link.counts("bytes"), link.numbers("seconds", most=MAX_SECONDS)
-    try:
-        return LinkCost(*values)
-    except ValueError as error:
-        raise link.error(str(error)) from None
+    return read_record(LinkCost, raw, where, renamed={"source": "from", "target": "to", "sizes": "bytes"})
 
 
-def _keys(kind: type[Any]) -> tuple[str, ...]:
-    return tuple(field.name for field in fields(kind))
+def _read_each(key: str, read: Callable[[Any, str], Any], raw: Any) -> tuple[Any, ...]:
+    return tuple(read(element, f"{key}[{index}]") for index, element in enumerate(convert(key, raw, list)))
 
 
-def _read_device(device: JsonFields, prefix: str) -> DeviceCosts:
-    conditions = _read_conditions(JsonFields(device["conditions"], f"{prefix}conditions", _keys(Conditions)))
-    costs = tuple(_read_cost(cost, f"{prefix}block {index}") for index, cost in enumerate(device.array("costs")))
-    if not costs:
-        raise device.error("the key 'costs' is missing")
-    cores = data = None
-    if "cores" in device:
-        shared = JsonFields(device["cores"], f"{prefix}cores", _keys(SharedCores))
-        rate = shared.number("reduce_bytes_per_s", most=LARGEST_COUNT)
-        cores = SharedCores(shared.number("spread", most=MAX_SPREAD), rate)
-    if "data" in device:
-        data = _read_data(JsonFields(device["data"], f"{prefix}data", _keys(ProfiledData)), len(conditions.shapes))
-    host = device.text("host") if "host" in device else ""
-    memory_bytes = device.optional_count("memory_bytes")
-    return DeviceCosts(conditions, costs, host, memory_bytes, cores, data, device.counts("gpus"))
+def _read_device(kind: type[Device], raw: Any, where: str, **readers: Any) -> Device:
+    tied = partial(_read_each, "tied", partial(read_record, TiedSize))
+    device = read_record(
+        kind,
+        raw,
+        where,
+        conditions=lambda conditions: read_record(Conditions, conditions, "conditions", inputs=_read_inputs),
+        costs=_read_costs,
+        cores=lambda cores: read_record(SharedCores, cores, "cores"),
+        data=lambda data: read_record(ProfiledData, data, "data", tied=tied),
+        **readers,
+    )
+    num_inputs = len(device.conditions.shapes)
+    if device.data is not None and len(device.data.dtypes) != num_inputs:
+        problem = f"{len(device.data.dtypes)} dtypes for {num_inputs} inputs, expected one per input"
+        raise ValueError(f"{where} data: {problem}".lstrip())
+    return device
 
 
-def _read_conditions(source: JsonFields) -> Conditions:
-    inputs = re.sub(r"(?<=\d) *[xX\u00d7] *(?=\d)", "x", source.text("inputs"))
+def _read_inputs(raw: Any) -> str:
+    inputs = re.sub(r"(?<=\d) *[xX\u00d7] *(?=\d)", "x", str(raw))
     shapes = len(inputs) <= 10_000 and all(re.fullmatch(r"([0-9]{1,12}(x[0-9]{1,12})*)?", s) for s in inputs.split(" "))
     if not shapes or any(prod(shape) > MAX_SAMPLE_SIZE for shape in shapes_of(inputs)):
-        raise source.error(f"inputs is {quoted(inputs)}, expected the shape of a sample, such as '3x32x32'")
-    return Conditions(
-        source.text("model"),
-        source.count("batch"),
-        inputs,
-        source.text("device"),
-        source.text("precision"),
-        channels_last=source.switch("channels_last"),
-    )
+        raise ValueError(f"inputs is {quoted(inputs)}, expected the shape of a sample, such as '3x32x32'")
+    return inputs
 
 
-def _read_data(source: JsonFields, num_inputs: int) -> ProfiledData:
-    dtypes = tuple(map(str, source.array("dtypes")))
-    if len(dtypes) != num_inputs:
-        raise source.error(f"{len(dtypes)} dtypes for {num_inputs} inputs, expected one per input")
-    places = source.optional_count("places") or 0
-    tied = tuple(map(_read_tied, source.array("tied"))) if "tied" in source else None
-    num_classes, vocab_size, batch_size = map(source.optional_count, ("num_classes", "vocab_size", "batch_size"))
-    return ProfiledData(dtypes, num_classes, vocab_size, places, tied, batch_size)
-
-
-def _read_tied(raw: Any) -> TiedSize:
-    tie = JsonFields(raw, "tied", _keys(TiedSize))
-    return TiedSize(
-        tie.text("owner"), tie.text("borrower"), tie.count("nbytes"), tie.text("name"), tie["frozen"] is True
-    )
-
-
-def _read_cost(raw: Any, where: str) -> BlockCost:
-    if isinstance(raw, dict) and isinstance(raw.get("name"), str):
-        where += f", {quoted(raw['name'])}"
-    cost = JsonFields(raw, where, _keys(BlockCost))
-    return BlockCost(
-        cost.text("name"),
-        cost.number("forward_s", most=MAX_SECONDS),
-        cost.number("backward_s", most=MAX_SECONDS),
-        cost.count("output_bytes"),
-        cost.count("parameter_bytes"),
-        cost.optional_count("activation_bytes"),
-        cost.optional_count("workspace_bytes"),
-        cost.optional_count("largest_bytes") or 0,
-        cost.number("update_s", most=MAX_SECONDS) if "update_s" in cost else 0.0,
-        frozen_bytes=cost.optional_count("frozen_bytes"),
-        output_float32=cost.number("output_float32", most=1) if "output_float32" in cost else None,
-        output_float16=cost.number("output_float16", most=1) if "output_float16" in cost else None,
-        launch_s=cost.number("launch_s", most=MAX_SECONDS) if "launch_s" in cost else None,
-        trained_float16=cost.number("trained_float16", most=1) if "trained_float16" in cost else None,
-    )
+def _read_costs(raw: Any) -> tuple[BlockCost, ...]:
+    costs = []
+    for index, cost in enumerate(convert("costs", raw, list)):
+        where = f"block {index}"
+        if isinstance(cost, dict) and isinstance(cost.get("name"), str):
+            where += f", {quoted(cost['name'])}"
+        costs.append(read_record(BlockCost, cost, where, name=str))
+    if not costs:
+        raise ValueError("costs is empty, expected one entry per block")
+    return tuple(costs)

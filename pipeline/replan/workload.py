@@ -6,19 +6,18 @@ Both reports come from other hosts as JSON, and are checked when they are read.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
-from contextlib import contextmanager
-from dataclasses import asdict, dataclass, fields
+from dataclasses import asdict, dataclass, fields, replace
+from functools import partial
 from typing import Any, NamedTuple
 
 from pipeline.core.all_reduce_codecs import CODECS
 from pipeline.core.io.formatting import plural
+from pipeline.core.io.records import PositiveFloat, PositiveInt, Share, read_record
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.limits import MAX_WORKERS, quoted
-from pipeline.core.memory_footprint import Footprint
 from pipeline.errors import UserError
 from pipeline.models.memory_terms import NO_SCRATCH, StepScratch
-from pipeline.models.profile_file import LARGEST_COUNT, JsonFields, Profile, parse_profile_values, profile_values
+from pipeline.models.profile_file import Profile, parse_profile_values, profile_values
 from pipeline.planning.problem import Strategy
 from pipeline.schedules.config import MAX_IN_FLIGHT
 from pipeline.schedules.orders import SCHEDULES
@@ -27,6 +26,10 @@ from pipeline.schedules.orders import SCHEDULES
 WORKLOAD = "workload"
 DEVICE = "device report"
 MAX_MICROBATCHES = 1 << 20
+_UNREAD_KEYS = (  # the keys of a strategy that re-planning does not use
+    *("stages_per_worker", "min_stages", "options", "uses_servers", "in_waves", "zero_staleness"),
+    "allows_early_backwards",  # in the stored jobs of 0.4.0 and 0.5.0
+)
 
 
 class Layout(NamedTuple):
@@ -37,9 +40,9 @@ class Layout(NamedTuple):
     """
 
     partitions: tuple[tuple[int, ...], ...]
-    microbatches: tuple[int, ...]
+    microbatches: tuple[PositiveInt, ...]
     schedule: str
-    stages_per_worker: int = 1
+    stages_per_worker: PositiveInt = 1
     batch_sizes: tuple[int, ...] = ()
 
     @property
@@ -60,10 +63,10 @@ class DeviceReport(NamedTuple):
         free_bytes: the memory that other programs leave free on a GPU that the worker does not share.
     """
 
-    memory_bytes: float
-    speed: float
+    memory_bytes: PositiveFloat
+    speed: PositiveFloat
     is_gpu: bool
-    free_bytes: float | None = None
+    free_bytes: PositiveFloat | None = None
 
     def to_json(self) -> str:
         return json.dumps(self._asdict())
@@ -71,13 +74,7 @@ class DeviceReport(NamedTuple):
     @staticmethod
     def from_json(text: str) -> DeviceReport:
         """The inverse of `to_json`; raises `ValueError` for other text."""
-        report = JsonFields(parse_json(text), "device report", DeviceReport._fields)
-        return DeviceReport(
-            memory_bytes=_positive(report, "memory_bytes"),
-            speed=_positive(report, "speed"),
-            is_gpu=report["is_gpu"] is True,
-            free_bytes=_positive(report, "free_bytes") if "free_bytes" in report else None,
-        )
+        return read_record(DeviceReport, parse_json(text), "device report")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -105,23 +102,23 @@ class Workload:
     profile: Profile
     speed: float
     layout: Layout
-    memory_bytes: tuple[float, ...]
+    memory_bytes: tuple[PositiveFloat, ...]
     strategy: Strategy
-    samples: int
-    first_pipelines: int
+    samples: PositiveInt
+    first_pipelines: PositiveInt
     fits: bool = True
     other_schedule: str = ""
-    least_samples: int = 1
+    least_samples: PositiveInt = 1
     least_share: int = 0
-    overhead: float = 0.0
+    overhead: Share = 0.0
     moments: float = 1.0
     scratch: StepScratch = NO_SCRATCH
     input_bytes: int = 0
     recompute: bool = False
-    accumulate: int = 1
+    accumulate: PositiveInt = 1
     bandwidth: float = 0.0
     activation_compression: str | None = None
-    min_replicas: int = 1
+    min_replicas: PositiveInt = 1
     relay_host: str | None = None
 
     def to_json(self) -> str:
@@ -133,111 +130,49 @@ class Workload:
     @staticmethod
     def from_json(text: str) -> Workload:
         """The inverse of `to_json`; raises `ValueError` for other text."""
-        stored = JsonFields(parse_json(text), "workload", [field.name for field in fields(Workload)])
-        with _as_value_error(stored):
-            profile = parse_profile_values(stored["profile"])
-            compression = stored.text("activation_compression") if "activation_compression" in stored else None
-            profile.costs[0].sent_bytes(compression)
-            workload = Workload(
-                profile=profile,
-                speed=stored.number("speed", most=LARGEST_COUNT),
-                layout=_read_layout(stored["layout"], blocks=len(profile.costs)),
-                memory_bytes=stored.numbers("memory_bytes", most=LARGEST_COUNT),
-                fits="fits" not in stored or stored["fits"] is True,
-                strategy=_read_strategy(stored["strategy"]),
-                other_schedule=stored["other_schedule"] and _schedule(stored, "other_schedule"),
-                overhead=stored.number("overhead", most=1),
-                scratch=StepScratch(*stored.numbers("scratch", most=LARGEST_COUNT)),
-                input_bytes=stored.count("input_bytes"),
-                recompute=stored["recompute"] is True,
-                activation_compression=compression,
-                moments=stored.number("moments", most=LARGEST_COUNT),
-                bandwidth=stored.number("bandwidth", most=LARGEST_COUNT),
-                samples=_count(stored, "samples"),
-                first_pipelines=_count(stored, "first_pipelines"),
-                least_samples=_count(stored, "least_samples"),
-                least_share=stored.optional_count("least_share") or 0,
-                accumulate=_count(stored, "accumulate"),
-                min_replicas=_count(stored, "min_replicas"),
+        try:
+            workload = read_record(
+                Workload,
+                parse_json(text),
+                "workload",
+                profile=parse_profile_values,
+                layout=partial(read_record, Layout, where="layout"),
+                strategy=_read_strategy,
             )
-        if len(workload.memory_bytes) != sum(workload.layout.depths) or not all(workload.memory_bytes):
-            raise stored.error("expected a memory size for every worker")
-        if not profile.conditions.batch:
-            raise stored.error("the costs were measured on zero samples")
-        return workload
+            workload.profile.costs[0].sent_bytes(workload.activation_compression)
+        except (UserError, KeyError) as error:
+            raise ValueError(f"workload: {error}") from None
+        _check(workload)
+        return replace(workload, layout=workload.layout._replace(batch_sizes=()), relay_host=None)
 
 
-@contextmanager
-def _as_value_error(given: JsonFields) -> Iterator[None]:
-    try:
-        yield
-    except (UserError, TypeError, KeyError) as error:
-        raise given.error(str(error)) from None
-
-
-def _positive(given: JsonFields, key: str) -> float:
-    if not (value := given.number(key, most=LARGEST_COUNT)):
-        raise given.error(f"{key} is 0, expected a positive number")
-    return value
-
-
-def _count(given: JsonFields, key: str) -> int:
-    _positive(given, key)
-    return given.count(key)
-
-
-def _schedule(given: JsonFields, key: str) -> str:
-    if (name := given.text(key)) not in SCHEDULES:  # never FILE.py:NAME, which would be run
-        raise given.error(f"{key} is {quoted(name)}, expected a built-in schedule")
-    return name
-
-
-def _read_layout(raw: Any, *, blocks: int) -> Layout:
-    layout = JsonFields(raw, "layout", Layout._fields)
-    partitions = tuple(
-        JsonFields({"counts": counts}, "layout", ["counts"]).counts("counts") for counts in layout["partitions"]
-    )
-    shares = layout.counts("microbatches")
-    per_worker = _count(layout, "stages_per_worker")
-    if not 0 < len(partitions) == len(shares) <= MAX_WORKERS or not 0 < min(shares) <= sum(shares) <= MAX_MICROBATCHES:
-        raise layout.error("expected a partition and a number of micro-batches for every pipeline")
-    if any(sum(counts) != blocks or 0 in counts or len(counts) % per_worker for counts in partitions):
-        raise layout.error(f"expected partitions of {blocks} blocks, with {plural(per_worker, 'stage')} per worker")
-    return Layout(partitions, shares, _schedule(layout, "schedule"), per_worker)
+def _check(workload: Workload) -> None:
+    """Raise `ValueError` if the parts of a workload do not fit together."""
+    layout = workload.layout
+    blocks = len(workload.profile.costs)
+    per_worker = layout.stages_per_worker
+    for name in (layout.schedule, workload.strategy.schedule, workload.other_schedule or layout.schedule):
+        if name not in SCHEDULES:  # never FILE.py:NAME, which would be run
+            raise ValueError(f"workload: {quoted(name)} is not a built-in schedule")
+    shares = layout.microbatches
+    if not 0 < len(layout.partitions) == len(shares) <= MAX_WORKERS or sum(shares) > MAX_MICROBATCHES:
+        raise ValueError("layout: expected a partition and a number of micro-batches for every pipeline")
+    if any(sum(counts) != blocks or 0 in counts or len(counts) % per_worker for counts in layout.partitions):
+        raise ValueError(
+            f"layout: expected partitions of {blocks} blocks, with {plural(per_worker, 'stage')} per worker"
+        )
+    if len(workload.memory_bytes) != sum(layout.depths):
+        raise ValueError("workload: expected a memory size for every worker")
+    if not workload.profile.conditions.batch:
+        raise ValueError("workload: the costs were measured on zero samples")
 
 
 def _read_strategy(raw: Any) -> Strategy:
-    keys = [field.name for field in fields(Strategy)]
-    keys.append("allows_early_backwards")  # ignored; the stored jobs of 0.4.0 and 0.5.0 have this key
-    strategy = JsonFields(raw, "strategy", keys)
-    codec = strategy.text("codec") if "codec" in strategy else ""
-    if codec and codec not in CODECS:
-        raise strategy.error(f"codec is {quoted(codec)}, expected {' or '.join(CODECS)}")
-    return Strategy(
-        _schedule(strategy, "schedule"),
-        _count(strategy, "microbatches"),
-        strategy.text("synchroniser"),
-        shared=strategy["shared"] is True,
-        footprint=Footprint(*strategy.numbers("footprint", most=LARGEST_COUNT)),
-        local_steps=_count(strategy, "local_steps"),
-        compressed=strategy["compressed"] is True,
-        codec=codec,
-        overlap=strategy.count("overlap"),
-        in_background="in_background" in strategy and strategy["in_background"] is True,
-        combines_hosts="combines_hosts" in strategy and strategy["combines_hosts"] is True,
-        extra_in_flight=strategy.optional_count("extra_in_flight") or 0,
-        in_flight=min(strategy.optional_count("in_flight") or 0, MAX_IN_FLIGHT),
-        predicts_weights="predicts_weights" in strategy and strategy["predicts_weights"] is True,
-        predicts_one_step="predicts_one_step" in strategy and strategy["predicts_one_step"] is True,
-        shares_counts="shares_counts" in strategy and strategy["shares_counts"] is True,
-        nccl_duplex="nccl_duplex" in strategy and strategy["nccl_duplex"] is True,
-        waits_for_transfers="waits_for_transfers" in strategy and strategy["waits_for_transfers"] is True,
-        is_variant="is_variant" in strategy and strategy["is_variant"] is True,
-        has_outer_optimiser="has_outer_optimiser" in strategy and strategy["has_outer_optimiser"] is True,
-        has_linear_updates="has_linear_updates" in strategy and strategy["has_linear_updates"] is True,
-        compresses_activations="compresses_activations" in strategy and strategy["compresses_activations"] is True,
-        fragments=_count(strategy, "fragments"),
-        gathered=strategy.number("gathered", most=LARGEST_COUNT),
-        allows_shares=strategy["allows_shares"] is True,
-        allows_unequal=strategy["allows_unequal"] is True,
-    )
+    if isinstance(raw, dict):
+        raw = {key: value for key, value in raw.items() if key not in _UNREAD_KEYS}
+    strategy = read_record(Strategy, raw, "strategy")
+    if strategy.codec and strategy.codec not in CODECS:
+        raise ValueError(f"strategy: codec is {quoted(strategy.codec)}, expected {' or '.join(CODECS)}")
+    if 0 in (strategy.microbatches, strategy.local_steps, strategy.fragments):
+        raise ValueError("strategy: microbatches, local_steps and fragments must be positive")
+    return replace(strategy, in_flight=min(strategy.in_flight, MAX_IN_FLIGHT))

@@ -15,13 +15,14 @@ import torch
 from pipeline.cluster.world import World
 from pipeline.core.attempt import ALL_REDUCE_OPTIONS, WORKLOAD_OUTLINE, AllReduceOptions, current_attempt
 from pipeline.core.config.base import FIT
+from pipeline.core.io.records import LARGEST_COUNT
 from pipeline.core.plugins import is_plugin
 from pipeline.core.sections import Partitions
 from pipeline.core.startup import startup_phase
 from pipeline.errors import UserError, attempt
 from pipeline.models.layered import LayeredModel
 from pipeline.models.min_batch_size import has_batch_norm
-from pipeline.models.profile_file import LARGEST_COUNT, BlockCost, Conditions, Profile, ProfiledData
+from pipeline.models.profile_file import BlockCost, Conditions, Profile, ProfiledData
 from pipeline.models.profiler import conditions_of, tied_size
 from pipeline.models.replay.cut import CutModel
 from pipeline.planning.links import CPU

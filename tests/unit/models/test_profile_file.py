@@ -53,7 +53,8 @@ def test_profile_accepts_hand_written_number_formats_and_comments(tmp_path, enco
         ({"update_s": True}, "update_s is True"),
         ({"update_ms": 3}, "unknown key 'update_ms'; did you mean update_s"),
         ({"backward_s": None}, "the key 'backward_s' is missing"),
-        ({"output_bytes": 0.5}, "output_bytes is 0.5, expected a whole number"),
+        ({"output_bytes": 0.5}, "output_bytes is 0.5, expected `int`"),
+        ({"output_float16": 1.5}, "output_float16 is 1.5, expected `float` <= 1"),
         ({"parameter_bytes": 10**400}, "parameter_bytes is 1000"),
     ],
 )
