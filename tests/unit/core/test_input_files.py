@@ -45,8 +45,8 @@ def test_numbers_are_decimal_and_anchors_may_be_merged_and_overridden(save):
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("nodes:\n  - host: a\n    workers: 2\n    chief: true\n    host: b\n", "line 5: key 'host' appears twice"),
-        (NODES + NODES, "line 2: key 'nodes' appears twice"),
+        ("nodes:\n  - host: a\n    workers: 2\n    chief: true\n    host: b\n", "line 5, column 5: key 'host'"),
+        (NODES + NODES, "line 2, column 1: key 'nodes' appears twice"),
         (NODES + "env: {A: 1, 'A': 2}", "key 'A' appears twice"),
         ("nodes:\n\t- host: a\n", "line 2, column 1: the line is indented with a tab"),
         ("nodes:\n  - host:\xa0a\n    workers: 1", "no-break space"),

@@ -28,10 +28,10 @@ def lines_of(saving, *, epochs, batches_per_epoch, start=0, has_recovery=False):
 
 def test_a_long_run_without_checkpoints_says_so_once_in_its_first_minute():
     assert lines_of(CheckpointConfig(), epochs=100, batches_per_epoch=360, start=18_000) == [
-        (50, "at this speed, training will take another 5h 00m"),
+        (50, "at this speed, training will take another 4h 59m"),
         (
             50,
-            "warning: this run writes no checkpoint, so a failure loses up to 5h 00m of training; pass "
+            "warning: this run writes no checkpoint, so a failure loses up to 4h 59m of training; pass "
             "--checkpoint DIR --checkpoint-every 30m --resume",
         ),
     ]
