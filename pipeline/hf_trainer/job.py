@@ -88,7 +88,7 @@ class TrainerJob:
     """
 
     _running: ClassVar[list[TrainerJob]] = []  # a process has one process group, and so one running job
-    _trained_in_stages: ClassVar[WeakSet[object]] = WeakSet()  # the modules and optimisers of earlier jobs
+    _trained_in_stages: ClassVar[WeakSet[nn.Module]] = WeakSet()  # the modules of earlier jobs
 
     def __init__(self, model: nn.Module, optimizer: Optimizer, loss: TrainerLoss, world: World, args: Any) -> None:
         if any(isinstance(parameter, Released) for parameter in model.parameters()):
@@ -259,11 +259,6 @@ class TrainerJob:
         self._until_closed.enter_context(ending_with_the_group(self.end))
         if self.is_split:
             self._until_closed.enter_context(self.methods.serving_at_barriers())
-        if self.optimizer in self._trained_in_stages and self.optimizer.state:
-            self.peers.warn_once(
-                "the model was split again, so the optimiser's state is reset for any layer that has moved to another "
-                "stage; to keep it, resume from a checkpoint or set --partition"
-            )
 
     def _may_keep_records(self, test: TrainerMeanTest, batch: Batch, *, for_training: bool) -> bool:
         """Return whether the loss's records can stay for a subclass's `log`.
@@ -409,7 +404,7 @@ class TrainerJob:
         """Record that a training has ended; needs no other rank."""
         self.is_mid_training = False
         if self.is_split:
-            self._trained_in_stages.update([self.optimizer, *self.model.modules()])
+            self._trained_in_stages.update(self.model.modules())
 
     def fits_the_stages(self) -> bool:
         """Return whether the stages can run the whole model as the script has left it.

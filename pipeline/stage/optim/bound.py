@@ -8,9 +8,9 @@ So the object stays a normal torch optimiser: its owner may change, add or save 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, Protocol, runtime_checkable
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 import torch
 from torch import Tensor
@@ -21,11 +21,26 @@ from pipeline.core import patches
 from pipeline.errors import UserError
 from pipeline.models.tensor_subclasses import is_wrapper, map_inner
 from pipeline.stage.optim.checks import needs_closure
+from pipeline.stage.optim.named_state import owners_by_key
 from pipeline.stage.optim.state import STEP
 from pipeline.stage.weights import Weights
 
 MEMBER_LISTS: tuple[str, ...] = ("params", "param_names")  # the entries of a group that are not options
 KERNELS = ("fused", "foreach", "capturable")  # optimiser options that scripts choose by the device
+
+
+class Move(NamedTuple):
+    """A stage's part in redividing the state of an optimiser that an earlier run has divided among its stages.
+
+    Attributes:
+        held: the stage's parameters, by all their names.
+        others: the other stages' parameters, each by its first name.
+        left: the entries of `optimizer.state` that this rank had for `others`.
+    """
+
+    held: Mapping[str, Tensor]
+    others: Mapping[str, Tensor]
+    left: Mapping[Any, Any]
 
 
 class BoundOptimizer:
@@ -37,9 +52,11 @@ class BoundOptimizer:
         lr_factors: each group's learning rate as a multiple of the run's; None if the run does not set these rates.
         unclipped: the slots whose gradients are not clipped, and do not count in the norm.
         as_built: the `configured_options` with which the script has built its optimiser object; None for a plugin.
+        foreign_keys: the keys of `optimizer.state` that would be named after the other stages' parameters.
 
     Attributes:
         refusal: why the optimiser must not step these weights, if so; the worker raises it before it trains.
+        move: the state that the stages have yet to exchange, if any; the worker does so.
     """
 
     def __init__(
@@ -52,13 +69,16 @@ class BoundOptimizer:
         lr_factors: Sequence[float] | None = None,
         unclipped: frozenset[int] = frozenset(),
         as_built: Sequence[Mapping[str, str]] | None = None,
+        foreign_keys: Collection[str] = (),
     ) -> None:
         self.optimizer = optimizer
         self.scheduler = scheduler
         self.lr_factors = lr_factors
         self.unclipped = unclipped
         self.as_built = as_built
+        self.foreign_keys = foreign_keys
         self.refusal: str | None = None
+        self.move: Move | None = None
         self._weights = weights
         self._parameters = tuple(parameters)
         self._slot_of = {id(parameter): slot for slot, parameter in enumerate(parameters)}  # a tensor's hash is slow
@@ -92,11 +112,26 @@ class BoundOptimizer:
         if state is not self._placed:  # at first, and after `load_state_dict`
             self._placed = state
             leaves = self._weights.newest.leaves
-            for slot, group in groups.items():
-                slot_states[slot].update(
-                    {key: _placed(key, value, leaves[slot], group) for key, value in slot_states[slot].items()}
-                )
+            entries = [(slot, slot_states[slot]) for slot in groups]
+            entries += [(slot, state[key]) for key, slot in self.named_slots().items() if isinstance(state[key], dict)]
+            for slot, entry in entries:
+                entry.update({key: _placed(key, value, leaves[slot], groups[slot]) for key, value in entry.items()})
         return slot_states
+
+    def named_slots(self) -> dict[str, int]:
+        """Return the slot that owns each key of `optimizer.state` that is named after a parameter of this stage."""
+        keys = [key for key in self.optimizer.state if isinstance(key, str)]
+        if not keys:
+            return {}
+        weights = self._weights
+        groups = self.groups()
+        owners = owners_by_key(name for name, slot in weights.slot_of.items() if slot in groups)
+        return {key: weights.slot_of[owners[key]] for key in keys if key in owners}
+
+    def add_state(self, entries: Mapping[Any, Any]) -> None:
+        """Add entries, on any device, to `optimizer.state`."""
+        self.optimizer.state.update(entries)
+        self._placed = None
 
     def step(self, learning_rate: float) -> None:
         """Call the optimiser's `step` once, hooks included, with the accumulated gradients on the newest weights.

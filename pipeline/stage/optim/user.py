@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Collection
 from typing import Any
+from weakref import WeakSet
 
 from torch import nn
 from torch.optim import Optimizer
@@ -15,9 +16,10 @@ from pipeline.core.plugins import PLUGIN_SYNTAX
 from pipeline.errors import UserError
 from pipeline.models.forward_code import UNFREEZING, names_of_function
 from pipeline.models.python_state import Reachable
-from pipeline.stage.optim.bound import BoundOptimizer, configured_options
+from pipeline.stage.optim.bound import BoundOptimizer, Move, configured_options
 from pipeline.stage.optim.checks import check_optimizer
 from pipeline.stage.optim.copies import copy_optimizer
+from pipeline.stage.optim.named_state import owners_by_key
 from pipeline.stage.weights import Weights
 
 # The options of the built-in optimisers and schedules, which would have no effect on a user's objects.
@@ -27,6 +29,8 @@ REPLACED_OPTIONS = (
     *("warmup_ratio", "warmup_from", "lr_milestones", "lr_factor", "lr_patience", "lr_pieces", "lr_power"),
 )
 HYPERPARAMETERS = ("lr", "weight_decay", "momentum", "betas", "eps")
+
+_divided: WeakSet[Optimizer] = WeakSet()  # the optimisers of which a run has kept only one stage's state here
 
 
 class UserOptimizer:
@@ -126,17 +130,26 @@ class UserOptimizer:
         """Match a stage's weights with the optimiser's parameters by name; free the other stages' optimiser state."""
         trained_parameters = [self._parameters[slot.name] for slot in weights.slots]
         stage_parameters = {*trained_parameters, *(self._parameters[name] for name in weights.frozen)}
-        for parameter in set(self._parameters.values()) - stage_parameters:
-            self.optimizer.state.pop(parameter, None)
+        held = {name: parameter for name, parameter in self._parameters.items() if parameter in stage_parameters}
+        first_names = {parameter: name for name, parameter in reversed(self._parameters.items())}
+        others = {name: parameter for parameter, name in first_names.items() if parameter not in stage_parameters}
+        foreign_keys = owners_by_key(others).keys() - owners_by_key(held).keys()
+        state: dict[Any, Any] = self.optimizer.state
+        left = {key: state.pop(key) for key in (*others.values(), *foreign_keys) if key in state}
         unclipped = frozenset(number for number, slot in enumerate(weights.slots) if slot.name in self._unclipped)
-        return BoundOptimizer(
+        bound = BoundOptimizer(
             self.optimizer,
             weights,
             trained_parameters,
             scheduler=self.scheduler,
             unclipped=unclipped,
             as_built=self._as_built,
+            foreign_keys=foreign_keys,
         )
+        if self.optimizer in _divided:
+            bound.move = Move(held, others, left)
+        _divided.add(self.optimizer)
+        return bound
 
 
 def _chosen_options(optimizer: Optimizer, scheduler: LRScheduler | None) -> list[dict[str, str]]:

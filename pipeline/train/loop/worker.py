@@ -92,7 +92,7 @@ from pipeline.train.saving.stateful import (
     UpdatesState,
     WeightsState,
 )
-from pipeline.train.saving.user_optimizer import UserOptimizerState, check_splittable, choose_optimizer
+from pipeline.train.saving.user_optimizer import UserOptimizerState, check_splittable, choose_optimizer, move_state
 from pipeline.transport import device_waiter
 from pipeline.transport.protocol import Tensors, Transport
 
@@ -568,6 +568,7 @@ class Worker(ABC):
             other_ties=self.plan.all_ties,
         )
         check_splittable(stage.user_optimizer, workers=max(self.world.placement.depths), warns=self.world.pipeline == 0)
+        move_state(stage.user_optimizer, self.world)
         check_16_bit_updates(stage.user_optimizer, stage.weights, self.world)
         if stage.weights.views and settings.synchroniser in SERVED:
             view_slot, base_slot = next(iter(stage.weights.views.items()))

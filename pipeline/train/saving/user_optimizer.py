@@ -1,18 +1,12 @@
 """A user's optimiser in a run, given as an object or by `--optimizer FILE.py:NAME`: its checks and its stored state.
 
-    optim.<parameter>.<key>                        a state tensor, as for the built-in optimisers
-    optim.<parameter>.<key>-<dtype>                a state tensor with an unusual dtype
-    optim.<parameter>.<key>-<dtype>-<attribute>    a part of a quantised tensor, such as torchao's codes and scales
-    optim.<parameter>.values-json                  the other state, such as a step count that is an int, as UTF-8
-
-Only tensors are stored by every stage, so values-json is a tensor too. The groups' options are stored as values: both
-the present options and those that the script gave when the run began, so that a resume can detect an edit
+The parameters' state is stored as tensors (`optimizer_tensors.py`). The groups' options are stored as values: both the
+present options and those that the script gave when the run began, so that a resume can detect an edit
 (`script_edits.py`).
 """
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
@@ -21,20 +15,21 @@ import torch
 from torch import Tensor
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
+from pipeline.cluster.world import World, barrier
 from pipeline.core.io.formatting import numbered
 from pipeline.core.log import get_logger
 from pipeline.core.plugins import is_plugin
 from pipeline.errors import UserError
-from pipeline.models.dtypes import dtype_name, dtype_named
+from pipeline.models.dtypes import dtype_named
 from pipeline.models.layered import LayeredModel
-from pipeline.models.tensor_subclasses import describe_wrapper, inner_tensors, is_wrapper, rebuild_wrapper
 from pipeline.settings import Settings
 from pipeline.stage.json_state import decode, encode
 from pipeline.stage.optim.base import OptimizerFactory
 from pipeline.stage.optim.bound import MEMBER_LISTS, BoundOptimizer, OptimizerBinder, configured_options, set_rate
 from pipeline.stage.optim.checks import ProbeFailed, check_independent_updates
+from pipeline.stage.optim.named_state import owners_by_key
 from pipeline.stage.optim.plugin import PluginOptimizer
-from pipeline.stage.optim.state import STEP, allocate_state
+from pipeline.stage.optim.state import allocate_state
 from pipeline.stage.optim.user import UserOptimizer, describe
 from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.stage.weights import Weights
@@ -42,12 +37,14 @@ from pipeline.sync import make_synchroniser
 from pipeline.sync.factory import momentum_before_compression
 from pipeline.sync.registry import APPLYING_MOMENTUM
 from pipeline.train.lr.schedules import make_optimizer_factory
+from pipeline.train.saving.gather import gather_weights
+from pipeline.train.saving.optimizer_tensors import VALUES, ParameterState, as_tensors, from_tensors, parameter_of
 
 logger = get_logger(__name__)
 
-VALUES = "values-json"
 BUILT = "built"  # key in the optimiser's values: the options that the run began with; absent up to release 0.9.0
-WRAPPERS = "tensor subclasses"  # key in a parameter's values-json: state key -> description of a quantised tensor
+# Key in the stored state of a stage's first parameter, if that also holds the entries that no parameter owns.
+STAGE_SIZE = "parameters of the stage"
 # optimisers whose state starts at zero
 RESETTABLE = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW, torch.optim.RMSprop)
 
@@ -119,6 +116,32 @@ def check_splittable(bound: BoundOptimizer | None, *, workers: int, warns: bool)
             )
 
 
+def move_state(bound: BoundOptimizer | None, world: World) -> None:
+    """Give each layer the optimiser's state that an earlier run has left on another stage. All stages call this."""
+    if bound is None or bound.move is None or world.num_stages == 1:
+        return
+    held, others, left = bound.move
+    bound.move = None
+    optimizer = bound.optimizer
+    owners = owners_by_key(others)
+    named: dict[str, dict[Any, Any]] = {}
+    for key, entry in left.items():
+        if key in owners:
+            named.setdefault(owners[key], {})[key] = entry
+    offered = {}
+    for name, parameter in others.items():
+        state = ParameterState(left.get(parameter, {}), named.get(name, {}))
+        offered |= as_tensors(optimizer, name, parameter.dtype, state)
+
+    lacking = {name for name, parameter in held.items() if not optimizer.state.get(parameter)}
+    barrier(world.pipeline_group(), world.timeout_s)  # unlike a transfer, a barrier waits for a slow start-up
+    received = dict(gather_weights(offered, world, wants=lambda name: parameter_of(name) in lacking))
+    for name, state in from_tensors(received, world.device).items():
+        bound.add_state(state.named)
+        if state.own:
+            bound.add_state({held[name]: state.own})
+
+
 def check_same_optimizer(states: Mapping[str, Any], user: UserOptimizer | None, *, directory: str) -> None:
     """Raise `UserError` unless a checkpoint with these `states` has the same kind of optimiser object as the run."""
     stored = states.get(UserOptimizerState.name, {}).get("kind")
@@ -160,7 +183,6 @@ class UserOptimizerState:
         self._bound = bound
         self._weights = weights
         self._optimizer = bound.optimizer
-        self._has_warned = False
         self._began_with: Sequence[Mapping[str, str]] | None = bound.as_built
         self._is_plugin = bound.lr_factors is not None
         # A plugin's options come from the command line; only what its steps add to a group is state.
@@ -216,42 +238,31 @@ class UserOptimizerState:
         self._began_with = began_with
 
     def tensors(self) -> dict[str, Tensor]:
+        states = [ParameterState(dict(state), {}) for state in self._bound.states()]
+        for key, slot in self._bound.named_slots().items():
+            states[slot].named[key] = self._optimizer.state[key]
+
+        # Entries without an owner may differ by stage too, so each stage stores them with its first parameter.
+        unowned = {key: entry for key, entry in self._common().items() if isinstance(entry, dict) and entry}
+        slots = self._bound.groups()
+        if unowned and slots:
+            states[min(slots)].named.update(unowned)
+            states[min(slots)].own[STAGE_SIZE] = len(slots)
+
         tensors = {}
-        leaves = self._weights.newest.leaves
-        for slot, leaf, state in zip(self._weights.slots, leaves, self._bound.states(), strict=True):
-            json_values: dict[Any, Any] = {}
-            for key, value in state.items():
-                if is_wrapper(value):
-                    json_values.setdefault(WRAPPERS, {})[key] = describe_wrapper(value)
-                    for attribute, inner in inner_tensors(value).items():
-                        tensors[f"optim.{slot.name}.{key}-{dtype_name(inner.dtype)}-{attribute}"] = inner
-                elif isinstance(value, Tensor) and isinstance(key, str) and key.isidentifier():
-                    name = f"optim.{slot.name}.{key}"
-                    usual_dtype = torch.float32 if key == STEP else leaf.dtype
-                    if value.dtype != usual_dtype:
-                        name += f"-{dtype_name(value.dtype)}"
-                    tensors[name] = value
-                else:
-                    json_values[key] = value
-            if json_values:
-                tensors[f"optim.{slot.name}.{VALUES}"] = self._as_bytes(json_values, slot.name)
+        for layout, leaf, state in zip(self._weights.slots, self._weights.newest.leaves, states, strict=True):
+            tensors |= as_tensors(self._optimizer, layout.name, leaf.dtype, state)
         return tensors
 
-    def _as_bytes(self, values: dict[Any, Any], parameter: str) -> Tensor:
-        try:
-            text = json.dumps(encode(values, strict=True))
-            return torch.frombuffer(bytearray(text.encode()), dtype=torch.uint8)
-        except TypeError as error:
-            raise UserError(
-                f"cannot save the state of {type(self._optimizer).__name__} for {parameter}: {error}; store only "
-                "tensors, numbers and containers of them"
-            ) from None
+    def _common(self) -> dict[Any, Any]:
+        """Return the optimiser's entries that no parameter owns."""
+        owned = self._bound.named_slots()
+        entries = self._optimizer.state.items()
+        return {key: entry for key, entry in entries if not isinstance(key, Tensor) and key not in owned}
 
     def values(self) -> dict[str, Any]:
         kind = None if self._is_plugin else describe(self._optimizer, self._bound.scheduler)
-        common = {key: value for key, value in self._optimizer.state.items() if not isinstance(key, Tensor)}
-        self._warn_of_state_by_name(common)
-        values = {"kind": kind, "groups": encode(self._options()), "common": encode(common)}
+        values = {"kind": kind, "groups": encode(self._options()), "common": encode(self._common())}
         if self._began_with is not None:
             values[BUILT] = self._with_applied_edits(self._began_with)
         if self.world_size is not None:
@@ -265,21 +276,6 @@ class UserOptimizerState:
         for options, built, present in zip(groups, self._bound.as_built or (), in_effect, strict=False):
             options.update(built.items() & present.items())
         return [dict(sorted(options.items())) for options in groups]
-
-    def _warn_of_state_by_name(self, common: Mapping[Any, Any]) -> None:
-        """Warn once if state that belongs to no parameter seems to differ by stage: only one stage's copy is stored."""
-        if self._has_warned or not any(isinstance(value, Mapping) and value for value in common.values()):
-            return
-        trained = sum(
-            parameter.requires_grad for group in self._optimizer.param_groups for parameter in group["params"]
-        )
-        if len(self._bound.groups()) < trained:
-            self._has_warned = True
-            logger.warning(
-                f"warning: {type(self._optimizer).__name__} keeps state by name instead of by parameter, so a "
-                "checkpoint stores only one stage's state, and resuming resets the state of the other stages; use one "
-                "stage to resume exactly"
-            )
 
     def _options(self) -> list[dict[str, Any]]:
         skipped = {*MEMBER_LISTS, *self._configured}
@@ -311,30 +307,29 @@ class UserOptimizerState:
         return targets
 
     def load(self, tensors: Mapping[str, Tensor], values: Mapping[str, Any]) -> None:
-        states = self._bound.states()
         device = self._weights.device
+        states = self._bound.states()
         for state in states:
             state.clear()
-        for name, tensor in tensors.items():
-            parameter, _, entry = name.removeprefix("optim.").rpartition(".")
-            state = states[self._weights.slot_of[parameter]]
-            if entry == VALUES:
-                encoded = json.loads(tensor.numpy().tobytes())
-                state.update(decode(encoded, device=device))
-            elif entry.count("-") == 2:  # a part of a quantised tensor, which is rebuilt below
-                key, _, attribute = entry.split("-")
-                state.setdefault(key, {})[attribute] = tensor
-            else:
-                key = entry.partition("-")[0]
-                state[key] = tensor
-        for state in states:
-            descriptions = state.pop(WRAPPERS, {})
-            for key, description in descriptions.items():
-                state[key] = rebuild_wrapper(description, state[key])
+        for key in self._bound.named_slots():
+            del self._optimizer.state[key]
+        stored_states = from_tensors(tensors, device)
+        sizes = [stored.own.pop(STAGE_SIZE) for stored in stored_states.values() if STAGE_SIZE in stored.own]
+        is_same_stage = sizes == [len(self._bound.groups())]
+        if sizes and not is_same_stage:
+            logger.warning(
+                f"warning: {type(self._optimizer).__name__} keeps state under keys that name no parameter, which "
+                "cannot follow a layer to another stage; if that state is a layer's, resume with the same partition"
+            )
         if values:
             self._began_with = values.get(BUILT)
             self.world_size = values.get("world_size")
-            stored = decode(values["groups"], like=self._options(), device=device)
-            for group, options in zip(self._optimizer.param_groups, stored, strict=False):
+            stored_options = decode(values["groups"], like=self._options(), device=device)
+            for group, options in zip(self._optimizer.param_groups, stored_options, strict=False):
                 group.update(options)
-            self._optimizer.state.update(decode(values["common"], device=device))
+            for key, entry in decode(values["common"], device=device).items():  # these are one stage's entries
+                if key not in self._bound.foreign_keys and not (is_same_stage and isinstance(entry, dict)):
+                    self._optimizer.state[key] = entry
+        for parameter, stored in stored_states.items():
+            states[self._weights.slot_of[parameter]].update(stored.own)
+            self._optimizer.state.update(stored.named)

@@ -15,8 +15,10 @@ from torch.optim import lr_scheduler as schedulers
 import heturun
 from pipeline.errors import UserError
 from pipeline.frontend.options import resolve_options
+from pipeline.stage.json_state import encode
 from pipeline.stage.optim.user import UserOptimizer
 from pipeline.train.loop.fit_loop import FitLoop
+from pipeline.train.saving.user_optimizer import UserOptimizerState
 from tests.conftest import thorough
 from tests.helpers.threaded_jobs import task_for_threads, train_in_threads
 
@@ -87,6 +89,24 @@ class ByPosition(optim.Optimizer):
                     p -= group["lr"] * factor * self.state[p]["sum"]
 
 
+class ByName(optim.Optimizer):
+    """Keeps each parameter's state under `key_of` its name, as peft's LoRA-FA does."""
+
+    def __init__(self, model, key_of):
+        names, parameters = map(list, zip(*model.named_parameters(), strict=True))
+        super().__init__([{"params": parameters, "keys": [key_of(name) for name in names]}], {"lr": 0.02})
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        for group in self.param_groups:
+            for p, key in zip(group["params"], group["keys"], strict=False):
+                if p.grad is not None:
+                    state = self.state[key]
+                    state["step"] = state.get("step", 0) + 1
+                    state["sum"] = state.get("sum", 0) + p.grad
+                    p -= group["lr"] * state["step"] * state["sum"]
+
+
 class GlobalNorm(optim.SGD):
     def step(self, closure=None):
         nn.utils.clip_grad_norm_([p for group in self.param_groups for p in group["params"]], 1.0)
@@ -124,7 +144,17 @@ def by_position(model):
     return optimizer, schedulers.CosineAnnealingLR(optimizer, UPDATES)
 
 
-RECIPES = [one_cycle, sequential, plateau, hand_written, by_position]
+def by_name(model):
+    optimizer = ByName(model, lambda name: name.removesuffix(".weight"))
+    return optimizer, schedulers.CosineAnnealingLR(optimizer, UPDATES)
+
+
+def by_other_keys(model):
+    optimizer = ByName(model, str.upper)
+    return optimizer, schedulers.CosineAnnealingLR(optimizer, UPDATES)
+
+
+RECIPES = [one_cycle, sequential, plateau, hand_written, by_position, by_name]
 
 
 def plain_loop(model, optimizer, scheduler, updates=UPDATES):
@@ -217,7 +247,19 @@ def test_a_checkpoint_of_one_stage_resumes_on_two_stages_and_two_replicas(tmp_pa
     assert_close(weights_of(trainers[2:]), expected(recipe))
 
 
-@thorough(except_cases=["*hand_written*"])
+def test_named_state_among_a_checkpoints_values_goes_to_the_stage_that_owns_it(tmp_path, monkeypatch):
+    """Up to release 0.11.0, checkpoints had such state in "common"."""
+    model = Net()
+    trainers = fit_in_threads(tmp_path, monkeypatch, model, *by_name(model), max_steps=1)
+    entries = {name: {"step": 7, "sum": torch.full((4, 4), 2.0)} for name in ("layers.1", "layers.2")}
+    for trainer, (name, entry) in zip(trainers, entries.items(), strict=True):
+        part = UserOptimizerState(trainer.stage.user_optimizer, trainer.stage.weights)
+        part.load({}, part.values() | {"common": encode(entries)})
+        named = {key: value for key, value in trainer.stage.optimizer.state.items() if isinstance(key, str)}
+        torch.testing.assert_close(named, {name: entry})
+
+
+@thorough(except_cases=["*hand_written*", "*by_name*"])
 @pytest.mark.parametrize("recipe", RECIPES)
 def test_a_joining_replica_gets_the_optimiser_and_the_scheduler(tmp_path, monkeypatch, recipe):
     old = Net()
@@ -231,8 +273,10 @@ def test_a_joining_replica_gets_the_optimiser_and_the_scheduler(tmp_path, monkey
         mine = joiner.stage.user_optimizer
         assert mine.scheduler.state_dict() == theirs.scheduler.state_dict() and mine.scheduler.last_epoch == 4
         assert mine.optimizer.state_dict()["param_groups"] == theirs.optimizer.state_dict()["param_groups"]
-        assert any(theirs.states())
-        torch.testing.assert_close(mine.states(), theirs.states(), rtol=0, atol=0)
+        assert any(theirs.optimizer.state.values())
+        torch.testing.assert_close(
+            mine.optimizer.state_dict()["state"], theirs.optimizer.state_dict()["state"], rtol=0, atol=0
+        )
 
 
 def test_optimizer_object_matches_the_built_in_optimizer_under_weight_stashing(tmp_path, monkeypatch):
