@@ -19,6 +19,7 @@ from pipeline.torch_internals import forcing_eager
 
 PROBE_STEPS = 6  # step-size estimators such as Prodigy's need a few to respond
 PROBE_WIDTH = 4  # the largest dimension of a stand-in parameter
+WIDEST_PROBE = 1024  # the same for a second try, which keeps most of a real shape
 PROBE_RATE = 1e-3
 ROUNDING_STEPS = 16  # enough steps for a compensated sum to reach the last digit
 SMALL_GRADIENT = 1e-3  # a usual magnitude, whose share of Adam's second moment is 0 in float16
@@ -83,9 +84,10 @@ def check_independent_updates(optimizer: Optimizer) -> None:
     """
     if type(optimizer).__module__.startswith(KNOWN_LIBRARIES):
         return
-    with _probing():
-        first = _probe(optimizer, 1.0)
-        second = _probe(optimizer, -300.0)
+    try:
+        first, second = _probe_twice(optimizer, PROBE_WIDTH)
+    except ProbeFailed:  # it may need blocks of some size, or a matrix that is larger than its rank
+        first, second = _probe_twice(optimizer, WIDEST_PROBE)
     if not all(torch.allclose(a, b, rtol=0, atol=0, equal_nan=True) for a, b in zip(first, second, strict=True)):
         raise UserError(
             f"{type(optimizer).__name__} needs all parameters at once (the update of one depends on the others), but "
@@ -150,7 +152,7 @@ def _probing() -> Iterator[None]:
         with without_global_hooks(), forcing_eager(), seeded(0):
             yield
     except Exception as error:
-        raise ProbeFailed(f"a copy of it fails on small stand-in parameters ({type_and_message(error)})") from error
+        raise ProbeFailed(f"a copy of it fails on stand-in parameters ({type_and_message(error)})") from error
 
 
 def _steps(optimizer: Optimizer, dtype: torch.dtype, device: torch.device, rate: float) -> list[float]:
@@ -171,14 +173,19 @@ def _steps(optimizer: Optimizer, dtype: torch.dtype, device: torch.device, rate:
     return changes
 
 
-def _probe(optimizer: Optimizer, scale: float) -> list[Tensor]:
+def _probe_twice(optimizer: Optimizer, width: int) -> tuple[list[Tensor], list[Tensor]]:
+    with _probing():
+        return _probe(optimizer, 1.0, width), _probe(optimizer, -300.0, width)
+
+
+def _probe(optimizer: Optimizer, scale: float, width: int) -> list[Tensor]:
     """Step a copy on two stand-ins per group, the second multiplied by `scale`; return each group's first stand-in."""
     probe, _ = copy_optimizer(optimizer, None, fresh=True)
     groups = [group for group in probe.param_groups if group["params"]]
     with seeded(0):
         gradients: dict[nn.Parameter, Tensor] = {}
         for group in groups:
-            shape = [min(size, PROBE_WIDTH) for size in max(group["params"], key=Tensor.dim).shape]
+            shape = [min(size, width) for size in max(group["params"], key=Tensor.dim).shape]
             pair = {nn.Parameter(torch.randn(shape) * size * 1e-3): torch.randn(shape) * size for size in (1.0, scale)}
             group["params"] = list(pair)
             if group.get("lr") is not None:  # Adafactor may have none

@@ -48,18 +48,36 @@ def net():
     return nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Linear(WIDTH, WIDTH))
 
 
+class NoStandIns(optim.SGD):
+    def step(self, closure=None):
+        for group in self.param_groups:
+            assert all(parameter.abs().max() > 0.05 for parameter in group["params"] if parameter.dim() > 1), "tiny"
+        super().step()
+
+
 @pytest.mark.parametrize(("stages", "warns"), [(1, False), (2, True)])
 def test_an_optimiser_that_fails_on_stand_ins_trains_with_a_warning_if_it_is_split(tmp_path, stages, warns):
     model = net()
     options = {"device": "cpu", "epochs": 1, "batch_size": 8, "out": tmp_path, "partition": "1,1" if warns else "2"}
     settings = resolve_options(options, []).settings
     task = task_for_threads(model, (X, Y), settings)
-    optimizer = UserOptimizer(model, OnlyRealShapes(model.parameters(), lr=0.1), None)
+    optimizer = UserOptimizer(model, NoStandIns(model.parameters(), lr=0.1), None)
     with logged_lines() as lines:
         train_in_threads(settings, replace(task, optimizer=optimizer), pipelines=1, stages=stages)
-    warnings = [line for line in lines if "could not check that OnlyRealShapes updates each parameter" in line]
+    warnings = [line for line in lines if "could not check that NoStandIns updates each parameter" in line]
     assert bool(warnings) == warns
-    assert all("AssertionError: another shape" in line for line in warnings)
+    assert all("AssertionError: tiny" in line for line in warnings)
+
+
+def test_an_optimiser_that_needs_real_shapes_is_checked_on_them():
+    class Clipping(OnlyRealShapes):
+        def step(self, closure=None):
+            nn.utils.clip_grad_norm_(self.param_groups[0]["params"], 1.0)
+            super().step()
+
+    check_independent_updates(OnlyRealShapes(net().parameters(), lr=0.1))
+    with pytest.raises(UserError, match="Clipping needs all parameters at once"):
+        check_independent_updates(Clipping(net().parameters(), lr=0.1))
 
 
 @pytest.mark.parametrize("rate", [None, torch.tensor(0.1)], ids=["none", "tensor"])
