@@ -42,6 +42,8 @@ from pipeline.train.saving.user_optimizer import UserOptimizerState, check_same_
 
 logger = get_logger(__name__, rank_zero_only=True)
 
+ORDER_SEED = "order_seed"  # key in a loop's stored values: the seed that has shuffled the epoch, if not the run's
+
 
 class _LoadedBatch(NamedTuple):
     """The global batch of a checkpoint that was loaded.
@@ -70,6 +72,7 @@ class LoopCheckpoints:
         # A loaded checkpoint's directory and data fingerprint, until they are compared with the training data.
         self._loaded: tuple[str, StoredFingerprint | None] = "", None
         self._loaded_batch: _LoadedBatch | None = None  # global batch of a loaded checkpoint, until the next step
+        self._begun_with: dict[int, int] = {}  # the epoch within which a checkpoint was loaded -> its seed
         self._global_batch = 0  # largest global batch since the start or last load; an epoch's last may be short
 
     def note_step(self, worker: SteppedWorker, global_batch: int) -> None:
@@ -79,6 +82,8 @@ class LoopCheckpoints:
             worker.plan = replace(worker.plan, global_batch=global_batch)
         loaded = self._loaded_batch
         self._loaded_batch = None
+        if loaded is not None:
+            self._warn_of_other_seed(worker)
         follows_options = global_batch == worker.plan.batch.global_size
         if loaded is None or not (loaded.is_recorded or follows_options):
             return
@@ -101,6 +106,20 @@ class LoopCheckpoints:
         if directory and worker.world.rank == 0:
             check_resumed_data(stored, self._data, directory=directory, run="")
 
+    def order_seed(self, worker: SteppedWorker) -> int:
+        """Return the seed that shuffles the present epoch; a resumed epoch keeps the order in which it began."""
+        return self._begun_with.get(worker.position.epoch, worker.settings.seed)
+
+    def _warn_of_other_seed(self, worker: SteppedWorker) -> None:
+        """Warn if the seed decides more of a resumed epoch than the order of indices."""
+        seed = self.order_seed(worker)
+        settings = worker.settings
+        if seed != settings.seed and (self._stream is not None or settings.partition_data != "random"):
+            logger.warning(
+                f"warning: pipe.load: the epoch began with seed={seed}, but this run has {settings.seed}, so the rest "
+                f"of that epoch may repeat samples and miss others; use seed={seed}"
+            )
+
     def save(self, worker: SteppedWorker, directory: Path, scheduler: LRScheduler | None) -> None:
         """Write a checkpoint; all ranks call it.
 
@@ -113,6 +132,9 @@ class LoopCheckpoints:
             values = {"class": type(scheduler).__name__, "state": encode(scheduler.state_dict())}
         if self._stream is not None:
             values[STREAM_START] = epoch_start(self._stream, worker.data_position(worker.steps))
+        seed = self.order_seed(worker)
+        if seed != worker.settings.seed:
+            values[ORDER_SEED] = seed
         worker.session.save_to(directory, worker.steps, values, fingerprint=self._data)
         self._loaded = "", None
         self._own.add(directory.resolve())
@@ -145,14 +167,8 @@ class LoopCheckpoints:
         values = dcp.read_values(resume.folder)
         states = values["states"]
         check_same_optimizer(states, self._optimizer, directory=resume.folder)
-        if resume.position.samples and resume.settings["seed"] != self._settings.seed:
-            seed = resume.settings["seed"]
-            logger.warning(
-                f"warning: pipe.load: {resume.folder} was saved mid-epoch with seed={seed}, but this run has "
-                f"{self._settings.seed}, so the rest of that epoch may repeat samples and miss others; use seed={seed}"
-            )
+        stored = states.get(LOOP_STATE, {})
         if scheduler is not None:
-            stored = states.get(LOOP_STATE, {})
             if stored.get("class") != type(scheduler).__name__:
                 raise UserError(
                     f"pipe.load: {resume.folder} was saved with {stored.get('class', 'no scheduler')}, not with "
@@ -169,6 +185,9 @@ class LoopCheckpoints:
         _set_options(optimizer, group_options)
         self._own.add(Path(resume.folder).resolve().parent)
         self._loaded = resume.folder, values["fingerprint"]
+        self._begun_with = {}
+        if resume.position.samples:
+            self._begun_with[resume.position.epoch] = stored.get(ORDER_SEED, resume.settings["seed"])
         self._global_batch = 0
         self._loaded_batch = _LoadedBatch(
             folder=resume.folder,

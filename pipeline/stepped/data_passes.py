@@ -53,7 +53,8 @@ class DataPasses:
 
     def plan(self, split: Split) -> PassPlan:
         """Return the next pass over the data; needs no other rank."""
-        return self._worker.plan_pass(split)
+        plan = self._worker.plan_pass(split)
+        return replace(plan, sampler=replace(plan.sampler, seed=self._checkpoints.order_seed(self._worker)))
 
     def skip_epoch(self) -> None:
         """Continue with the next epoch; for use when the current epoch has no batch left."""

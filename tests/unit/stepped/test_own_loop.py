@@ -190,10 +190,36 @@ def test_a_loaded_loop_continues_bit_for_bit_with_dropout(stop):
     second.pipe.save("saved")
 
 
-@pytest.mark.parametrize(("stop", "seed", "warns"), [(4, 2, True), (4, 1, False), (10, 2, False)])
-def test_another_seed_inside_an_epoch_gets_a_warning(stop, seed, warns, capsys):
-    Loop(max_steps=stop, seed=1).train().pipe.save("saved")
-    Loop(seed=seed).pipe.load("saved")
+def tokens_of(*loops):
+    return [batch["tokens"].tolist() for loop in loops for batch in loop.batches]
+
+
+def test_an_epoch_keeps_its_order_through_loads_with_other_seeds(capsys):
+    loops = [Loop(max_steps=4, seed=1), Loop(max_steps=7, seed=2), Loop(seed=3)]
+    for loop in loops:
+        if loop is not loops[0]:
+            loop.pipe.load("saved")
+        loop.train().pipe.save("saved")
+    loops[-1].train()
+    assert tokens_of(*loops)[:10] == tokens_of(Loop(seed=1).train())
+    assert tokens_of(*loops)[10:] == tokens_of(Loop(seed=3).train().train())[10:]
+    assert "use seed=" not in "".join(capsys.readouterr())
+
+
+@pytest.mark.parametrize(("seed", "warns"), [(2, True), (1, False)])
+def test_another_seed_inside_an_epoch_of_a_stream_gets_a_warning(seed, warns, capsys):
+    class Stream(torch.utils.data.IterableDataset):
+        def __iter__(self):
+            return iter(ROWS)
+
+        def __len__(self):
+            return len(ROWS)
+
+    first = Loop(max_steps=4, seed=1)
+    first.train(first.pipe.batches(Stream())).pipe.save("saved")
+    second = Loop(seed=seed)
+    second.pipe.load("saved")
+    second.train(second.pipe.batches(Stream()))
     assert ("use seed=1" in "".join(capsys.readouterr())) == warns
 
 
