@@ -146,7 +146,12 @@ def _describe_samples(dataset: Any) -> dict[str, Any]:
 
 
 def judge(
-    ranks: Sequence[Mapping[str, Any]], *, source: int | None, pipelines: int, have_one_order: bool = False
+    ranks: Sequence[Mapping[str, Any]],
+    *,
+    source: int | None,
+    pipelines: int,
+    have_one_order: bool = False,
+    may_refuse: bool = True,
 ) -> Verdict:
     """Return the verdict on each rank's `describe_loop` and `describe_samples`.
 
@@ -161,7 +166,7 @@ def judge(
     have_same_samples = have_common_samples and len(contents) == 1
 
     refusal = _division_by_rank(ranks, are_disjoint=are_complete and not have_common_samples) or _unequal_steps(ranks)
-    if refusal is not None:
+    if refusal is not None and may_refuse:
         return Verdict(refusal=refusal)
 
     if have_same_samples and have_one_order and len({rank["by_index"] for rank in ranks}) == 1:

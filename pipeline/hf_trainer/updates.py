@@ -129,9 +129,9 @@ class Updates:
             self._compare_data(data, step, totals)
         elif self._has_one_order and totals.order is None:
             self._has_one_order = False
-            self._judge_in_training(data)
+            self._judge(data)
         elif totals.digests is None and not self.data_differ:
-            self._judge_in_training(data)
+            self._judge(data)
         if step.shares is not None and step.shares.read_whole is not None and self.uses_one_ranks_batches:
             step = step.shares.read_whole()
         parts = self._own_parts(step, totals)
@@ -159,7 +159,7 @@ class Updates:
         self._record(report)
         if report.checksum is None and not self.data_differ:
             assert self._compared_data is not None
-            self._judge_in_training(self._compared_data)
+            self._judge(self._compared_data)
 
     def _own_parts(self, step: Step, agreed: StepTotals) -> list[Part]:
         """Return this pipeline's micro-batches."""
@@ -311,9 +311,7 @@ class Updates:
                 self._verdict = Verdict(is_shared=True)
                 self.why_one_ranks_batches = COPIES
             elif not are_alike or totals.digests is None or self._have_other_orders(step, totals):
-                problem = self._judge(data).refusal
-                if problem:
-                    raise UserError(problem)
+                self._judge(data, may_refuse=True)
         self._compared_data = data
 
     def _find_copies(self, own: Shares) -> bool:
@@ -331,21 +329,24 @@ class Updates:
         first_order = None if step.shares is None else step.shares.first_order
         return self._peers.are_alike(first_order)
 
-    def _judge_in_training(self, data: TrainingData) -> None:
-        problem = self._judge(data).refusal
-        if problem:
-            self._peers.warn_once(problem)  # a refusal now would lose the steps so far
-
-    def _judge(self, data: TrainingData) -> Verdict:
+    def _judge(self, data: TrainingData, *, may_refuse: bool = False) -> None:
+        """Decide how to train on data that differ. Only before the first step can a refusal lose no work."""
         source = None if self._peers.is_elastic else self._peers.batch_group.source
         with group_hidden(with_ranks=True):
             description = data.describe_loop() | data.describe_samples()
-        decide = partial(judge, source=source, pipelines=self._world.num_pipelines, have_one_order=self._has_one_order)
+        decide = partial(
+            judge,
+            source=source,
+            pipelines=self._world.num_pipelines,
+            have_one_order=self._has_one_order,
+            may_refuse=may_refuse,
+        )
         verdict = Verdict(*self._peers.decide_on_lowest(description, decide))
+        if verdict.refusal is not None:
+            raise UserError(verdict.refusal)
         if verdict.warning is not None:
             self._peers.warn_once(verdict.warning)
         self._verdict = verdict
-        return verdict
 
 
 def listed(attributes: Iterable[str]) -> str:
