@@ -24,7 +24,8 @@ from pipeline.placement import DEFAULT_FILE, load_placement
 
 logger = get_logger(__name__)
 
-_MEETINGS = frozenset({"init_process_group", "barrier", "wait_for_everyone"})
+_BARRIERS = frozenset({"barrier", "wait_for_everyone"})
+_MEETINGS = _BARRIERS | {"init_process_group"}
 _TO_WHOLE_NUMBER = frozenset({"int", "ceil", "floor", "round"})
 
 
@@ -34,7 +35,7 @@ class Habits(NamedTuple):
     Attributes:
         divides: the code divides something by WORLD_SIZE, into a whole number such as a batch size.
         meets: the code reads WORLD_SIZE, and has a barrier or a process group of its own, which may depend on it.
-        guards: such a barrier or process group is inside an `if` that tests WORLD_SIZE.
+        guards: the code has a barrier, and a barrier or process group is inside an `if` that tests WORLD_SIZE.
     """
 
     divides: bool = False
@@ -115,13 +116,13 @@ def habits_of(*sources: str | bytes) -> Habits:
     conditions = [node for node in ast.walk(tree) if isinstance(node, ast.If) and _has_world_size(node.test, variables)]
     return Habits(
         divides=any(_has_world_size(divisor, variables) for divisor in _whole_divisors(tree)),
-        meets=_has_meeting(tree),
-        guards=any(map(_has_meeting, conditions)),
+        meets=_calls(tree, _MEETINGS),
+        guards=_calls(tree, _BARRIERS) and any(_calls(condition, _MEETINGS) for condition in conditions),
     )
 
 
-def _has_meeting(tree: ast.AST) -> bool:
-    return any(isinstance(node, ast.Call) and _name_of(node.func) in _MEETINGS for node in ast.walk(tree))
+def _calls(tree: ast.AST, functions: frozenset[str]) -> bool:
+    return any(isinstance(node, ast.Call) and _name_of(node.func) in functions for node in ast.walk(tree))
 
 
 def _whole_divisors(tree: ast.AST) -> Iterator[ast.expr]:

@@ -226,7 +226,8 @@ def _wait_for(keys: Sequence[str], who: str) -> None:
     values = _shared_values()
     if values is None:
         return
-    is_static = started_for(os.environ).get("sync", "allreduce") == "allreduce"
+    sync = started_for(os.environ).get("sync")  # unknown under another launcher
+    is_static = sync in (None, "allreduce")
     wait_s = WAIT_S if is_static else ELASTIC_WAIT_S
     wait_s = max(wait_s, float(os.environ.get("HETURUN_TIMEOUT") or 0))
     deadline = time.monotonic() + wait_s
@@ -234,7 +235,7 @@ def _wait_for(keys: Sequence[str], who: str) -> None:
         while not all(values.peek(keys)):
             if time.monotonic() > deadline:
                 waited = f"waited {wait_s:g} s for {who} at a barrier in the script"
-                if is_static and is_trainer_program():  # continuing could read what another rank is still writing
+                if is_static and (sync or is_trainer_program()):  # the script could read what a rank is still writing
                     raise UserError(
                         f"{waited}; call the barrier on all ranks, or allow more time with heturun --timeout S"
                     )

@@ -51,6 +51,10 @@ def test_a_script_that_also_divides_by_it_keeps_its_batch_and_is_warned(seen_by,
     assert size == 1 and "call it unconditionally" in said
 
 
+def test_a_script_without_a_barrier_is_not_warned_of_one(seen_by):
+    assert seen_by(f"{READ}steps //= world\nif world > 1: dist.init_process_group()", "4x1") == (1, 1, "")
+
+
 def test_a_barrier_in_a_module_beside_the_script_counts_too(seen_by, tmp_path):
     (tmp_path / "helpers.py").write_text(READ + "def meet():\n    if world > 1: dist.barrier()")
     size, _, said = seen_by("from helpers import meet", "4x1")
