@@ -34,6 +34,15 @@ torch.manual_seed(0)
 model = torch.nn.Sequential(torch.nn.Linear(6, 6), torch.nn.Linear(6, 3))
 heturun.fit(model, (torch.randn(16, 6), torch.arange(16) % 3), checkpoint=directory, no_plots=True)
 """
+TRAINING = """
+import sys, heturun, torch, transformers
+from pipeline.checkpointing import sharing
+from tests.helpers.trainer_rows import Net, collate, row
+sharing.CACHE_S = 0
+arguments = transformers.TrainingArguments(sys.argv.pop(1), use_cpu=True, remove_unused_columns=False)
+trainer = heturun.Trainer(Net(), arguments, collate, train_dataset=[row(index) for index in range(16)])
+trainer.train()
+"""
 SAVING = """
 import os, sys, heturun, torch, transformers
 private = sys.argv.pop(1)
@@ -88,6 +97,19 @@ def test_a_directory_of_one_host_is_refused_if_the_job_would_lose_its_work(
     output = run_fit(tmp_path, launcher, flags, status=2)
     assert f"is not visible on w1, so the job cannot {action} its checkpoints" in output
     assert not re.search(r"step \d+/\d+", output)
+
+
+@thorough
+def test_a_trainer_whose_stages_see_different_directories_is_refused_before_its_first_step(tmp_path: Path) -> None:
+    pytest.importorskip("accelerate")
+    (tmp_path / "train.py").write_text(TRAINING)
+    (tmp_path / "layout.py").write_text(LAYOUT)
+    with two_hosts(private=True) as net:
+        script = [sys.executable, "train.py", f"{net.local}/out", "--placement", "layout.py:stages"]
+        output = run_job(net, tmp_path, ["-i", str(net.key), *script], status=2)
+    assert f"output_dir {net.local}/out is not shared" in output
+    assert "is not visible on w1, so the job cannot write its checkpoints" in output
+    assert "step 1: loss" not in output
 
 
 @thorough
