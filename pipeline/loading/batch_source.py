@@ -70,30 +70,26 @@ class BatchSource:
         if name is None:
             name = "data" if split == TRAIN else "val"
         loaded = open_samples(data, name=name, seed=seed, split=split)
-        self._data = loaded.data
+        self.data: Any = loaded.data
         self._collator = collator.with_function(loaded.collate)
         self._seed = seed
         self._split = split
-        self.stream = isinstance(self._data, StreamReader)
-        self.reader = self._data if self.stream else None
+        self.stream = isinstance(self.data, StreamReader)
+        self.reader = self.data if self.stream else None
         self.options = options.for_data(data, seed=seed, split=split)
         has_collate_fn = self._collator.has_function and self.options.persistent is not None
-        self._samples = SampleReader(self._data, seed, split, has_collate_fn=has_collate_fn)
+        self._samples = SampleReader(self.data, seed, split, has_collate_fn=has_collate_fn)
         self._loader_batch_size = loaded.options.get("batch_size")
         self.buckets: list[list[int]] = []
         self.bucket_size: int | None = None
         self._pads = True
         self._is_in_tuples = False
         self._original = self  # the start-up's process has a copy of this source, but not of its twins
-        of_startup = startup_options(self.options, self._data, has_collate=self._collator.has_function)
-        self.startup = StartupProcess(of_startup, shared=(self, self._data))
+        of_startup = startup_options(self.options, self.data, has_collate=self._collator.has_function)
+        self.startup = StartupProcess(of_startup, shared=(self, self.data))
 
     def __len__(self) -> int:
-        return len(self._data)
-
-    @property
-    def data(self) -> Any:
-        return self._data
+        return len(self.data)
 
     @property
     def stacks(self) -> bool:
@@ -175,7 +171,7 @@ class BatchSource:
 
     def _read(self, key: tuple[int, int]) -> Any:
         if self.stream:
-            return self._data.read(*key)
+            return self.data.read(*key)
         return self._samples.one(key)
 
     @property
@@ -207,7 +203,7 @@ class BatchSource:
         if self.stacks:
             for key in keys:  # raises if a sample is itself the problem
                 source.batch([key])
-        indices = preview(order.sampler, self._data)
+        indices = preview(order.sampler, self.data)
         if indices is None:  # a sample's copies surely have one shape
             buckets = [[index] for _, index in self.probed_keys()]
         else:

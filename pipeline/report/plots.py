@@ -141,41 +141,18 @@ def draw_distances(path: str | Path, found: Mapping[float, Sequence[float]], *, 
 
     The best step size's curve is drawn thicker; diverging curves leave the plot at the top.
     """
-    names = {stepsize: f"{stepsize:.2g}" + (", the best" if stepsize == best else "") for stepsize in found}
-    curves = {names[stepsize]: [1.0, *distances] for stepsize, distances in found.items()}
-    thick = None if best is None else names[best]
-    measured = "consensus distance, relative to round 0"
-    draw_convergence(path, curves, best=thick, title=title, names="step size", measured=measured)
-
-
-def draw_convergence(
-    path: str | Path,
-    curves: Mapping[str, Sequence[float]],
-    *,
-    title: str,
-    measured: str,
-    best: str | None = None,
-    names: str | None = None,
-    lowest: float = 1e-7,
-) -> None:
-    """Write a PNG of curves that start near 1 and should fall to 0 over rounds, on a log scale.
-
-    Args:
-        measured: the label of the y axis.
-        best: the curve to draw thicker.
-        names: the legend's title.
-        lowest: the lower limit of the y axis.
-    """
     figure, axes = _figure(width=8, height=4.5)
-    for place, (name, curve) in enumerate(curves.items()):
-        axes.plot(range(len(curve)), curve, color=f"C{place % 10}", linewidth=2.8 if name == best else 1.2, label=name)
+    for place, (stepsize, distances) in enumerate(found.items()):
+        label = f"{stepsize:.2g}, the best" if stepsize == best else f"{stepsize:.2g}"
+        axes.plot([1.0, *distances], color=f"C{place % 10}", linewidth=2.8 if stepsize == best else 1.2, label=label)
+    least = min(min([1.0, *distances]) for distances in found.values())
     axes.set_yscale("log")
-    axes.set_ylim(max(lowest, 0.7 * min(map(min, curves.values()))), 3)
+    axes.set_ylim(max(1e-7, 0.7 * least), 3)
     axes.set_xlabel("round")
-    axes.set_ylabel(measured)
+    axes.set_ylabel("consensus distance, relative to round 0")
     axes.set_title(title, loc="left", parse_math=False)
     axes.grid(alpha=0.25)
-    axes.legend(title=names, frameon=False, loc="center left", bbox_to_anchor=(1, 0.5))
+    axes.legend(title="step size", frameon=False, loc="center left", bbox_to_anchor=(1, 0.5))
     figure.savefig(path)
 
 

@@ -46,7 +46,6 @@ class LaggedNorm:
     def __init__(self, stage: Stage, transport: Transport, *, position: int, workers: int) -> None:
         self._stage = stage
         self._transport = transport
-        self._position = position
         self._others = [worker for worker in range(workers) if worker != position]
         self._sent = deque[_Sent]()
         self.squares = [0.0] * workers

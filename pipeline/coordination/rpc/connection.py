@@ -36,7 +36,6 @@ class Connection:
         self._server_key = server_key
         self._keys = keys
         self.key_rejected = False  # the other end does not share our key
-        self._events = 0
         self._ever_connected = False  # a handshake has succeeded before
         self._failed_handshakes = 0  # connections closed before the first handshake
         self._reconnected = False
