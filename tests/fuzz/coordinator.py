@@ -1,8 +1,10 @@
-"""A group scheduler that checks its invariants, and a coordinator that can be killed and replaced."""
+"""A group scheduler that checks its invariants, a replaceable coordinator, and an observed client."""
 
 from __future__ import annotations
 
+from collections import Counter, defaultdict
 from collections.abc import Callable
+from concurrent.futures import Future
 from functools import partial
 from math import ceil
 from typing import Any
@@ -12,9 +14,11 @@ from typing_extensions import override
 from pipeline.coordination.groups.events import Command, Entered, Event, Final, Form, Left, Ready
 from pipeline.coordination.groups.policy import Rules
 from pipeline.coordination.groups.scheduler import GroupScheduler
+from pipeline.coordination.rpc.codec import Message
+from pipeline.coordination.rpc.messages import JoinGroup
 from pipeline.coordination.rpc.serializer import Payload
 from pipeline.coordination.state.journal import JournalledStateMachine
-from pipeline.simulation.events.coordinator import VirtualCoordinator
+from pipeline.simulation.events.coordinator import VirtualClient, VirtualCoordinator
 from pipeline.simulation.events.engine import Engine
 
 SILENT_S = 1.0  # a coordinator that is frozen for this long is replaced
@@ -208,3 +212,35 @@ class ReplaceableCoordinator(VirtualCoordinator):
         for notice in self._notices:
             super().lost(*notice)
         self._send([])
+
+
+class ObservedClient(VirtualClient):
+    """A client that keeps records of its requests.
+
+    Attributes:
+        waited: request type -> the longest wait for a reply, in seconds.
+        last_round: the number of the last group that this client has been given for an update.
+    """
+
+    def __init__(self, *arguments: Any, **more: Any) -> None:
+        super().__init__(*arguments, **more)
+        self.waited: defaultdict[type, float] = defaultdict(float)
+        self.last_round = -1
+        self._unanswered = Counter[type]()
+
+    @override
+    def ask(self, request: Message) -> Future[Any]:
+        future = super().ask(request)
+        self._unanswered[type(request)] += 1
+        future.add_done_callback(partial(self._record_reply, type(request), self._engine.now))
+        return future
+
+    def _record_reply(self, kind: type, asked_at: float, future: Future[Any]) -> None:
+        self._unanswered[kind] -= 1
+        self.waited[kind] = max(self.waited[kind], self._engine.now - asked_at)
+        if kind is JoinGroup and future.exception() is None:
+            self.last_round = future.result().round
+
+    def awaits(self, kind: type[Message]) -> bool:
+        """Return whether a request of this type is unanswered."""
+        return self._unanswered[kind] > 0

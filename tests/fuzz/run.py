@@ -6,7 +6,7 @@ from collections import defaultdict
 from functools import partial
 from math import inf
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from torch import Tensor
 
@@ -20,15 +20,42 @@ from pipeline.simulation.events.coordinator import VirtualCoordinator
 from pipeline.simulation.events.engine import Machine
 from pipeline.simulation.events.job import JobRun
 from pipeline.simulation.events.p2p import VirtualCommunicator, VirtualNetwork
+from pipeline.simulation.events.parameter_server import VirtualServers
 from pipeline.simulation.events.tracing import recording
 from pipeline.simulation.events.transport import Pipe
 from pipeline.simulation.events.worker import VirtualWorker, Watched
 from pipeline.sync.protocol import is_in_lockstep
 from tests.fuzz.checked_averages import Averages, CheckedCommunicator
-from tests.fuzz.coordinator import CheckedScheduler, ReplaceableCoordinator
+from tests.fuzz.coordinator import CheckedScheduler, ObservedClient, ReplaceableCoordinator
 from tests.fuzz.nccl import VirtualNccl
 from tests.fuzz.spec import COORDINATOR, CheckedJob, Fault
 from tests.fuzz.worker import CheckedWorker
+
+
+class FailingServers(VirtualServers):
+    """Parameter servers that can die or freeze."""
+
+    @property
+    def all_running(self) -> bool:
+        """Whether no server is dead or frozen."""
+        return all(machine.alive and not machine.frozen for machine in self._machines)
+
+    def inject(self, number: int, kind: Literal["killed", "frozen", "cut"], seconds: float) -> None:
+        """Kill a server and restart it after `seconds`, or freeze it for that long. "cut" does not apply."""
+        machine = self._machines[number]
+        engine = self._links.engine
+        if not machine.alive:
+            return
+        if kind == "killed":
+            engine.kill(machine)
+            self._links.broke(machine.name)
+            del self.alive[machine.name]
+            if seconds < inf:
+                incarnation = int(machine.name.rpartition("i")[2]) + 1
+                engine.at(engine.now + seconds, partial(self._start, number, incarnation))
+        elif kind == "frozen":
+            engine.freeze(machine)
+            engine.at(engine.now + seconds, partial(engine.thaw, machine))
 
 
 class CheckedRun(JobRun):
@@ -46,6 +73,8 @@ class CheckedRun(JobRun):
     """
 
     job: CheckedJob
+    client_class = ObservedClient
+    servers_class = FailingServers
 
     def __init__(self, job: CheckedJob, watched: Watched = lambda place, handlers: handlers) -> None:
         self._averages: defaultdict[int, Averages] = defaultdict(dict)  # section -> its averages

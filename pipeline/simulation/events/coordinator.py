@@ -6,7 +6,6 @@ Session ── payloads ──► .... delayed, in order .... ──► handle()
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
@@ -22,7 +21,6 @@ from pipeline.coordination.rpc.errors import Welcome
 from pipeline.coordination.rpc.messages import (
     Bye,
     Hello,
-    JoinGroup,
     Ping,
     PipelineLost,
     RequestHeader,
@@ -170,12 +168,7 @@ class VirtualConnection:
 
 
 class VirtualClient(ClientApi):
-    """The coordinator's `Client` on a virtual clock.
-
-    Attributes:
-        waited: request type -> the longest wait for a reply, in seconds.
-        last_round: the number of the last group that this client has been given for an update.
-    """
+    """The coordinator's `Client` on a virtual clock."""
 
     def __init__(
         self,
@@ -193,12 +186,9 @@ class VirtualClient(ClientApi):
         self._on_lost = on_lost
         self._on_joined = on_joined
         self._on_server = on_server
-        # Request number -> its future, its type, and the time at which it was sent.
-        self._futures: dict[int, tuple[Future[Any], type[Message], float]] = {}
-        self.waited: defaultdict[type, float] = defaultdict(float)
+        self._futures: dict[int, Future[Any]] = {}  # by request number
         self.line = coordinator.join(self)
         self._wake_at = -1.0
-        self.last_round = -1
 
     def hello(self) -> Welcome:
         future = self.ask(self._session.hello)
@@ -209,13 +199,9 @@ class VirtualClient(ClientApi):
     @override
     def ask(self, request: Message) -> Future[Any]:
         future = self._engine.future()
-        self._futures[self._session.ask(request)] = (future, type(request), self._engine.now)
+        self._futures[self._session.ask(request)] = future
         self._pump()
         return future
-
-    def awaits(self, kind: type[Message]) -> bool:
-        """Return whether a request of this type is unanswered."""
-        return any(asked is kind for _, asked, _ in self._futures.values())
 
     @override
     def done(self, k: int) -> None:
@@ -262,11 +248,8 @@ class VirtualClient(ClientApi):
 
     def _dispatch(self, event: Any) -> None:
         if isinstance(event, Resolved):
-            future, kind, asked = self._futures.pop(event.number)
-            self.waited[kind] = max(self.waited[kind], self._engine.now - asked)
+            future = self._futures.pop(event.number)
             if event.error is None:
-                if kind is JoinGroup:
-                    self.last_round = event.value.round
                 future.set_result(event.value)
             else:
                 future.set_exception(event.error)

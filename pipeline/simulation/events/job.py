@@ -42,6 +42,7 @@ class JobRun(ABC):
     serializer: Serializer = JSON_SERIALIZER
     coordinator_class: type[VirtualCoordinator] = VirtualCoordinator
     client_class: type[VirtualClient] = VirtualClient
+    servers_class: type[VirtualServers] = VirtualServers
 
     def __init__(self, job: VirtualJob, watched: Watched) -> None:
         self.job = job
@@ -85,7 +86,7 @@ class JobRun(ABC):
         )
         self.links = self._make_links()
         self.coordinator = self._make_coordinator()
-        self.servers = VirtualServers(self.links, servers, timeout_s=job.timeout_s)
+        self.servers = self.servers_class(self.links, servers, timeout_s=job.timeout_s)
         self.workers: dict[tuple[int, int], VirtualWorker] = {}
         self._restarting = 0  # pipelines that will restart
         self.done: Counter[int] = Counter()

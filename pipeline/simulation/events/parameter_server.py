@@ -1,10 +1,6 @@
-"""Parameter servers on a virtual clock: the real shard stores, each on a machine that can die or freeze."""
+"""Parameter servers on a virtual clock: the real shard stores, each on a machine of its own."""
 
 from __future__ import annotations
-
-from functools import partial
-from math import inf
-from typing import Literal
 
 from pipeline.core.peers import Peer, server
 from pipeline.replicas.parameter_server.shard_store import ShardStore, serve
@@ -44,25 +40,3 @@ class VirtualServers:
         self._machines[number] = machine
         self.addresses[server(number)] = p2p.address
         self.alive[p2p.address] = store
-
-    @property
-    def all_running(self) -> bool:
-        """Whether no server is dead or frozen."""
-        return all(machine.alive and not machine.frozen for machine in self._machines)
-
-    def inject(self, number: int, kind: Literal["killed", "frozen", "cut"], seconds: float) -> None:
-        """Kill a server and restart it after `seconds`, or freeze it for that long. "cut" does not apply."""
-        machine = self._machines[number]
-        engine = self._links.engine
-        if not machine.alive:
-            return
-        if kind == "killed":
-            engine.kill(machine)
-            self._links.broke(machine.name)
-            del self.alive[machine.name]
-            if seconds < inf:
-                incarnation = int(machine.name.rpartition("i")[2]) + 1
-                engine.at(engine.now + seconds, partial(self._start, number, incarnation))
-        elif kind == "frozen":
-            engine.freeze(machine)
-            engine.at(engine.now + seconds, partial(engine.thaw, machine))
