@@ -1,11 +1,12 @@
-"""Exact losses of eleven small jobs, to show that a refactoring leaves training unchanged.
+"""Exact losses of small jobs, to show that a refactoring leaves training unchanged.
 
     python bench/losses.py --write before.json      on the old code
     python bench/losses.py --against before.json    on the new code and the same machine: exit status 1 if any differs
+    python bench/losses.py ... --only elastic       only the jobs with this word in their name
 
 The jobs are real ones: four schedules, ResNet and BERT, all-reduce and local SGD, the local, MPI and thread launchers,
-and a resume. Each process has one thread; weights, data order and masks are seeded. Elastic jobs are left out, because
-their batch assignment depends on timing.
+and a resume. Each process has one thread; weights, data order and masks are seeded. `elastic_losses.py` adds elastic
+jobs, which reach every mixer that runs on CPUs.
 """
 
 from __future__ import annotations
@@ -17,13 +18,18 @@ import re
 import subprocess
 import sys
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 
 import numpy as np
 from PIL import Image
 
 ROOT = Path(__file__).resolve().parent.parent
+sys.path.insert(0, str(ROOT))
+
+from bench.elastic_losses import ELASTIC_JOBS  # noqa: E402
+
 LIMIT_S = 300
 BERT = {
     "vocab_size": 200, "hidden_size": 32, "num_hidden_layers": 4, "num_attention_heads": 2, "intermediate_size": 64,
@@ -100,15 +106,17 @@ def run(command: Sequence[str]) -> str:
     return done.stdout
 
 
-def measure() -> dict[str, list[float]]:
+def measure(only: str) -> dict[str, list[float]]:
+    jobs: dict[str, Callable[[Path], list[float]]] = {
+        name: partial(heturun, *job, steps=STEPS) for name, job in JOBS.items()
+    }
+    jobs |= {"resumed": resumed, "local sgd": local_sgd, **ELASTIC_JOBS}
     found = {}
-    for name in (*JOBS, "resumed", "local sgd"):
+    for name, job in jobs.items():
+        if only not in name:
+            continue
         with tempfile.TemporaryDirectory(prefix="losses-") as folder:
-            if name in JOBS:
-                launcher, command = JOBS[name]
-                found[name] = heturun(launcher, command, Path(folder), steps=STEPS)
-            else:
-                found[name] = {"resumed": resumed, "local sgd": local_sgd}[name](Path(folder))
+            found[name] = job(Path(folder))
         assert found[name], f"{name} printed no losses"
         print(f"{name}: {found[name]}", file=sys.stderr, flush=True)
     return found
@@ -119,12 +127,13 @@ def main() -> None:
     what = parser.add_mutually_exclusive_group(required=True)
     what.add_argument("--write", type=Path, metavar="FILE")
     what.add_argument("--against", type=Path, metavar="FILE")
+    parser.add_argument("--only", default="", metavar="WORD")
     options = parser.parse_args()
-    found = measure()
+    found = measure(options.only)
     if options.write:
         options.write.write_text(json.dumps(found, indent=1) + "\n")
         return
-    before = json.loads(options.against.read_text())
+    before = {name: losses for name, losses in json.loads(options.against.read_text()).items() if options.only in name}
     different = [name for name in before if found.get(name) != before[name]]
     for name in different:
         print(f"{name}: {found.get(name)}, was {before[name]}")
