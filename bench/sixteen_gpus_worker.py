@@ -10,7 +10,7 @@ import os
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -25,37 +25,27 @@ from pipeline.core.host_path import MEASURED_HOST_PATH, HostPath  # noqa: E402
 from pipeline.placement import Placement  # noqa: E402
 from pipeline.planning import cost_tables  # noqa: E402
 from pipeline.replicas.p2p.slices import count_slices  # noqa: E402
-from pipeline.replicas.shm.carrier import SharedMemoryCarrier  # noqa: E402
 from pipeline.replicas.sync_driver import CommContext  # noqa: E402
 from train_resnet import classification, images  # noqa: E402
 
 
 def slow_down_averages(hosts: Sequence[str], *, stretch: float, shrink: float) -> None:
-    """Add the path through the host to both ways of averaging; `hosts` has each pipeline's."""
+    """Add the path through the host to every average; `hosts` has each pipeline's."""
+    average = CommContext.average
 
-    def timed(average: Callable[[], Any], x: Tensor, members: Sequence[int]) -> Any:
+    def slow_average(context: CommContext, group: Any, x: Tensor, part: int = 0) -> Any:
         began = time.perf_counter()
-        mean = average()
+        mean = average(context, group, x, part)
         link_s = time.perf_counter() - began
         nbytes = shrink * x.nbytes
-        by_host = Counter(hosts[member] for member in members)
+        by_host = Counter(hosts[member] for member in group.members)
         sent_bytes = nbytes * (len(by_host) - 1)
         path_s = stretch * MEASURED_HOST_PATH.seconds(nbytes, sent_bytes=sent_bytes, members=min(by_host.values()))
         # At full size, the path works on one slice while the link carries another.
         time.sleep(max(0.0, path_s - link_s) + min(path_s, link_s) / count_slices(nbytes))
         return mean
 
-    average = CommContext.average
-    average_in_place = SharedMemoryCarrier.average_in_place
-
-    def slow_average(context: CommContext, group: Any, x: Tensor, part: int = 0) -> Any:
-        return timed(lambda: average(context, group, x, part), x, group.members)
-
-    def slow_in_place(carrier: SharedMemoryCarrier, x: Tensor, members: Sequence[int], *more: Any, **named: Any) -> Any:
-        return timed(lambda: average_in_place(carrier, x, members, *more, **named), x, members)
-
     CommContext.average = slow_average  # type: ignore[method-assign, assignment]
-    SharedMemoryCarrier.average_in_place = slow_in_place  # type: ignore[method-assign, assignment]
 
 
 def main() -> None:

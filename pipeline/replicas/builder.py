@@ -33,13 +33,13 @@ from pipeline.replicas.delayed_mixer import DelayedMixer
 from pipeline.replicas.elastic import ElasticReplicas, ReplicaSection
 from pipeline.replicas.elastic_group import ElasticGroup, Endpoint
 from pipeline.replicas.flat_params import StageVector
-from pipeline.replicas.group_mean_mixer import GroupMeanMixer
 from pipeline.replicas.health import NO_CHECKS, ReplicaHealth
+from pipeline.replicas.mixer_table import mixer_for
 from pipeline.replicas.mixers import DirectMixer, Mixer, NullMixer, ReceivingMixer
 from pipeline.replicas.momentum import MomentumPolicy
 from pipeline.replicas.p2p.slices import MIN_SLICE_BYTES
-from pipeline.replicas.sections import InTurnMixer, SectionMixer, SectionReducer, SectionThreads, UntimedStats
-from pipeline.replicas.side_stream_mixer import SideStreamMixer
+from pipeline.replicas.round_devices import ComputeStream, OverNccl, Prefetch, RoundDevice, SideStream
+from pipeline.replicas.sections import SectionMixer, SectionReducer, SectionThreads, UntimedStats
 from pipeline.replicas.sync_driver import CommContext, MixStats
 from pipeline.replicas.synchroniser_reducer import SynchroniserReducer
 from pipeline.stage.optim.loss_scaler import LossScaler
@@ -121,7 +121,6 @@ class ReplicaOptions:
 
     Attributes:
         interruptible: whether segments may end early, for unscheduled checkpoints.
-        asks_early: whether a group may be requested before a short backward pass.
         checks_finite: whether a replica that has diverged is excluded from synchronisation with the others.
         scales_loss: whether gradients overflow by design.
         replans: whether the job runs under --replan, where replicas often start with the same state or base model.
@@ -136,7 +135,6 @@ class ReplicaOptions:
     accumulate: int
     replica_transport: str
     interruptible: bool
-    asks_early: bool
     checks_finite: bool
     norm: bool
     uneven: bool = True
@@ -257,13 +255,14 @@ class ReplicaBuilder:
     ) -> Mixer | SectionMixer | NullMixer:
         if len(mixers) < 2:
             return mixers[0] if mixers else NullMixer()
-        in_turn = isinstance(mixers[0], InTurnMixer)
-        return SectionMixer(mixers, self.sync, threads, in_turn=in_turn, stats=self.group.stats, now=self.runtime.now)
+        return SectionMixer(
+            mixers, self.sync, threads, in_turn=self._uses_nccl, stats=self.group.stats, now=self.runtime.now
+        )
 
     @property
-    def _receives(self) -> bool:
-        """Whether parameters are updated one by one, as the synchroniser's result arrives."""
-        return self.sync.overlaps_pull and self.stage.updates_separately
+    def _uses_nccl(self) -> bool:
+        """Whether NCCL carries the rounds of the mixers."""
+        return mixes_on_device(self.options.replica_transport, self.sync)
 
     def _section_context(self, endpoint: Endpoint) -> CommContext:
         context = self.group.context_of(endpoint)
@@ -278,8 +277,8 @@ class ReplicaBuilder:
         carrier = runtime.nccl_carrier(endpoint) if on_device else runtime.shared_memory_carrier(endpoint, name)
         return replace(context, carrier=carrier)
 
-    def _mixer_context(self, section: SectionParts, *, on_device: bool = False) -> CommContext:
-        context = self._comm_context(section.endpoint, "weights", on_device=on_device)
+    def _mixer_context(self, section: SectionParts) -> CommContext:
+        context = self._comm_context(section.endpoint, "weights", on_device=self._uses_nccl)
         return replace(context, rounding=section.rounding)
 
     def _make_reducer(
@@ -294,7 +293,7 @@ class ReplicaBuilder:
             self._comm_context(section.endpoint, "gradients"),
             mixer,
             None if background is None else partial(stage.early_gradients, background),
-            background if self._receives else None,
+            background if self.sync.overlaps_pull and stage.updates_separately else None,
             self.runtime.now,
             find_unused_parameters=stage.may_skip_parameters,
             uneven=self.options.uneven,
@@ -305,68 +304,81 @@ class ReplicaBuilder:
         return stage.wrap_reducer(reducer)
 
     def _make_mixer(self, section: SectionParts, health: ReplicaHealth) -> Mixer | NullMixer:
-        sync = section.sync
+        """Build the mixer that `mixer_table.py` names."""
         stage = self.stage
-        if isinstance(sync, StreamingDiLoCo):
+        kind = mixer_for(section.sync, updates_separately=stage.updates_separately)
+        if issubclass(kind, Mixer):
+            return self._make_calling_mixer(kind, section, health)
+        if kind is DelayedMixer:
             return DelayedMixer(
                 section.vector,
-                sync,
+                cast(StreamingDiLoCo, section.sync),
                 self._section_context(section.endpoint),
                 guard=stage.guard,
                 background=self.runtime.background("exchanging a fragment"),
                 now=self.runtime.now,
                 health=health,
             )
-        if sync.timing == "background" and declares(sync, "mix_is_mean"):
-            return BackgroundMixer(
-                section.vector,
-                self._mixer_context(section),
-                guard=stage.guard,
-                background=self.runtime.background("mixing in the background"),
-                now=self.runtime.now,
-                health=health,
-                event_log=self.group.event_log,
-                sections=len(self.sections),
-                is_hooked=stage.is_hooked,
-            )
-        if isinstance(sync, AdPsgd) and section.rounding is not None:
+        return BackgroundMixer(
+            section.vector,
+            self._mixer_context(section),
+            guard=stage.guard,
+            background=self.runtime.background("mixing in the background"),
+            now=self.runtime.now,
+            health=health,
+            event_log=self.group.event_log,
+            sections=len(self.sections),
+            is_hooked=stage.is_hooked,
+        )
+
+    def _make_calling_mixer(self, kind: type[Mixer], section: SectionParts, health: ReplicaHealth) -> Mixer:
+        """Build a mixer that calls the synchroniser's `mix`."""
+        sync = section.sync
+        if type(sync) is AdPsgd and section.rounding is not None:
             sync = RoundedAdPsgd(seed=sync.seed, rounding=section.rounding, is_remote=section.endpoint.p2p.is_remote)
-        on_device = mixes_on_device(self.options.replica_transport, sync)
         pushes = pushes_early(sync, norm=self.options.norm)
-        waits = sync.timing == "blocking" and not self._receives and not pushes
-        averages_weights = declares(sync, "borrows_weights") and not sync.uses_servers and not on_device
-        overlaps = waits and averages_weights and self._may_overlap(section)
-        background: BackgroundRunner = InlineRunner()
+        overlaps = kind is DirectMixer and self._may_overlap(section)
+        background: BackgroundRunner
         if overlaps:
             background = self.runtime.section_thread("mixing")
-        elif not waits:
+        elif sync.timing != "blocking" or kind is ReceivingMixer or pushes:
             background = self.runtime.background("mixing in the background")
-        make: Callable[..., Mixer] = ReceivingMixer if self._receives else Mixer
-        if waits and declares(sync, "borrows_weights"):
-            make = DirectMixer
-        if waits and declares(sync, "mix_is_mean") and section.weights.device.type == "cpu" and not on_device:
-            make = partial(GroupMeanMixer, asks_early=self.options.asks_early)
-        if on_device and len(self.sections) > 1:
-            make = InTurnMixer
-        if type(sync) in (AdPsgd, RoundedAdPsgd) and section.weights.device.type == "cuda":
-            make = SideStreamMixer
-        return make(
+        else:
+            background = InlineRunner()
+        return kind(
             section.vector,
             sync,
-            self._mixer_context(section, on_device=on_device),
-            guard=stage.guard,
+            self._mixer_context(section),
+            guard=self.stage.guard,
             background=background,
             momentum=section.momentum,
-            early=partial(stage.early_gradients, background) if pushes else None,
+            early=partial(self.stage.early_gradients, background) if pushes else None,
             now=self.runtime.now,
-            settle=self.transport.settle if on_device else lambda: None,
+            device=self._make_device(section, health),
             health=health,
             overlaps=overlaps,
-            prefetches=averages_weights and section.weights.device.type == "cuda",
             event_log=self.group.event_log,
         )
+
+    def _make_device(self, section: SectionParts, health: ReplicaHealth) -> RoundDevice:
+        device = section.weights.device
+        p2p = section.endpoint.p2p
+        plain = ComputeStream(device, p2p.waiter) if device.type == "cuda" else RoundDevice()
+        if self._uses_nccl:
+            return OverNccl(plain, self.transport.settle, in_turn=len(self.sections) > 1)
+        if device.type == "cuda" and type(section.sync) is AdPsgd:
+            return SideStream(device, p2p.copier)
+        if device.type == "cuda" and self._averages_through_host:
+            return Prefetch(health)
+        return plain
+
+    @property
+    def _averages_through_host(self) -> bool:
+        """Whether the rounds average the weights as they are, over TCP or shared memory."""
+        return declares(self.sync, "borrows_weights") and not self.sync.uses_servers and not self._uses_nccl
 
     def _may_overlap(self, section: SectionParts) -> bool:
         """Whether a blocking round may overlap the actions that do not need its result."""
         is_large = section.vector.weights * torch.float32.itemsize >= self.options.min_overlapped_bytes
-        return is_large and len(self.sections) == 1 and "gradients" not in section.sync.acts_on
+        is_only_round = len(self.sections) == 1 and "gradients" not in section.sync.acts_on
+        return self._averages_through_host and is_large and is_only_round

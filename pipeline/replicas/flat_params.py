@@ -125,7 +125,7 @@ class StageVector:
         return bool(self._masks)
 
     @torch.no_grad()
-    def saturate(self, span: slice | None = None) -> None:
+    def _saturate(self, span: slice | None = None) -> None:
         """Keep a finite mask, such as `finfo.min`, finite after an average whose sum has overflowed."""
         if not self._masks:
             return
@@ -189,7 +189,7 @@ class StageVector:
             else:
                 occasion = int(part.view(torch.int32).sum(dtype=torch.int32)) if alike else self._stage.update_seed
                 round_into(live, part, rounding_seed(name, occasion))
-        self.saturate()
+        self._saturate()
 
     @torch.no_grad()
     def receive(self, x: Tensor, wait: Callable[[int], object]) -> None:
@@ -240,7 +240,7 @@ class StageVector:
                 flat[inside].clamp_(min=floor)
             if not live.is_contiguous():  # then `flat` is a copy
                 live.copy_(flat.view_as(live))
-        self.saturate(span)
+        self._saturate(span)
 
     def _add_rounded(self, flat: Tensor, span: slice, delta: Tensor) -> None:
         """Add to a span of 16-bit weights, parameter by parameter, so that rounding is the same in any partition."""
@@ -322,11 +322,6 @@ class StageVector:
     def is_one_buffer(self) -> bool:
         """Whether the vector consists of weights of one dtype, and nothing else."""
         return list(self._sizes) == [self._dtype] and not self._extras()
-
-    def writable_weights(self) -> Tensor:
-        """Return the live vector for changing it in place; needs `is_one_buffer`. Call `saturate` afterwards."""
-        self._make_writable()
-        return self._flats()[self._dtype]
 
     def empty(self, *, on_host: bool = False) -> Tensor:
         """Return zeros of the shape of the weights, (weights,)."""

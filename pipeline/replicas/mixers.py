@@ -4,8 +4,7 @@ A blocking round replaces the weights x by its result. If training continued dur
 (result - x) is added to the current weights instead. The corrections of a group cancel, so the mean over replicas is
 preserved. A round that fails because a group broke or this pipeline was declared lost leaves the weights unchanged.
 
-On a GPU, the copy of the weights to the host is queued behind the update. One wait tells a round that the update is
-complete, that the weights are finite, and that their first slices can be sent.
+`mixer_table.py` chooses among the mixers, and `round_devices.py` has what depends on the device.
 """
 
 from __future__ import annotations
@@ -13,14 +12,13 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from contextlib import AbstractContextManager, closing
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
 from math import inf
 from time import perf_counter
 from typing import Any, Protocol
 
-import torch
 from torch import Tensor
 from typing_extensions import override
 
@@ -30,6 +28,7 @@ from pipeline.replicas.comm_overlap import EarlyGradientsFactory, IncomingVector
 from pipeline.replicas.flat_params import StageVector
 from pipeline.replicas.health import NO_CHECKS, Measures, ReplicaHealth
 from pipeline.replicas.momentum import KeepMomentum, MomentumPolicy
+from pipeline.replicas.round_devices import RoundDevice
 from pipeline.replicas.sync_driver import DEFERRED_ERRORS, UNGUARDED, CommContext, drive_generator
 from pipeline.report.event_log import EventLog
 from pipeline.report.long_rounds import RoundCount
@@ -50,38 +49,18 @@ class FlatWeights(Protocol):
     def add(self, delta: Tensor, group_size: int | None = None) -> None: ...
 
 
-class _Prefetch:
-    """The copies to the host with which a round on a GPU begins: the health check's measures, then the weights."""
-
-    def __init__(self, x: Tensor, context: CommContext, health: ReplicaHealth) -> None:
-        self._measures = health.measure(x)
-        if self._measures is not None:
-            self._download = context.communicator.copier.download([self._measures.values])
-        self.vector = context.sliced(x)
-        self.vector.prefetch()
-
-    def wait(self) -> Measures | None:
-        """Wait for the update and the first slices, and return the measures in host memory."""
-        self.vector.wait_for_head()
-        if self._measures is None:
-            return None
-        (values,) = self._download.wait()
-        return self._measures._replace(values=values)
-
-
 class Mixer:
-    """Mixes the weights of one stage with its replicas' weights.
+    """Runs the synchroniser's `mix` on a copy of one stage's weights.
 
     Args:
         guard: held while the weights change.
         background: runs the rounds, inline or on a thread.
         momentum: adjusts the optimiser's momentum after mixing.
         early: creates the sender that pushes gradients to parameter servers during the backward pass.
-        settle: waits until the pipeline's launched transfers are complete; called before a group is requested.
+        device: does what the rounds need from the device that holds the weights; by default a CPU.
         health: checks the weights before other replicas get them.
         overlaps: a blocking round runs in `background` until `wait_for_staleness`, which the executor calls before the
             new weights are needed.
-        prefetches: the weights are on a GPU, and rounds average them as they are, through the host.
         event_log: gets a "round" event when a round's result has been applied to the weights.
 
     Attributes:
@@ -99,17 +78,15 @@ class Mixer:
         momentum: MomentumPolicy | None = None,
         early: EarlyGradientsFactory | None = None,
         now: Callable[[], float] = perf_counter,
-        settle: Callable[[], object] = lambda: None,
+        device: RoundDevice | None = None,
         health: ReplicaHealth = NO_CHECKS,
         overlaps: bool = False,
-        prefetches: bool = False,
         event_log: EventLog | None = None,
     ) -> None:
         self._event_log = event_log or EventLog(None)
         self._unlogged: list[tuple[int, Sequence[Peer]]] = []  # step and members of the rounds not yet in the weights
         self.overlaps = overlaps
-        self._prefetches = prefetches
-        self._settle = settle
+        self._device = device or RoundDevice()
         self._health = health
         self._weights = weights
         self._sync = sync
@@ -125,7 +102,7 @@ class Mixer:
         self._early = None if early is None else early(self._send_early)
         self._requested = 0  # the step whose gradients are being pushed early
         self._asked: Future[Group] | None = None
-        self._x = weights.read()  # the input of a round
+        self._copy: Tensor | None = None  # the reused input of the rounds
         self._result: Tensor | None = None
         self._round: Future[None] | None = None
         self._ready_at = -inf  # when a blocking round last found its update complete
@@ -146,7 +123,7 @@ class Mixer:
             MixOp.HIDE: self._hide,
         }
         for stream in sync.serves:
-            comm_context.communicator.serve(stream, partial(self._answer, stream=stream))
+            comm_context.communicator.serve(stream, self._device.serving(partial(self._answer, stream=stream)))
 
     # --- called by the executor
 
@@ -159,9 +136,6 @@ class Mixer:
             if self._sync.needs_refresh(microbatch):  # otherwise the drained round was enough
                 self._run_inline(lambda x: self._sync.refresh(x, self.step))
             self._comm_context.stats.add_time(waiting_s=self._now() - started)
-
-    def before_last_backward(self) -> None:
-        return None
 
     def request(self, rate: float) -> None:
         """Prepare for an update with this learning rate."""
@@ -234,13 +208,8 @@ class Mixer:
         scope = self._sync.scope(self.step + 1)
         if scope is None or self._sync.partners == "none":
             return
-        self._settle()
-        if self._sync.partners == "partial" and self._x.is_cuda:  # the host runs ahead of the GPU
-            if self._prefetches:
-                return  # the round requests its group after waiting for the update
-            stream = torch.cuda.current_stream(self._x.device)
-            self._comm_context.communicator.waiter.wait_stream(stream, "a backward pass")
-        self._asked = self._comm_context.groups.ready(self.step + 1, scope)
+        if self._device.prepare_request(first_come=self._sync.partners == "partial"):
+            self._asked = self._comm_context.groups.ready(self.step + 1, scope)
 
     def _meet(self) -> None:
         if self._asked is not None:
@@ -257,18 +226,8 @@ class Mixer:
         if scope is None:
             return
         x = self._read_weights()
-        context = self._round_context()
         run = partial(self._run_round, x, step, rate, scope, asked)
-        if not self._prefetches:
-            self._round = self._background.start(partial(run, context))
-            return
-        prefetch = _Prefetch(x, context, self._health)
-
-        def run_prefetched() -> None:
-            with closing(prefetch.vector):
-                run(replace(context, prefetched=prefetch.vector), prefetch.wait())
-
-        self._round = self._background.start(run_prefetched)
+        self._round = self._background.start(self._device.prepare_round(run, x, self._round_context()))
 
     def _round_context(self) -> CommContext:
         return self._comm_context
@@ -277,11 +236,13 @@ class Mixer:
         """Return a copy of the weights, in a reused buffer unless peers may be reading it."""
         if self._published is not None:
             return self._published
-        if self._x.numel() != self._weights.size:  # the optimiser has created its state since
-            self._x = self._weights.read()
+        if not self._device.keeps_copy:
+            return self._weights.read()
+        if self._copy is None or self._copy.numel() != self._weights.size:  # the optimiser's state may have been added
+            self._copy = self._weights.read()
         else:
-            self._weights.read_into(self._x)
-        return self._x
+            self._weights.read_into(self._copy)
+        return self._copy
 
     def _run_round(
         self,
@@ -291,10 +252,10 @@ class Mixer:
         scope: str,
         asked: Future[Group] | None,
         context: CommContext,
-        measures: Measures | None = None,
+        measures: Measures | None,
     ) -> None:
         blocks = self._sync.timing == "blocking"
-        if blocks and self._prefetches:
+        if blocks and self._device.waits_in_round:
             self._ready_at = self._now()
         x = self._health.before_round(x, step, measures)
         group = None
@@ -303,7 +264,7 @@ class Mixer:
                 group = context.record_group(asked or context.groups.ready(step, scope))
             except DEFERRED_ERRORS:
                 return
-        if blocks and (self.overlaps or self._prefetches):
+        if blocks and (self.overlaps or self._device.waits_in_round):
             self._grouped_at = self._now()
         # A blocking round may change the synchroniser's state in place; a joining replica must not copy half of it.
         guard = self._guard if blocks else UNGUARDED
@@ -349,6 +310,8 @@ class Mixer:
 
     def _pending_correction(self) -> Tensor | None:
         """Return the correction that the weights lack, for the training thread; the lock must be held."""
+        if self._correction is not None:
+            self._device.take_correction(self._correction)
         return self._correction
 
     def _log_rounds(self) -> None:
@@ -380,6 +343,7 @@ class Mixer:
             self._since = step
         else:
             self._correction = self._correction + delta
+        self._device.note_correction()
 
     # --- serving peers
 
@@ -388,12 +352,11 @@ class Mixer:
             newest = self._weights.read()
             with self._lock:
                 correction = self._pending_correction()
-                self._publish(newest if correction is None else newest.add_(correction))
-
-    def _publish(self, x: Tensor) -> None:
-        """Make x the weights that peers get; the lock must be held."""
-        self._published = x
-        self._published_step = self.step
+                if correction is not None:
+                    newest.add_(correction)
+                self._device.publish(newest)
+                self._published = newest
+                self._published_step = self.step
 
     def _hide(self) -> None:
         with self._lock:
@@ -443,10 +406,6 @@ class DirectMixer(Mixer):
     """
 
     _weights: StageVector
-
-    def __init__(self, *arguments: Any, **keywords: Any) -> None:
-        super().__init__(*arguments, **keywords)
-        self._x = self._x.new_empty(0)
 
     @override
     def _adopt(self) -> None:

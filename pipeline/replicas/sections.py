@@ -15,10 +15,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
-from typing_extensions import override
-
 from pipeline.replicas.background import BackgroundRunner
-from pipeline.replicas.mixers import DirectMixer, Mixer, NullMixer
+from pipeline.replicas.mixers import Mixer, NullMixer
 from pipeline.replicas.sync_driver import DEFERRED_ERRORS, MixStats
 from pipeline.report.long_rounds import RoundCount
 from pipeline.stage.protocols import Reducer
@@ -101,15 +99,6 @@ class SectionReducer:
         self._stats.add_time(mixing_s=self._now() - started)
 
 
-class InTurnMixer(DirectMixer):
-    """The mixer of a section that takes turns with others: its round asks for the group."""
-
-    @override
-    def _ask(self) -> None:
-        if self._sync.scope(self.step + 1) is not None:
-            self._settle()
-
-
 class SectionMixer:
     """The `WeightMixer` of a worker with several sections, given their mixers and one of their synchronisers.
 
@@ -154,10 +143,6 @@ class SectionMixer:
 
     def wait_for_staleness(self, microbatch: int) -> None:
         self._wait_for(lambda mixer: mixer.wait_for_staleness(microbatch))
-
-    def before_last_backward(self) -> None:
-        for mixer in self._last_first:
-            mixer.before_last_backward()
 
     def request(self, rate: float) -> None:
         for mixer in self._last_first:

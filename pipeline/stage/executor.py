@@ -255,15 +255,11 @@ class Executor:
     def _post_receives(self, program: Program) -> Program:
         """Yield the same actions, reading ahead to post the receives early."""
         ahead: deque[Action] = deque()
-        # only a lone worker announces its request early, since other workers could delay its update
-        join = Op.JOIN if self.workers == self._look_ahead == 1 else None
         for action in program:
             op, microbatch, stage = action
             if op in _POSTED:
                 source, channel, _ = self._buffers[stage].routes[op]
                 self.transport.post(source, channel, microbatch)
-            elif op is join and ahead and ahead[0].op.traits.ends_graph:
-                self.mixer.before_last_backward()
             ahead.append(action)
             if len(ahead) > self._look_ahead:
                 yield ahead.popleft()

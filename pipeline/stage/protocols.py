@@ -101,9 +101,6 @@ class WeightMixer(Protocol):
     def wait_for_staleness(self, microbatch: int) -> None:
         """Before the newest weights are used: block until they are fresh enough."""
 
-    def before_last_backward(self) -> None:
-        """On a pipeline's only worker: note that one backward pass is all that remains before `request`."""
-
     def request(self, rate: float) -> None:
         """Before an update at this learning rate: request a group, without blocking."""
 
@@ -129,9 +126,6 @@ class NoMixer:
         self.step = 0
 
     def wait_for_staleness(self, microbatch: int) -> None:
-        return None
-
-    def before_last_backward(self) -> None:
         return None
 
     def request(self, rate: float) -> None:

@@ -24,6 +24,7 @@ from pipeline.replicas.mixers import Mixer
 from pipeline.replicas.p2p import host_copies
 from pipeline.replicas.p2p.host_copies import HostCopier
 from pipeline.replicas.p2p.tcp import TcpCommunicator
+from pipeline.replicas.round_devices import Prefetch
 from pipeline.replicas.sync_driver import CommContext, MixStats
 from pipeline.stage.cuda_timer import make_cuda_timer
 from pipeline.sync.compression import make_compressor
@@ -147,15 +148,16 @@ def _mix_four_slices(timing, overlaps):
         groups = VirtualNetwork(Room(2), rank)
         context = CommContext(groups, p2ps[rank], MixStats(), 0, rank, min_slice_bytes=size)
         inline = timing == "blocking" and not overlaps
+        health = ReplicaHealth(groups, weights=size)
         mixer = Mixer(
             weights,
             PartialReduce(timing=timing),
             context,
             guard=nullcontext(),
             background=InlineRunner() if inline else ThreadRunner("mixing", longest_s=30),
-            health=ReplicaHealth(groups, weights=size),
+            health=health,
             overlaps=overlaps,
-            prefetches=rank == 0,
+            device=Prefetch(health) if rank == 0 else None,
         )
         mixers.append(mixer)
 

@@ -12,7 +12,7 @@ from pipeline.replicas.background import InlineRunner
 from pipeline.replicas.flat_params import StageVector
 from pipeline.replicas.mixers import Mixer
 from pipeline.replicas.p2p.host_copies import HostCopier
-from pipeline.replicas.side_stream_mixer import SideStreamMixer
+from pipeline.replicas.round_devices import RoundDevice, SideStream
 from pipeline.replicas.sync_driver import CommContext, MixStats
 from pipeline.sync.comm_ops import SWAP
 from pipeline.sync.compression.rounded_weights import WeightRounding
@@ -54,8 +54,9 @@ def _swap_while_training(stream, without=None):
     for pipeline in (1, 0):
         vector = StageVector(zeros("cuda"))
         context = CommContext(groups, Endpoint(handlers, pipeline), MixStats(), 0, pipeline)
-        replicas.append((vector, SideStreamMixer(vector, sync, context, guard=RLock(), background=InlineRunner())))
-    with mock.patch.object(SideStreamMixer, without, getattr(Mixer, without)) if without else nullcontext():
+        device = SideStream(vector.device, context.communicator.copier)
+        replicas.append((vector, Mixer(vector, sync, context, guard=RLock(), background=InlineRunner(), device=device)))
+    with mock.patch.object(SideStream, without, getattr(RoundDevice, without)) if without else nullcontext():
         for _ in range(3):
             for change, (vector, mixer) in zip((6.0, 2.0), replicas, strict=True):
                 vector.add(torch.full((64,), change, device="cuda"))
@@ -72,7 +73,7 @@ def test_swaps_on_a_side_stream_average_the_weights_without_a_race(stream):
         assert weights == pytest.approx([12.0] * 64)
 
 
-@pytest.mark.parametrize("without", ["_publish", "_pending_correction"])
+@pytest.mark.parametrize("without", ["publish", "take_correction"])
 def test_a_stream_that_did_not_wait_for_the_other_would_be_found(without):
     with pytest.raises(simulated_gpu.RankFailed, match=r"RACE|FREED"):
         simulated_gpu.run(_swap_while_training, SWAP, without)

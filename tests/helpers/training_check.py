@@ -85,9 +85,15 @@ def plant_faults() -> None:
 def discard_averages() -> None:
     """Let groups form as usual, but leave every replica its own weights until the final average."""
     from pipeline.replicas.flat_params import StageVector
-    from pipeline.replicas.group_mean_mixer import GroupMeanMixer
+    from pipeline.sync.model_averaging.group_mean import GroupMean
 
-    GroupMeanMixer._average_in_place = lambda self, x, group: None
+    mix = GroupMean.mix
+
+    def discarding_mix(self, x, *arguments, **keywords):
+        yield from mix(self, x, *arguments, **keywords)
+        return x.clone()
+
+    GroupMean.mix = discarding_mix
     StageVector.add_span = lambda self, span, delta, group_size=None: None
 
 

@@ -15,9 +15,8 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from itertools import count
-from typing import Any
 
 from torch import Tensor
 
@@ -97,37 +96,6 @@ class SharedMemoryCarrier:
                 mean = mean_of(terms, vector.buffer(number))
                 active.confirm()
                 vector.write(number, mean)
-
-    def average_in_place(
-        self,
-        x: Tensor,
-        members: Sequence[int],
-        round: int,
-        *,
-        generations: Mapping[int, int] | None,
-        guard: AbstractContextManager[Any],
-    ) -> None:
-        """Replace x, contiguous (n,) in host memory, with what `average` returns. If it raises, x is unchanged.
-
-        The copy of x in the outbox serves to undo an unconfirmed mean. `guard` is held while x is being changed.
-        """
-        if not self._in_one_phase(x, members):
-            mean = self.average(x, members, round, generations=generations)
-            with guard:
-                x.copy_(mean)
-            return
-        with self._round(round, members, generations) as active:
-            parts = self._swap_whole(active, x, 0)
-            posted = active.posted()
-            before = self._p2p.memory.like(x).copy_(x) if posted is None else posted.view(x.dtype)
-            parts[2:] = [before if part is x else part for part in parts[2:]]  # x will hold a partial sum
-            with guard:
-                try:
-                    mean_of(parts, x)
-                    active.confirm()
-                except BaseException:
-                    x.copy_(before)
-                    raise
 
     def _are_local(self, members: Sequence[int]) -> bool:
         """Whether all members are on this host, and so use a carrier like this one."""

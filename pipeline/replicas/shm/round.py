@@ -99,12 +99,6 @@ class SharedRound:
             received.update(zip(senders, self.tcp.collect_bytes(senders, part), strict=True))
         return received
 
-    def posted(self) -> Tensor | None:
-        """Return the outbox's copy of the payload that all peers got in the latest swap, if it has one."""
-        if self._outbox is None or self._posted is None or self._posted.data is None:
-            return None
-        return self._outbox.payload(self._posted, next(iter(self._posted.extents)))
-
     def confirm(self) -> None:
         """Check that what the latest swap returned has been valid until now, and let the peers overwrite it.
 

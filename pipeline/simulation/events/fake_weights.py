@@ -78,7 +78,7 @@ class FakeWeights:
         return [self.x[span]]
 
     def add_span(self, span: slice, delta: Tensor, group_size: int | None = None) -> None:
-        self.writable_weights()[span] += delta
+        self._writable_weights()[span] += delta
         self.corrected[span] += delta.nan_to_num()
 
     def copy_statistics(self) -> None:
@@ -89,7 +89,7 @@ class FakeWeights:
 
     def add_parts(self, parts: Sequence[Part], delta: Tensor) -> None:
         if parts:  # the parts are adjacent
-            self.writable_weights()[parts[0].start : parts[0].start + len(delta)] += delta
+            self._writable_weights()[parts[0].start : parts[0].start + len(delta)] += delta
 
     @property
     def weights(self) -> int:
@@ -107,12 +107,9 @@ class FakeWeights:
     def flat_weights(self) -> Tensor:
         return self.x[: self.weights]
 
-    def writable_weights(self) -> Tensor:
+    def _writable_weights(self) -> Tensor:
         self.x = self.x.clone()  # micro-batches in flight may hold the old tensor
         return self.x
-
-    def saturate(self) -> None:
-        return None
 
     def unused(self) -> list[Part]:
         return []

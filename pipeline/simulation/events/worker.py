@@ -349,7 +349,6 @@ class VirtualWorker(ABC):
                 accumulate=job.accumulate,
                 replica_transport=job.replica_transport,
                 interruptible=False,
-                asks_early=self.run.rules.wait != "reference",
                 checks_finite=False,
                 norm=job.norm,
                 stays_ahead=schedule_of(job.schedule).stays_ahead(job.shape(self.place.pipeline)),

@@ -6,11 +6,11 @@ with pipelines: "SDPipe", VLDB 2023.
     X <- (X - lr G) W_k      X: a column per replica; W_k averages within each group of round k. Its rows and columns
                              sum to 1, so the mean of the replicas is preserved
 
-This class only declares that a round is the group's mean, so most jobs never call its `mix`. The work is done in:
+A round is the group's mean, which an overlapped round takes without calling `mix`. The work is done in:
 
     the choice of the groups        `coordination/groups/partial_reduce.py`; this is the core of the algorithm
     an overlapped round (default)   `replicas/background_mixer.py`: on a thread, part by part
-    a blocking round                `replicas/group_mean_mixer.py` on CPUs; `DirectMixer` (`replicas/mixers.py`) on GPUs
+    a blocking round                `DirectMixer` (`replicas/mixers.py`), which drives the `mix` of `group_mean.py`
     the mean                        `replicas/p2p/allreduce.py`, and `replicas/shm/carrier.py` inside a host
     the mean under --compressor     `replicas/p2p/rounded_average.py`
 """

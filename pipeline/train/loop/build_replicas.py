@@ -287,7 +287,6 @@ def _make_builder(
             accumulate=settings.accumulate,
             replica_transport=settings.replica_transport,
             interruptible=plan.is_interruptible,
-            asks_early=settings.wait != "reference",
             checks_finite=settings.nan != "off" and is_elastic(settings.synchroniser),
             norm=plan.spec.norm,
             uneven=uneven,

@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import signal
 import sys
-from contextlib import nullcontext
 from typing import Any
 from unittest import mock
 
@@ -40,7 +39,7 @@ def main() -> None:
 
     with mock.patch.object(module, name, stopping):
         try:
-            carrier.average_in_place(weights, (0, 1), 1, generations=None, guard=nullcontext())
+            weights = carrier.average(weights, (0, 1), 1)
         except GroupBroken:
             broken = True
     print(json.dumps({"broken": broken, "weights": weights.unique().tolist()}))

@@ -20,6 +20,7 @@ from pipeline.errors import Fenced, GroupBroken
 from pipeline.replicas.background import InlineRunner, ThreadRunner
 from pipeline.replicas.flat_params import StageVector
 from pipeline.replicas.mixers import Mixer
+from pipeline.replicas.round_devices import OverNccl, RoundDevice
 from pipeline.replicas.sync_driver import CommContext, MixStats, mean_of
 from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.pipeline_spec import PipelineSpec
@@ -243,7 +244,8 @@ def test_a_group_is_requested_only_when_the_pipelines_transfers_are_complete(syn
     at_requests = []
     ready = context.groups.ready
     context.groups.ready = lambda *args: at_requests.append(len(launched)) or ready(*args)
-    mixer = Mixer(weights, sync, context, guard=nullcontext(), background=InlineRunner(), settle=launched.clear)
+    device = OverNccl(RoundDevice(), launched.clear)
+    mixer = Mixer(weights, sync, context, guard=nullcontext(), background=InlineRunner(), device=device)
     for _ in range(4):
         launched.append("gradients for the previous stage")
         step(mixer, weights)

@@ -66,15 +66,8 @@ class Members:
             local = {other for other, theirs in enumerate(hosts) if theirs == host} - {p2p.pipeline}
             self.carriers.append(SharedMemoryCarrier(p2p, "x", local, report=self.reports.append) if local else p2p)
 
-    def in_place(self, pipeline: int, x: Tensor, members: Sequence[int], round: int, guard: Any = None) -> Tensor:
-        carrier = self.carriers[pipeline]
-        if isinstance(carrier, TcpCommunicator):
-            return x.copy_(carrier.average(x, members, round))
-        carrier.average_in_place(x, members, round, generations=None, guard=guard or nullcontext())
-        return x
-
-    def all_in_place(self, xs: dict[int, Tensor], round: int) -> Results:
-        return run_concurrently({p: partial(self.in_place, p, x.clone(), sorted(xs), round) for p, x in xs.items()})
+    def average(self, pipeline: int, x: Tensor, members: Sequence[int], round: int) -> Tensor:
+        return self.carriers[pipeline].average(x, members, round)
 
     def lose(self, pipeline: int, *, told: Sequence[int]) -> None:
         """Tell some members that a pipeline was declared lost, as `ElasticGroup.on_lost` does."""
@@ -150,7 +143,6 @@ def test_means_equal_those_of_tcp_and_only_remote_members_use_it(
                 assert all_equal(averages(members.p2ps, xs, next(rounds)), expected)
                 pairs.clear()
                 assert all_equal(averages(members.carriers, xs, next(rounds)), expected)
-                assert all_equal(members.all_in_place(xs, next(rounds)), expected)
                 assert all(hosts[a] != hosts[b] for a, b in pairs)
                 assert {hosts[a] for a, _ in pairs} in (set(), {hosts[member] for member in group})
         assert not members.reports
@@ -191,7 +183,7 @@ def test_back_to_back_rounds_of_changing_groups_and_sizes_never_break() -> None:
 
     def live(members: Members, p: int) -> list[list[float]]:
         mine = [(round, group) for round, group in enumerate(groups) if p in group]
-        means = [members.in_place(p, torch.full((size(r),), 12.0 * (r + p)), group, r) for r, group in mine]
+        means = [members.average(p, torch.full((size(r),), 12.0 * (r + p)), group, r) for r, group in mine]
         return [mean.unique().tolist() for mean in means]
 
     with members_on("aaaa") as members:
@@ -256,7 +248,7 @@ def test_members_without_shared_memory_fall_back_and_report_once(fails: str, mon
     with members_on("aaa") as members:
         for round, size in enumerate((ONE_PHASE, TWO_PHASES)):
             xs = random_models(range(3), size)
-            assert all_equal(members.all_in_place(xs, round), exact_mean(xs))
+            assert all_equal(averages(members.carriers, xs, round), exact_mean(xs))
         swaps = {
             p: partial(members.carriers[p].exchange, {q: (xs[p][:999],) for q in xs if q != p}, "all", 0) for p in xs
         }
@@ -268,13 +260,13 @@ def test_members_without_shared_memory_fall_back_and_report_once(fails: str, mon
 def test_peers_are_mapped_read_only_and_all_segments_are_released() -> None:
     before = mappings()
     with members_on("aa") as members:
-        members.all_in_place(random_models((0, 1), ONE_PHASE), 0)
+        averages(members.carriers, random_models((0, 1), ONE_PHASE), 0)
         assert sorted(permissions for permissions, _ in mappings() - before) == ["r--s"] * 4 + ["rw-s"] * 4
         for carrier in members.carriers:
             carrier.release()
         assert len(mappings() - before) == 4, "the control segments"
         xs = random_models((0, 1), 7)
-        assert all_equal(members.all_in_place(xs, 1), exact_mean(xs))
+        assert all_equal(averages(members.carriers, xs, 1), exact_mean(xs))
     assert mappings() <= before
 
 
@@ -322,12 +314,12 @@ def test_reader_that_thaws_after_its_peers_have_moved_on_keeps_its_weights(
 
     def frozen() -> Tensor:
         thread.append(threading.current_thread())
-        return members.in_place(place, weights, (0, 1, 2), 0)
+        return members.average(place, weights, (0, 1, 2), 0)
 
     def survivor(p: int) -> Tensor:
         with contextlib.suppress(GroupBroken):  # a second phase needs the frozen member
-            members.in_place(p, xs[p].clone(), (0, 1, 2), 0)
-        return members.in_place(p, later[p].clone(), others, 1)
+            members.average(p, xs[p], (0, 1, 2), 0)
+        return members.average(p, later[p], others, 1)
 
     def survivors() -> Results:
         def declare_lost() -> None:
@@ -344,10 +336,16 @@ def test_reader_that_thaws_after_its_peers_have_moved_on_keeps_its_weights(
     assert all_equal(results[1], exact_mean(later))
 
 
-def test_writer_that_is_declared_lost_during_the_read_is_not_adopted() -> None:
+def test_writer_that_is_declared_lost_during_the_read_is_not_adopted(monkeypatch: pytest.MonkeyPatch) -> None:
     xs = random_models((0, 1), ONE_PHASE)
     freezer = Freezer()
     weights = xs[0].clone()
+    thread = list[threading.Thread]()
+    freezer.stop_in(monkeypatch, carrier_module, "mean_of", thread)
+
+    def reader() -> Tensor:
+        thread.append(threading.current_thread())
+        return members.average(0, weights, (0, 1), 0)
 
     def declare_lost() -> None:
         assert freezer.frozen.wait(PATIENCE_S)
@@ -355,8 +353,7 @@ def test_writer_that_is_declared_lost_during_the_read_is_not_adopted() -> None:
         freezer.thaw.set()
 
     with members_on("aa") as members:
-        reader = partial(members.in_place, 0, weights, (0, 1), 0, freezer)
-        results = run_concurrently({0: reader, 1: partial(members.in_place, 1, xs[1], (0, 1), 0), 2: declare_lost})
+        results = run_concurrently({0: reader, 1: partial(members.average, 1, xs[1], (0, 1), 0), 2: declare_lost})
     assert isinstance(results[0], GroupBroken) and results[0].pipeline == 1 and torch.equal(weights, xs[0])
 
 
@@ -370,7 +367,7 @@ def test_writer_that_thaws_disturbs_no_later_round_and_rejoins(monkeypatch: pyte
     def member(p: int) -> Tensor:
         if p == 2:
             thread.append(threading.current_thread())
-        return members.in_place(p, weights[p], (0, 1, 2), 1)
+        return members.average(p, weights[p], (0, 1, 2), 1)
 
     def declare_lost() -> None:
         assert freezer.frozen.wait(PATIENCE_S)
@@ -378,23 +375,23 @@ def test_writer_that_thaws_disturbs_no_later_round_and_rejoins(monkeypatch: pyte
         freezer.thaw.set()
 
     with members_on("aaa") as members:
-        members.all_in_place(xs, 0)
+        averages(members.carriers, xs, 0)
         results = run_concurrently({**{p: partial(member, p) for p in xs}, 3: declare_lost})
         assert all(isinstance(results[p], GroupBroken) and torch.equal(weights[p], xs[p]) for p in (0, 1))
-        assert torch.equal(weights[2], xs[2] if isinstance(results[2], GroupBroken) else exact_mean(xs))
+        assert isinstance(results[2], GroupBroken) or torch.equal(results[2], exact_mean(xs))
         pair = {p: xs[p] for p in (0, 1)}
-        assert all_equal(members.all_in_place(pair, 2), exact_mean(pair))
+        assert all_equal(averages(members.carriers, pair, 2), exact_mean(pair))
         share_addresses(members.p2ps, {2: 1})
         pairs = tcp_parts(members, monkeypatch)
-        assert all_equal(members.all_in_place(xs, 3), exact_mean(xs)) and not pairs
+        assert all_equal(averages(members.carriers, xs, 3), exact_mean(xs)) and not pairs
 
 
 def test_wait_for_a_member_that_never_comes_ends_at_the_deadline() -> None:
     with members_on("aa") as members:
-        members.all_in_place(random_models((0, 1), 3), 0)
+        averages(members.carriers, random_models((0, 1), 3), 0)
         members.p2ps[0].timeout_s = 0.05
         with pytest.raises(PeerOverdue, match=r"waited 0\.05 s for the weights of pipeline 1 in round 1"):
-            members.in_place(0, torch.ones(3), (0, 1), 1)
+            members.average(0, torch.ones(3), (0, 1), 1)
 
 
 @contextlib.contextmanager
@@ -424,7 +421,7 @@ def test_process_that_is_killed_while_it_writes_breaks_the_round_and_leaves_noth
             assert len(theirs) == 2
             process.kill()
             with pytest.raises(GroupBroken):  # nobody has told it: the connection has closed
-                carrier.average_in_place(weights, (0, 1), 1, generations=None, guard=nullcontext())
+                carrier.average(weights, (0, 1), 1)
         assert weights.unique() == 5
         assert not {inode for _, inode in mappings()}.intersection(theirs)
         assert not {str(entry.inode()) for entry in os.scandir("/dev/shm")}.intersection(theirs)
@@ -432,7 +429,7 @@ def test_process_that_is_killed_while_it_writes_breaks_the_round_and_leaves_noth
 
 @thorough
 @pytest.mark.integration
-def test_process_that_is_frozen_while_it_reads_undoes_the_mean_when_it_thaws() -> None:
+def test_process_that_is_frozen_while_it_reads_drops_the_mean_when_it_thaws() -> None:
     with communicators(3, timeout_s=2 * PATIENCE_S) as (p2p, _, third):
         carrier = SharedMemoryCarrier(p2p, "x", {1, 2}, report=pytest.fail)
         carriers = {0: carrier, 2: SharedMemoryCarrier(third, "x", {0, 1}, report=pytest.fail)}

@@ -22,8 +22,7 @@ from pipeline.models.layered import Block, LayeredModel
 from pipeline.replicas import elastic_group
 from pipeline.replicas.background import InlineRunner, ThreadRunner
 from pipeline.replicas.flat_params import StageVector
-from pipeline.replicas.group_mean_mixer import GroupMeanMixer
-from pipeline.replicas.mixers import DirectMixer, Mixer
+from pipeline.replicas.mixers import DirectMixer
 from pipeline.replicas.p2p import routes
 from pipeline.replicas.p2p.slices import SlicedVector
 from pipeline.replicas.sync_driver import CommContext, MixStats
@@ -40,9 +39,9 @@ from pipeline.train.loop import build_replicas
 from pipeline.train.profiling.sync_memory import sync_footprint
 from tests.helpers.pipeline_harness import Job
 from tests.helpers.scripts.tiny_task import even_cut
-from tests.unit.replicas.test_group_mean_mixer import MATCHED, trained
 from tests.unit.replicas.test_mixer import Room, VirtualNetwork, plain_stage
 from tests.unit.replicas.test_p2p import random_models, run_concurrently
+from tests.unit.replicas.test_shared_memory_jobs import MATCHED, trained
 from tests.unit.replicas.test_shared_memory_rounds import Members, exact_mean, members_on
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="segments need Linux")
@@ -83,9 +82,8 @@ class Replica:
         self.context = CommContext(
             groups, members.p2ps[pipeline], MixStats(), 0, pipeline, carrier=carrier, min_slice_bytes=SLICE_BYTES
         )
-        make: Callable[..., Mixer] = DirectMixer if "diloco" in kind else partial(GroupMeanMixer, asks_early=False)
         background = ThreadRunner("mixing", longest_s=60) if overlaps else InlineRunner()
-        self._mixer = make(
+        self._mixer = DirectMixer(
             self.vector, self.sync, self.context, guard=nullcontext(), background=background, overlaps=overlaps
         )
 

@@ -14,7 +14,6 @@ from torch import Tensor
 from pipeline.coordination.groups.wait_policies import BURST
 from pipeline.coordination.rpc.messages import JoinGroup
 from pipeline.hetero.parse import parse_profile
-from pipeline.replicas.group_mean_mixer import GroupMeanMixer
 from pipeline.replicas.mixers import DirectMixer, Mixer
 from pipeline.replicas.p2p import allreduce
 from pipeline.simulation.events.fake_weights import FakeWeights
@@ -194,22 +193,10 @@ def test_the_fuzzer_notices_hosts_that_are_not_weighted_by_their_members(monkeyp
     assert "gave no mean" in first_violation(Case.of(sync="local-sgd", **SLICED_ON_TWO_HOSTS))
 
 
-@pytest.mark.parametrize("sync, mixer", [("preduce", GroupMeanMixer), ("hetpipe", DirectMixer), ("adpsgd", Mixer)])
+@pytest.mark.parametrize("sync, mixer", [("preduce", DirectMixer), ("hetpipe", DirectMixer), ("adpsgd", Mixer)])
 def test_virtual_jobs_get_the_mixers_of_real_jobs(sync: str, mixer: type) -> None:
     run = CheckedRun(Case.of(sync=sync).job).run(LONGEST_S)
     assert {type(worker.mixer) for worker in run.workers.values()} == {mixer}
-
-
-def test_a_subclass_of_partial_reduce_has_its_own_mix_called() -> None:
-    steps = []
-
-    class Counted(PartialReduce):
-        def mix(self, x: Tensor, step: int, *more: Any, **rest: Any) -> Any:
-            steps.append(step)
-            return super().mix(x, step, *more, **rest)
-
-    run = CheckedRun(CheckedJob(sync=Counted, epochs=1)).run(LONGEST_S)
-    assert len(steps) == sum(worker.numbers.updates for worker in run.workers.values()) == 24
 
 
 INTERRUPTED = Case.of(
@@ -335,7 +322,7 @@ def test_failing_case_is_shrunk(capsys: pytest.CaptureFixture[str]) -> None:
 
 # --- the cost of stragglers
 
-FORWARD_S, BACKWARD_S = 0.003, 0.006  # too long a backward for a group to be requested before it
+FORWARD_S, BACKWARD_S = 0.003, 0.006
 STEP_S = FORWARD_S + BACKWARD_S
 
 
