@@ -38,7 +38,7 @@ from pipeline.checkpointing.lock import DEAD_S, SILENT_S, DirectoryLock
 from pipeline.checkpointing.resume import ResumeState
 from pipeline.cluster.signals import current_watch
 from pipeline.cluster.snapshots.store import local_snapshot
-from pipeline.core.config.output import CheckpointConfig
+from pipeline.core.config.output import GRACE_VARIABLE, CheckpointConfig
 from pipeline.core.extra_arguments import START_AFRESH, is_switched_on
 from pipeline.core.io.atomic_write import OVER_QUOTA
 from pipeline.core.log import get_logger
@@ -267,12 +267,14 @@ class CheckpointStore:
 
     def _note_duration(self, save_s: float, *, is_periodic: bool) -> None:
         self.save_s = save_s
+        if self._settings.grace is None and not os.environ.get(GRACE_VARIABLE):
+            current_watch().allow_save(save_s)
         grace_s = self._settings.grace_s
         if is_periodic and save_s > grace_s and self._collectives.world.stage == 0 and not self._has_warned_of_grace:
             self._has_warned_of_grace = True
             logger.warning(
-                f"warning: a checkpoint took {save_s:.1f} s, but --grace is {grace_s:g}, so SIGTERM may end the job "
-                "before it saves; raise --grace and your scheduler's grace period, or use a faster disk"
+                f"warning: a checkpoint took {save_s:.1f} s, but --grace is {grace_s:g}, so a pre-empted job may be "
+                "killed before it saves; raise --grace and your scheduler's grace period, or use a faster disk"
             )
 
     def _saved(self, kind: str, checkpoint: Path, step: int) -> None:

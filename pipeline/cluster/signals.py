@@ -17,14 +17,14 @@ import socket
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from math import inf
+from math import ceil, inf
 from time import monotonic
 from types import FrameType
 from typing import Any
 
 from pipeline.cluster.launcher_client import ACK_S, LauncherClient
 from pipeline.cluster.secure.channel import ControlMessage
-from pipeline.core.deadlines import time_to_average_s
+from pipeline.core.deadlines import SAVE_MARGIN, time_to_average_s
 from pipeline.errors import Preempted
 
 PREEMPTION_SIGNALS = (signal.SIGTERM, signal.SIGUSR1)
@@ -38,7 +38,7 @@ PREEMPTED = "preempted"  # the signal on which the whole job has stopped
 SIGNALLED = "signalled"  # the signal that the rank's agent has received
 
 # Types of the launcher's messages.
-HOLD = "hold"  # to agents and helpers: whether ("on") to ignore the pre-emption signals
+HOLD = "hold"  # whether ("on") agents and helpers ignore the pre-emption signals; "grace_s": the longest grace period
 PREEMPT = "preempt"  # save and stop as if "signal" had arrived; "whole_job", "drain_s": see `SignalWatch`
 END = "end"  # exit now, although the SIGTERM that follows would be caught
 
@@ -57,6 +57,7 @@ class SignalWatch:
         self.whole_job = False
         self.is_drain = False
         self._grace_s = grace_s
+        self._extended_s = 0.0  # the time that a slow save needs after a signal, if that is known
         self._control = control
         self._signalled_at = self._failed_at = inf
         self.is_training = self._closed = False
@@ -68,6 +69,16 @@ class SignalWatch:
         """From now on, a signal gets the grace period. Before this call it ends the process: nothing needs saving."""
         self.is_training = True
         self.publish(SAVES, f"{self._grace_s:g}")
+
+    def allow_save(self, save_s: float) -> None:
+        """Put off the exit after a signal, on all ranks, until a save that takes `save_s` has had time to finish.
+
+        Training stops as early as before, since a scheduler may still end the job soon after the grace period.
+        """
+        needed_s = ceil(TRAINING_SHARE * self._grace_s + SAVE_MARGIN * save_s)
+        if self.is_training and not self.number and needed_s > max(self._grace_s, self._extended_s):
+            self._extended_s = needed_s
+            self.publish(SAVES, str(needed_s))
 
     def request(self, number: int, *, whole_job: bool = False) -> None:
         """Ask the job to save and stop. It takes no lock, so a signal handler or any thread may call it."""
@@ -154,6 +165,8 @@ class SignalWatch:
                 self.is_drain = True
                 self._grace_s = float(message["drain_s"])
             self.request(int(message["signal"]), whole_job=bool(message["whole_job"]))
+        elif message.get("type") == HOLD:
+            self._extended_s = max(self._extended_s, float(message.get("grace_s", 0.0)))
         elif _is_end(message):
             os._exit(128 + (self.number or signal.SIGTERM))
 
@@ -177,8 +190,9 @@ class SignalWatch:
             return inf, ""
         if not self.is_training:
             return self._signalled_at, "training has not begun"
+        allowed_s = max(self._grace_s, self._extended_s)
         return min(
-            (self._signalled_at + self._grace_s, f"it was not written within --grace {self._grace_s:g}"),
+            (self._signalled_at + allowed_s, f"it was not written within --grace {allowed_s:g}"),
             (max(self._signalled_at, self._failed_at) + AFTER_FAILURE_S, "another rank has failed"),
         )
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import signal
+import sys
 from collections import Counter
 from contextlib import suppress
 from pathlib import Path
@@ -16,9 +17,22 @@ import torch
 from pipeline.checkpointing import dcp
 from tests.conftest import thorough
 from tests.helpers.faulty_jobs import tiny_job
+from tests.helpers.heturun_jobs import heturun
 
 LONG_S = 120.0  # an epoch that only a signal ends
 TIMEOUT_S = 90.0  # generous, for a busy machine
+SLOW_DISK = """
+import os, signal, time, heturun, torch
+from pipeline.core.config import output
+output.DEFAULT_GRACE_S = 2.0
+os.fsync = lambda descriptor: time.sleep(1)
+class Preempt:
+    def on_save(self, *arguments, **keywords):
+        os.kill(os.getpid(), signal.SIGTERM)
+torch.manual_seed(0)
+data = torch.randn(4096, 3), torch.arange(4096) % 2
+heturun.fit(torch.nn.Linear(3, 2), data, checkpoint="ck", checkpoint_every=100, callbacks=[Preempt()], no_plots=True)
+"""
 
 
 def signal_every_process_twice(job: Any, number: int) -> None:
@@ -81,6 +95,18 @@ def test_one_signal_saves_a_job_under_mpirun(tmp_path: Path, target: str, number
         assert updates_in(tmp_path / "ck") == stopped_after(job) >= 20
         assert f"last checkpoint: {dcp.latest(tmp_path / 'ck')}" in job.text()
         assert not job.processes()
+
+
+@thorough
+@pytest.mark.parametrize("is_typed", [False, True])
+def test_only_a_typed_grace_period_cuts_short_a_save_that_is_known_to_be_slow(tmp_path: Path, is_typed: bool) -> None:
+    (tmp_path / "train.py").write_text(SLOW_DISK)
+    flags = ["--grace", "2"] if is_typed else []
+    done = heturun("-w", "2", *flags, sys.executable, "train.py", "--placement", "1x2", cwd=tmp_path)
+    output = done.stdout + done.stderr
+    assert done.returncode == 128 + signal.SIGTERM, output
+    assert ("exiting without a new checkpoint" in output) == is_typed, output
+    assert (updates_in(tmp_path / "ck") == 100) == is_typed, output
 
 
 @thorough

@@ -80,7 +80,7 @@ class GracePeriod:
         elif not isinstance(event, Published):
             return
         elif event.key == SAVES and event.value:
-            if not self._grace_s:
+            if all(float(event.value) > grace_s for grace_s in self._grace_s.values()):
                 self._control.announce({"type": HOLD, "on": True, "grace_s": float(event.value)})
             self._grace_s[event.rank] = float(event.value)
             if self.number is not None:  # this rank was not listening yet when the request was announced
