@@ -89,7 +89,7 @@ def write_config(config: Mapping[str, Any], weights: Path) -> None:
     """Write a model's config.json beside its weights, if it has one.
 
     A different config.json is replaced only if it is a transformers config, and the weights are the file that it
-    describes, model.safetensors.
+    describes, model.safetensors. Otherwise the config of NAME.safetensors is written to NAME.config.json.
 
     Raises:
         UserError: the file cannot be written.
@@ -101,9 +101,7 @@ def write_config(config: Mapping[str, Any], weights: Path) -> None:
     if existing == config:
         return
     if path.exists() and not _is_described(weights, existing):
-        logger.warning(
-            f"warning: {path} was not overwritten, so it does not match these weights; export into another directory"
-        )
-        return
+        path = weights.with_suffix(".config.json")
+        logger.info(f"the config of {weights} is written to {path}, since a different config.json exists there")
     with atomic_replace(f"export to {path}", path) as unfinished:
         unfinished.write_text(json.dumps(dict(config), indent=2) + "\n")

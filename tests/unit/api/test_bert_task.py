@@ -176,6 +176,15 @@ def test_an_export_without_a_tokenizer_says_so_and_spares_anothers_files(run):
     assert Path("vocab.txt").read_text() == "mine"
 
 
+@pytest.mark.parametrize(("name", "other"), [("model", '{"mine": 1}'), ("second", '{"model_type": "gpt2"}')])
+def test_an_export_beside_another_config_keeps_both_configs(run, name, other):
+    Path("config.json").write_text(other)
+    assert f"{name}.config.json" in run(f"--data shards --export {name}.safetensors")
+    assert Path("config.json").read_text() == other
+    config = hf.BertConfig.from_json_file(f"{name}.config.json")
+    hf.BertForPreTraining(config).load_state_dict(load_file(f"{name}.safetensors"))
+
+
 def test_an_export_does_not_advise_the_vocab_that_a_script_was_given_and_ignored(run, monkeypatch):
     monkeypatch.setattr("pipeline.api.bert_task.find_vocabulary", lambda _: None)  # as in the script of 0.3.0
     printed = run("--data bare --vocab shards/vocab.txt --export model.safetensors")
