@@ -36,7 +36,7 @@ from pipeline.models.replay.blocks import instance_of
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.meta import Stored
 from pipeline.models.replay.units import named_state
-from pipeline.models.tensor_subclasses import is_wrapper
+from pipeline.models.tensor_subclasses import dequantised, is_wrapper
 from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.stage.stage import Stage
 from pipeline.stage.state_dict import Modules, find_homes
@@ -48,6 +48,7 @@ UNUSED_ALIAS = "cls.predictions.bias"  # takes no part in BERT's forward; in an 
 WORD_EMBEDDINGS = "word_embeddings.weight"
 BY_TOKEN = (WORD_EMBEDDINGS, "predictions.decoder.weight", "predictions.decoder.bias", "predictions.bias")  # in BERT
 UNLIKE_MXNET = ("mxnet-inception-v3", "mxnet-mobilenetv2")  # built from torchvision's layers, which are not MXNet's
+UNRELATED = 0.1  # a weight and its quantised form have a far higher cosine similarity than this, even in two bits
 SHOWN = 4  # most names that a message lists per group
 SOME_CLASSES = (
     "to evaluate on images of only some classes, set --data to a directory with just the validation images, such as "
@@ -213,12 +214,28 @@ def _listed(groups: Mapping[str, list[str]]) -> list[str]:
 
 
 def _without_wrappers(state: ModelState, stored: Stored) -> dict[str, StoredTensor]:
-    """Leave out tensor subclasses, such as torchao's weights, which cannot take a plain tensor's values."""
+    """Leave out tensor subclasses, such as torchao's weights, which cannot take a plain tensor's values.
+
+    Raises:
+        UserError: the first of these weights evidently was not quantised from the stored one.
+    """
     tensors = state.tensors if state.module is None else dict(named_state(state.module))
     wrappers = [name for name in stored if is_wrapper(tensors.get(name))]
+    first = next((name for name in wrappers if not tensors[name].is_meta), None)
+    if first is not None and _are_unrelated(dequantised(tensors[first].detach()), stored[first].value()):
+        raise UserError(
+            f"init= cannot replace {first}, which the script has quantised from other values; load the weights before "
+            "quantising"
+        )
     for phrase in _listed({"init= does not replace weights that the script has quantised": wrappers}):
         logger.warning(f"warning: {phrase}; load them before quantising")
     return {name: tensor for name, tensor in stored.items() if name not in wrappers}
+
+
+def _are_unrelated(weight: Tensor, stored: Tensor) -> bool:
+    if weight.shape != stored.shape or not stored.is_floating_point() or not stored.float().any():
+        return False
+    return bool(torch.cosine_similarity(weight.cpu().float().flatten(), stored.float().flatten(), dim=0) < UNRELATED)
 
 
 def _stored_ties(state: ModelState, matched: Match) -> dict[str, list[StoredTensor]]:

@@ -264,6 +264,18 @@ def test_torchaos_weights_survive_a_resume_and_both_kinds_of_export():
     assert torch.equal(loaded(**BATCH).logits, model(**BATCH).logits)
 
 
+def test_init_is_refused_if_the_script_has_quantised_unrelated_weights():
+    pretrained = llama()
+    pretrained.save_pretrained("base")
+    result = heturun.fit(torchao_script.quantised(), BATCH, init="base", **torchao_script.OPTIONS)
+    torchao_script.assert_as_plain_loop(result)
+    for weight in pretrained.parameters():
+        nn.init.normal_(weight, std=0.02)
+    pretrained.save_pretrained("other")
+    with pytest.raises(UserError, match=r"init= cannot replace .*q_proj.weight.*; load the weights before quantising"):
+        heturun.fit(torchao_script.quantised(), BATCH, init="other", **torchao_script.OPTIONS)
+
+
 def test_quantised_weights_that_require_a_gradient_are_refused():
     with pytest.raises(UserError, match="Int8Tensor that requires a gradient"):
         heturun.fit(torchao_script.quantised().requires_grad_(), BATCH)
