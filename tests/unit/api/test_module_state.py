@@ -156,13 +156,14 @@ def test_a_joining_replica_takes_the_state_whatever_it_had():
     assert taker[0].waiting is None and taker[0].bank is not None
 
 
-def test_extra_state_that_cannot_be_stored_is_refused_only_with_checkpoints(capfd):
+def test_extra_state_that_cannot_be_stored_is_refused_only_if_the_job_is_to_save_it(capfd):
     class Locked(nn.Linear):
         def get_extra_state(self):
             return {"kind": int}
 
-    with pytest.raises(UserError, match=r"extra state of 1 cannot be saved or sent \(a type cannot be stored\)"):
-        fit(nn.Sequential(nn.Linear(4, 4), Locked(4, 3)), max_steps=1, checkpoint="saved")
+    for output in ({"checkpoint": "saved"}, {"export": "early.safetensors"}):
+        with pytest.raises(UserError, match=r"extra state of 1 cannot be saved or sent \(a type cannot be stored\)"):
+            fit(nn.Sequential(nn.Linear(4, 4), Locked(4, 3)), max_steps=1, **output)
     assert not list(Path("saved").glob("step-*"))
     fit(nn.Sequential(nn.Linear(4, 4), Locked(4, 3)), max_steps=1).export("export")
     assert set(exported()) == {"0.weight", "0.bias", "1.weight", "1.bias"}
