@@ -16,7 +16,8 @@ logger = get_logger(__name__, rank_zero_only=True)
 def fitted_batch_size(settings: Settings, *, pipelines: int) -> Decided:
     """Return the batch size that --global-batch needs, if it needs another one. A typed size stays.
 
-    That is the case if one batch of every pipeline is too much, or if --accumulate is typed too.
+    That is the case if one batch of every pipeline is too much, if --accumulate is typed too, or if whole batches
+    would miss a typed --global-batch.
     """
     if settings.global_batch is None or "batch_size" in settings.typed or settings.batch_sizes:
         return Decided()
@@ -24,8 +25,23 @@ def fitted_batch_size(settings: Settings, *, pipelines: int) -> Decided:
     if "accumulate" in settings.typed:
         batches *= settings.accumulate
     elif settings.global_batch_size(pipelines) <= settings.global_batch:
+        may_shrink = "global_batch" in settings.typed and "microbatches" not in settings.typed
+        if may_shrink and settings.attempt is None:  # an attempt's batches are planned already
+            return _dividing_batch_size(settings.global_batch / batches, default=settings.batch_size)
         return Decided()
     return Decided(batch_size=max(1, settings.global_batch // batches))
+
+
+def _dividing_batch_size(samples: float, *, default: int) -> Decided:
+    """Return a batch size of at least half the default that divides a pipeline's `samples`, if that is needed."""
+
+    def error(size: int) -> float:
+        return abs(round(samples / size) * size / samples - 1)
+
+    best = min(range(default, (default - 1) // 2, -1), key=error)
+    if error(best) <= TOLERANCE < error(default):
+        return Decided(batch_size=best)
+    return Decided()
 
 
 def with_global_batch(decisions: Decisions, *, pipelines: int) -> Decisions:

@@ -160,6 +160,10 @@ def test_a_typed_flag_is_never_dropped(capsys):
         ("", 3, 64, 11, 2112),
         ("", 64, 32, 1, None),
         ("--global-batch 16", 2, 8, 1, None),
+        ("--global-batch 200", 2, 50, 2, None),
+        ("--global-batch 2048", 3, 62, 11, 2046),
+        ("--global-batch 130", 2, 64, 1, 128),
+        ("--global-batch 200 --batch-size 64", 2, 64, 2, 256),
         ("--batch-size 256", 16, 256, 1, 4096),
         ("--batch-size 96,32", 2, 96, 16, None),
         ("--accumulate 3", 4, 64, 3, None),
@@ -194,6 +198,8 @@ def test_a_typed_global_batch_that_cannot_be_met_is_refused_unless_the_run_has_b
 def test_fit_meets_a_small_global_batch_unless_its_batch_size_is_typed():
     data = (torch.randn(12, 3), torch.arange(12) % 2)
     assert heturun.fit(torch.nn.Linear(3, 2), data, global_batch=4).steps == 3
+    more_data = (torch.randn(48, 3), torch.arange(48) % 2)
+    assert heturun.fit(torch.nn.Linear(3, 2), more_data, global_batch=12).steps == 4
     with pytest.raises(UserError, match="--global-batch 4 cannot be met"):
         heturun.fit(torch.nn.Linear(3, 2), data, global_batch=4, batch_size=8)
 
