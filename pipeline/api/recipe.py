@@ -91,6 +91,8 @@ def run_recipe(
             stream_options = {"batch_size": settings.batch_size, "pipelines": world.num_pipelines}
         loaders = loader_options(settings, world)
         example_loaders = replace(loaders, seed=settings.seed)
+        is_new_run = not resumes_checkpoint(settings)
+        has_default_order = settings.shuffle is None and settings.partition_data == "random"
         load = partial(
             datasets.load,
             settings.dataset,
@@ -98,7 +100,8 @@ def run_recipe(
             seed=settings.seed,
             validation=settings.validate_every > 0 or settings.evaluate,
             training=not settings.evaluate,
-            needs_all_shards=settings.preset is not None and not resumes_checkpoint(settings),
+            needs_all_shards=is_new_run and settings.preset is not None,
+            needs_mixed_classes=is_new_run and has_default_order and not settings.evaluate,
             val_labels=settings.val_labels,
             warn=log_on_rank_zero(world),
             loaders=loaders,

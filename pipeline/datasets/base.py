@@ -51,6 +51,7 @@ class Options:
         rotation_degrees: the largest random rotation of CIFAR images.
         training: whether the training samples are needed. If not, validation samples may stand in for them.
         needs_all_shards: as in `Inventory`.
+        needs_mixed_classes: whether shards whose order would leave a batch with few classes are an error.
         val_labels: the label file of validation images that are in no class folders.
         batch_size, pipelines: language modelling divides its text into `batch_size` streams per pipeline.
     """
@@ -68,6 +69,7 @@ class Options:
     validation: bool = True
     training: bool = True
     needs_all_shards: bool = False
+    needs_mixed_classes: bool = False
     val_labels: str | Path | None = None
     warn: Callable[[str], None] = to_stderr
     environment: Mapping[str, str] = field(default_factory=lambda: os.environ)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import math
 import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from io import BytesIO
@@ -24,6 +24,7 @@ from typing_extensions import override
 
 from pipeline.core.limits import quoted
 from pipeline.core.startup import report_progress
+from pipeline.datasets.base import Options
 from pipeline.datasets.image_io import EncodedImages, unreadable
 from pipeline.datasets.vision.listing import WORDNET_ID, ClassLabels, Listing
 from pipeline.datasets.vision.row_group_cache import RowGroupCache
@@ -36,7 +37,7 @@ WINDOW_BYTES = 1 << 30  # about 9,000 of ImageNet's images
 MIN_WINDOW_GROUPS = 4
 CACHED_WINDOWS = 2.5  # loader processes begin the next window before the current one is finished
 VALIDATION_CACHE_BYTES = 1 << 29  # validation reads in order
-FEW_CLASSES = 32  # warn if a window mixes fewer classes than this
+FEW_CLASSES = 32  # a window should mix at least this many classes
 # The first of these variables that is set identifies a job on its host. heturun, torchrun, mpirun and srun set them.
 JOB_VARIABLES = ("HETURUN_CONTROL", "MASTER_PORT", "PMIX_NAMESPACE", "SLURM_JOB_ID")
 
@@ -103,16 +104,15 @@ class ParquetImages(EncodedImages):
         return [image or b"" for image in table.flatten().column(0).to_pylist()]
 
 
-def list_parquet(
-    paths: Sequence[Path], *, shuffled: bool, environment: Mapping[str, str], warn: Callable[[str], None]
-) -> Listing:
+def list_parquet(paths: Sequence[Path], options: Options, *, shuffled: bool) -> Listing:
     """Return the images of these files, in the order in which they are stored.
 
     Args:
         shuffled: whether the images are for training, and so are not read in the stored order.
 
     Raises:
-        UserError: a file is damaged, has no images or no labels, or numbers its classes differently from the others.
+        UserError: a file is damaged, has no images or no labels, or numbers its classes differently from the others;
+            or a batch would lack most classes.
     """
     groups: list[_RowGroup] = []
     texts: list[bytes] = []
@@ -136,7 +136,7 @@ def list_parquet(
     window = max(MIN_WINDOW_GROUPS, int(WINDOW_BYTES / mean_bytes))
     shards = ShardShuffle([group.rows for group in groups], window=window)
     capacity = math.ceil(CACHED_WINDOWS * window * mean_bytes) if shuffled else VALIDATION_CACHE_BYTES
-    name = _cache_name(paths, environment) if shuffled else None  # each pipeline validates other row groups
+    name = _cache_name(paths, options.environment) if shuffled else None  # each pipeline validates other row groups
     cache = RowGroupCache(len(groups), max(capacity, 3 * largest_bytes), name=name, group_bytes=largest_bytes)
     images = ParquetImages(groups, shards, cache)
     if not images.encoded(0).read(1):
@@ -144,7 +144,7 @@ def list_parquet(
     class_labels = _with_class_names(ClassLabels.of_texts(np.array(texts)), common.class_names)
     if not shuffled or len(groups) <= window:  # read in order, or all groups fit into the cache
         return Listing(paths[0].parent, images, class_labels)
-    _warn_of_few_classes(class_labels, shards, paths[0], warn)
+    _check_mixing(class_labels, shards, paths[0], options)
     return Listing(paths[0].parent, images, class_labels, shards)
 
 
@@ -216,13 +216,17 @@ def _with_class_names(labels: ClassLabels, names: Sequence[str]) -> ClassLabels:
     return ClassLabels(labels.numbers, count=len(names), stored_names=list(names))
 
 
-def _warn_of_few_classes(labels: ClassLabels, shards: ShardShuffle, path: Path, warn: Callable[[str], None]) -> None:
+def _check_mixing(labels: ClassLabels, shards: ShardShuffle, path: Path, options: Options) -> None:
     groups = len(shards.sizes)
     classes = len(np.unique(labels.numbers))
     per_group = np.mean([len(np.unique(labels.numbers[shards.samples_of(group)])) for group in range(groups)])
     per_window = per_group * shards.window
-    if per_window < min(FEW_CLASSES, classes):
-        warn(
-            f"warning: {path.parent} is sorted by class, in row groups so large that a batch mixes only about "
-            f"{per_window:.0f} of {classes} classes; write the files again, shuffled or with row groups of 100 rows"
-        )
+    if per_window >= min(FEW_CLASSES, classes):
+        return
+    problem = (
+        f"{path.parent} is sorted by class, in row groups so large that a batch mixes only about {per_window:.0f} of "
+        f"{classes} classes; write the files again, shuffled or with row groups of 100 rows"
+    )
+    if options.needs_mixed_classes and per_window < classes / 2:
+        raise UserError(problem)
+    options.warn(f"warning: {problem}")

@@ -53,7 +53,7 @@ def list_images(
         from pipeline.datasets.vision.parquet_shards import list_parquet  # only this form needs pyarrow
 
         _refuse_label_file(source, options, is_training)
-        listing = list_parquet(source.shards, shuffled=is_training, environment=options.environment, warn=options.warn)
+        listing = list_parquet(source.shards, options, shuffled=is_training)
     elif source.folders:
         listing = _list_class_folders(source, options, is_training, training_classes)
         if source.shards:

@@ -476,6 +476,23 @@ def test_batches_mix_the_classes_of_sorted_parquet_files_and_read_each_row_group
     assert split.shard_shuffle.window < 32 and len(reads.read_text().split()) <= 33
 
 
+def test_a_new_run_refuses_parquet_files_whose_batches_would_have_few_classes(tmp_path, monkeypatch, capsys):
+    train = [photo._replace(label=number // 2) for number, photo in enumerate(forms.training_photos(per_class=6))]
+    forms.parquet(tmp_path / "hub", train, VAL, group_rows=2, names=list("abcdefghijkl"))
+    monkeypatch.setattr(parquet_shards, "WINDOW_BYTES", 1)
+    monkeypatch.chdir(tmp_path)
+    command = "train_resnet.py --dataset imagenet --data hub --image-size 32 --workers 0 --batch-size 4 --no-plots"
+    command += " --validate-every 0 --checkpoint ck --resume --max-steps"
+    monkeypatch.setattr("sys.argv", [*command.split(), "1"])
+    with pytest.raises(SystemExit, match="2"):
+        train_resnet.main()
+    assert "a batch mixes only about 4 of 12 classes; write the files again" in capsys.readouterr().err
+    for flags in ("1 --shuffle shards", "2"):  # a typed order is obeyed, and its run resumes
+        monkeypatch.setattr("sys.argv", f"{command} {flags}".split())
+        train_resnet.main()
+    assert (tmp_path / "ck" / "step-00000002").is_dir()
+
+
 def test_weights_of_all_classes_are_evaluated_on_some_by_following_the_advice(tmp_path, monkeypatch, capsys):
     some = [[photo for photo in photos if photo.label in (1, 2)] for photos in (TRAIN, VAL)]
     forms.class_folders(tmp_path, *some)

@@ -8,6 +8,7 @@ from collections import Counter
 
 import pytest
 
+from pipeline.datasets.base import Options
 from pipeline.datasets.vision import parquet_shards, row_group_cache
 from pipeline.datasets.vision.row_group_cache import RowGroupCache
 from pipeline.loading.sampler import TrainSampler
@@ -77,7 +78,7 @@ def test_the_pipelines_of_a_job_read_each_row_group_once_between_them(tmp_path, 
         environment = {"HETURUN_CONTROL": f"launcher {pipeline % jobs}"}
         step.wait()
         files = sorted(tmp_path.glob("data/*"))
-        listing = parquet_shards.list_parquet(files, shuffled=True, environment=environment, warn=print)
+        listing = parquet_shards.list_parquet(files, Options(environment=environment), shuffled=True)
         parquet_shards.ParquetImages._read_group = noted
         sampler = TrainSampler(size=96, batch_size=2, pipelines=4, pipeline=pipeline, order=listing.shard_shuffle)
         for batch in range(12):
