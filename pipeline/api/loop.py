@@ -157,7 +157,7 @@ class Pipeline:
         with logging_rank(world.rank):
             logger.info(describe_batch(model, settings, world))
             set_up_device(settings, world)
-        self._has_checked_sharing = False
+        self._save_directories: set[str] = set()  # each is checked once for whether the hosts share it
         self._passes = Passes(self._job, has_epochs="epochs" in resolved.given)
         self._inputs = LoopInputs(
             self._job,
@@ -390,9 +390,9 @@ class Pipeline:
         with self._job.call():
             self._passes.make_way_for("save")
             self._job.save(directory, scheduler)
-            if not self._has_checked_sharing:
-                self._has_checked_sharing = True
-                path = os.path.expanduser(directory)
+            path = os.path.expanduser(directory)
+            if path not in self._save_directories:
+                self._save_directories.add(path)
                 self._job.peers.check_shared(path, option="the checkpoint directory", may_refuse=False)
 
     def load(self, directory: str | os.PathLike[str], *, scheduler: LRScheduler | None = None) -> None:
