@@ -12,9 +12,11 @@ import torch
 import torch.nn.functional as F
 from safetensors.torch import load_file
 from torch import nn
+from torch.utils.data import TensorDataset
 
 import heturun
 from pipeline.errors import UserError
+from pipeline.models.layered import Block, LayeredModel
 from pipeline.models.modes import training_mode
 from tests.conftest import thorough
 from tests.helpers.scripts.habits import HABITS, STEPS, Layer, Net, Script, X, Y, plain_loop, script_of, train
@@ -177,6 +179,25 @@ def test_the_result_has_a_tied_weight_under_both_its_names(is_cut):
     fresh = net()
     fresh.load_state_dict(result.weights)
     assert_close(fresh.state_dict(), result.model.state_dict())
+
+
+@pytest.mark.parametrize("is_declared", [False, True])
+def test_the_result_of_hand_written_blocks_has_a_tied_weight_under_both_its_names(is_declared):
+    torch.manual_seed(0)
+    plain = nn.Sequential(nn.Embedding(3, 8), nn.Linear(8, 3, bias=False))
+    plain[1].weight = plain[0].weight
+    first, last = copy.deepcopy(plain)
+    if is_declared:
+        last = copy.deepcopy(last)
+    blocks = (Block("first", "0.", lambda: first), Block("last", "1.", lambda: last))
+    ties = {"1.weight": "0.weight"} if is_declared else {}
+    model = LayeredModel("tied", blocks, 0, 0, lambda size: (Y[:size],), ties=ties)
+    options = {"optimizer": "sgd", "momentum": 0, "weight_decay": 0, "learning_rate": 0.1, "lr_schedule": "constant"}
+    result = heturun.fit(model, TensorDataset(Y, Y), batch_size=len(Y), epochs=1, **options, **QUIET)
+    F.cross_entropy(plain(Y), Y).backward()
+    torch.optim.SGD(plain.parameters(), 0.1).step()
+    torch.testing.assert_close(dict(result.weights), dict(plain.state_dict()))
+    assert result.weights["1.weight"] is result.weights["0.weight"]
 
 
 def test_a_counter_outside_the_layers_is_refused_with_several_stages_on_a_worker():
