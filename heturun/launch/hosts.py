@@ -5,6 +5,7 @@ from __future__ import annotations
 import ipaddress
 import socket
 from collections.abc import Iterable, Mapping
+from itertools import chain
 from pathlib import Path
 
 from pipeline.cluster.addresses import Address, resolve
@@ -73,7 +74,7 @@ def num_gpus(environ: Mapping[str, str], devices: Path = Path("/dev")) -> int:
 
 def common_subnet(own: str, others: Iterable[str]) -> str | None:
     """Return the subnet of the local address `own`, e.g. "10.0.0.0/24", if it also contains all `others`."""
-    for entry in map(ipaddress.ip_interface, networks().reachable()):
+    for entry in map(ipaddress.ip_interface, chain.from_iterable(networks().values())):
         if entry.version == 4 and str(entry.ip) == own:
             has_all = all(address is not None and address in entry.network for address in map(resolve, others))
             return str(entry.network) if has_all else None

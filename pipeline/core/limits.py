@@ -9,6 +9,7 @@ MAX_CONFIG_BYTES = 16 * 10**6  # a profile, a trace of speeds, an edge list, a h
 MAX_CONFIG_LINES = 10**6  # a trace of speeds, an edge list, a hostfile
 MAX_YAML_BYTES = 10**6
 MAX_YAML_VALUES = 100_000  # counted with every alias expanded
+MAX_YAML_DEPTH = 50
 MAX_ENV_CHARACTERS = 100_000  # longest variable in a cluster file; Linux refuses 128 KiB
 MAX_HOSTFILE_SLOTS = 200_000
 MAX_PROCESSES_PER_HOST = 1024  # workers, and as many servers

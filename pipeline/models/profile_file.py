@@ -411,7 +411,7 @@ def _read_costs(raw: Any) -> tuple[BlockCost, ...]:
         where = f"block {index}"
         if isinstance(cost, dict) and isinstance(cost.get("name"), str):
             where += f", {quoted(cost['name'])}"
-        costs.append(read_record(BlockCost, cost, where, name=str))
+        costs.append(read_record(BlockCost, cost, where))
     if not costs:
         raise ValueError("costs is empty, expected one entry per block")
     return tuple(costs)

@@ -60,6 +60,8 @@ def read_record(
 
 def convert(key: str, raw: Any, annotation: Any) -> Any:
     """Return a JSON value as the annotated type; raise `ValueError`, which names `key`, if it is none."""
+    if annotation is str and type(raw) in (int, float):  # a name such as 4090
+        return str(raw)
     try:
         value = msgspec.convert(raw, annotation, strict=False)
     except msgspec.ValidationError as error:

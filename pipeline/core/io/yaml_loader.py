@@ -2,17 +2,18 @@
 
 - Numbers are read as in YAML 1.2: 010 is ten, 1e-3 is a number, and 12:30:00 is text.
 - A duplicate key in a mapping is an error. A merge (`<<`) may still be overridden.
-- The size is checked before any value is built, with every alias counted as what it stands for.
+- Depth and size are checked before any value is built, with every alias counted as what it stands for.
 """
 
 from __future__ import annotations
 
 import re
+from itertools import accumulate
 from typing import TYPE_CHECKING, Any
 
 import yaml
 
-from pipeline.core.limits import MAX_YAML_VALUES, quoted, shorten
+from pipeline.core.limits import MAX_CONFIG_BYTES, MAX_YAML_DEPTH, MAX_YAML_VALUES, quoted, shorten
 from pipeline.errors import one_line
 
 if TYPE_CHECKING or not yaml.__with_libyaml__:
@@ -52,6 +53,10 @@ for _loader in (_TextLoader, _ValueLoader):
     _loader.add_constructor(_TAG + "int", _integer)
 
 
+class _OverLimit(Exception):
+    """The text is valid YAML, but exceeds the limit in the message."""
+
+
 def load_yaml(text: str, *, as_text: bool = False) -> Any:
     """Return the value of a YAML document. With `as_text`, every scalar but null is the string that was typed.
 
@@ -62,21 +67,37 @@ def load_yaml(text: str, *, as_text: bool = False) -> Any:
         ValueError: the text is invalid or rejected; the message is one short line, with the position if known.
     """
     try:
+        _check_depth(text)
         _check(yaml.compose(text, Loader=SafeLoader))
         return yaml.load(text, Loader=_TextLoader if as_text else _ValueLoader)
+    except _OverLimit as limit:
+        raise ValueError(f"unsupported YAML: the file exceeds the limit of {limit}") from None
     except yaml.MarkedYAMLError as error:
         raise ValueError(_explained(error, text)) from None
     except Exception as error:  # a control character, or an error in a tag's constructor (!!bool x: KeyError)
         raise ValueError(f"not YAML: {shorten(one_line(error), 150)}") from None
 
 
+def _check_depth(text: str) -> None:
+    """Refuse deep nesting, on which the composer of an older PyYAML would overflow the C stack."""
+    events = yaml.parse(text, Loader=SafeLoader)
+    steps = (isinstance(e, yaml.CollectionStartEvent) - isinstance(e, yaml.CollectionEndEvent) for e in events)
+    if any(depth > MAX_YAML_DEPTH for depth in accumulate(steps)):
+        raise _OverLimit(f"{MAX_YAML_DEPTH} levels")
+
+
 def _check(root: yaml.Node | None) -> None:
     """Refuse duplicate keys, and aliases that multiply or contain themselves."""
     nodes = [root]
+    characters = 0
     for node in nodes:
         if len(nodes) > MAX_YAML_VALUES:
-            raise yaml.YAMLError(f"the file exceeds the limit of {MAX_YAML_VALUES:,} values once aliases are expanded")
-        if isinstance(node, yaml.SequenceNode):
+            raise _OverLimit(f"{MAX_YAML_VALUES:,} values once aliases are expanded")
+        if isinstance(node, yaml.ScalarNode):
+            characters += len(node.value)
+            if characters > MAX_CONFIG_BYTES:
+                raise _OverLimit(f"{MAX_CONFIG_BYTES / 1e6:g} MB once aliases are expanded")
+        elif isinstance(node, yaml.SequenceNode):
             nodes += node.value
         elif isinstance(node, yaml.MappingNode):
             names = set()

@@ -33,7 +33,11 @@ READERS = {
 FILES = {
     "aliases": ("cluster.yml", LISTS, "limit of 100,000 values"),
     "merges": ("hetero.yml", MERGES, "limit of 100,000 values"),
+    "long aliases": ("hetero.yml", f"- &a {'x' * 500_000}\n- [{'*a, ' * 99}]", "limit of 16 MB"),
     "a circle": ("cluster.yml", "nodes: &a [*a]", "limit of 100,000 values"),
+    "depth": ("cluster.yml", "[" * 51 + "]" * 51, "limit of 50 levels"),
+    # A recent PyYAML reaches its own limit first.
+    "endless depth": ("cluster.yml", "[" * 900_000, "limit of 50 levels|exceeded maximum nesting depth"),
     "large YAML": ("cluster.yml", "#" * 1_000_001, "limit of 1 MB"),
     "large hetero": ("hetero.yml", "#" * 1_000_001, "limit of 1 MB"),
     "large profile": ("profile.json", " " * 16_000_001, "limit of 16 MB"),

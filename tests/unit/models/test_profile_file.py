@@ -45,6 +45,14 @@ def test_profile_accepts_hand_written_number_formats_and_comments(tmp_path, enco
     assert read(tmp_path, values, encoding) == HAND_WRITTEN
 
 
+def test_a_name_may_be_a_number(tmp_path):
+    values = hand_written_values()
+    values["conditions"]["device"] = 4090
+    values["costs"][0]["name"] = 0
+    profile = read(tmp_path, values)
+    assert (profile.conditions.device, profile.costs[0].name) == ("4090", "0")
+
+
 @pytest.mark.parametrize(
     ("change", "expected"),
     [
