@@ -9,18 +9,12 @@ from typing import Any
 from heturun.compare.metrics import without_numbers
 from heturun.compare.results import Comparison
 from heturun.compare.scenarios import scenario_label, scenario_name
-from pipeline.core.io.formatting import with_current_plurals
 from pipeline.core.options.flags import option
 from pipeline.settings import FLAGS
-from pipeline.sync.registry import SERVED, canonical_sync_name
+from pipeline.sync.registry import canonical_sync_name
 
 SETUP = ("layout", "devices", "precision")
-EARLIER_RELEASE = (
-    "measured by heturun 0.5.0 or earlier, which could miss time and samples of asynchronous runs; use another --out"
-)
-WITHOUT_REPLIES = "measured by heturun 0.6.0 or earlier, which did not count the bytes that parameter servers send"
 HAS_GAP = "some metric records are missing, so the run may have reached a target sooner than reported"
-SETTING_SINCE_REPLIES = "flushes_each_batch"  # a setting that the records of 0.6.0 and earlier lack
 MOST_LISTED = 3  # if more runs share a setting's most common value, they are called "the others"
 LabelsByText = Mapping[str, Sequence[str]]
 
@@ -108,13 +102,8 @@ def warning_lines(comparison: Comparison) -> list[str]:
         if len(scenarios) > 1:
             label += f" ({scenario_label(result.trial.scenario)})"
         warnings = result.figures.warnings
-        if comparison.command and result.is_complete and result.figures.trained_s is None:
-            warnings = (*warnings, EARLIER_RELEASE)
         if result.figures.gaps:
             warnings = (*warnings, HAS_GAP)
-        settings = result.figures.settings
-        if settings.get("synchroniser") in SERVED and SETTING_SINCE_REPLIES not in settings:
-            warnings = (*warnings, WITHOUT_REPLIES)
         for warning in warnings:
             if warning.endswith("share one host"):
                 warning += "; --hetero link:between=replicas,bandwidth=10Gbit simulates one host per pipeline"
@@ -166,8 +155,6 @@ def _values_by_label(comparison: Comparison) -> dict[str, dict[str, tuple[str, .
         settings = dict(result.figures.settings)
         if result.trial.scenario:
             settings.pop("hetero", None)
-        if "layout" in settings:  # an earlier release's wording must not look like a different layout
-            settings["layout"] = with_current_plurals(str(settings["layout"]))
         if varies_seed:
             settings.pop("seed", None)
         for name, value in settings.items():

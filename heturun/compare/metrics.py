@@ -43,7 +43,6 @@ NOT_SETTINGS = (
     *("event", "batches", "typed", "from_preset", "preset_unsuited", "preset_notes", "resume", *TOTALS, *SYNC_FIELDS),
     *("out", "runs", "name", "metrics", "checkpoint", "export", "trace", "no_plots", "log_level", "log_style"),
 )
-WRITER_ENDED = "JsonLines of this run ends here"  # the only sign of a gap in the results of release 0.7.0
 
 
 class Validation(NamedTuple):
@@ -154,9 +153,6 @@ class RunMetrics:
         )
         warnings = tuple(values.get("warnings", ()))
         gaps = tuple((start, end) for start, end in values.get("gaps", ()))
-        if not gaps and any(WRITER_ENDED in warning for warning in warnings):
-            last_step = max((validation.step or 0 for validation in validations), default=0)
-            gaps = ((last_step, last_step + 1),)
         return cls(**{**values, **curves, "validations": validations, "warnings": warnings, "gaps": gaps})
 
 

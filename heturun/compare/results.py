@@ -9,7 +9,6 @@ Variants are interleaved so that a busy period of the machine affects all of the
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum
@@ -260,36 +259,12 @@ class Comparison:
 
     def typed_as(self, arguments: Sequence[str], trials: Sequence[Trial]) -> Comparison:
         """Return a copy that records a command; it replaces the earlier commands if `trials` covers all results."""
-        commands = [] if all(result.trial in trials for result in self.results) else self.commands
+        commands = () if all(result.trial in trials for result in self.results) else self.typed
         return replace(self, typed=tuple(dict.fromkeys([*commands, without_env_values(arguments)])))
-
-    @property
-    def commands(self) -> list[tuple[str, ...]]:
-        """The arguments of the commands that reproduce the comparison."""
-        if self.typed or not self.command:
-            return list(self.typed)
-        return [self._equivalent_command()]
 
     @property
     def rounds(self) -> int:
         return max((result.trial.round for result in self.all_results), default=0)
-
-    def _equivalent_command(self) -> tuple[str, ...]:
-        """Return arguments that ask for these trials, for results of a release that did not store what was typed."""
-        trials = [result.trial for result in self.all_results]
-        words = list(without_env_values(self.launcher))
-        for variant in dict.fromkeys(trial.variant for trial in trials):
-            words += ["--run", f"{variant.label}: {shlex.join(variant.options)}"]
-        for hetero in dict.fromkeys(trial.scenario for trial in trials if trial.scenario):
-            words += ["--hetero", hetero]
-        if self.target is not None:
-            words += ["--target", str(self.target)]
-        if self.stops_at_target:
-            words.append("--stop-at-target")
-        if self.steps:
-            words += ["--steps", str(self.steps)]
-        words += ["--warmup", str(self.warmup), "--rounds", str(self.rounds)]
-        return (*words, "--", *self.command)
 
     def to_values(self) -> dict[str, Any]:
         """Return the content of results.json."""

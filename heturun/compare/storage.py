@@ -23,6 +23,7 @@ from heturun.compare.csv_files import csv_files
 from heturun.compare.html_report import Chart, Section, page
 from heturun.compare.matrix import Matrix
 from heturun.compare.metrics import IDLE, RunMetrics, extract_metrics
+from heturun.compare.migrations import migrate_comparison, migrate_figures
 from heturun.compare.notes import Notes
 from heturun.compare.records import find_gaps
 from heturun.compare.results import RESULTS_FORMAT, Comparison, Result, Trial
@@ -36,7 +37,7 @@ from pipeline.core.io.encoding import describe_parse_error, to_json
 from pipeline.core.io.file_format import METRICS_FILE, SUMMARY_FORMAT, FormatError, check_format
 from pipeline.core.io.markdown import escape_markdown
 from pipeline.core.io.safe_parse import parse_json
-from pipeline.core.warnings_file import NOT_COMPRESSED, recorded_error
+from pipeline.core.warnings_file import recorded_error
 from pipeline.errors import UserError
 
 RESULTS = "results.json"
@@ -103,7 +104,7 @@ def read_run(place: Path, *, warmup: int, threads: bool = False, has_finished: b
         raise UserError(
             f"{place}: does not contain the output of a training run ({describe_parse_error(error)})"
         ) from None
-    return replace(figures, is_unfinished=is_unfinished)
+    return replace(migrate_figures(figures), is_unfinished=is_unfinished)
 
 
 def read_result(trial: Trial, place: Path, *, warmup: int, threads: bool = False, has_finished: bool = False) -> Result:
@@ -176,7 +177,7 @@ def read_comparison(folder: Path) -> Comparison | None:
     try:
         values = parse_json(_text(file))
         check_format(values, newest=RESULTS_FORMAT, file=file)
-        comparison = Comparison.from_values(values)
+        comparison = migrate_comparison(values, lambda result: _log(trial_directory(folder, result)))
     except FormatError:
         raise
     except (ValueError, KeyError, TypeError) as error:
@@ -189,10 +190,6 @@ def read_comparison(folder: Path) -> Comparison | None:
         if result.figures.is_unfinished and not result.why and directory.is_dir():
             so_far = read_run(directory, warmup=comparison.warmup, threads=comparison.as_threads)
             comparison = comparison.with_result(replace(result, figures=replace(so_far, is_unfinished=True)))
-        elif not result.version and not result.figures.uncompressed and directory.is_dir():
-            # Earlier releases have left this warning in the log.
-            warnings = (*result.figures.warnings, *NOT_COMPRESSED.findall(_log(directory)))
-            comparison = comparison.with_result(replace(result, figures=replace(result.figures, warnings=warnings)))
     return comparison
 
 

@@ -24,9 +24,7 @@ from heturun.compare.results import UNKNOWN, Comparison, Outcome, Result
 from heturun.compare.scenarios import scenario_title
 from heturun.compare.table import Aggregate
 from heturun.compare.units import Units
-from pipeline.core.io.formatting import with_current_plurals
 from pipeline.core.target import Target
-from pipeline.sync.registry import DRIFT, MIXING
 
 ONE_ROUND = "One round cannot rank the runs, since it gives no estimate of the noise."
 UNRANKED = "cannot be ranked"
@@ -133,9 +131,7 @@ def _staleness(ages_differ: bool, figures: RunMetrics) -> str:
     if ages_differ:
         causes.append("1 update" if figures.gradient_age == 1 else f"{figures.gradient_age} updates")
     if figures.weight_lag:
-        causes.append(with_current_plurals(figures.weight_lag))
-    elif figures.settings.get("synchroniser") in MIXING:  # a simulated run, or the file of an earlier release
-        causes.append(DRIFT)
+        causes.append(figures.weight_lag)
     return " and ".join(causes)
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Container, Sequence
 from decimal import Decimal
 
@@ -52,15 +51,6 @@ def numbered(noun: str, numbers: Sequence[object]) -> str:
     ('rank 3', 'hosts w0, w1')
     """
     return f"{noun_for(len(numbers), noun)} {', '.join(map(str, numbers))}"
-
-
-def with_current_plurals(stored: str) -> str:
-    """Rewrite the plurals in a text that an earlier release has stored, so that it compares equal to the current text.
-
-    >>> with_current_plurals("2 stage(s) x 1 pipeline(s)")
-    '2 stages x 1 pipeline'
-    """
-    return re.sub(r"(\S+) (\w+)\(s\)", lambda match: match[0][:-3] + "s" * (match[1] != "1"), stored)
 
 
 def human_bytes(count: float, *, binary: bool = False) -> str:

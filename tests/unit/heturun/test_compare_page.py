@@ -6,6 +6,7 @@ import dataclasses
 import math
 import re
 import shlex
+from dataclasses import replace
 from html import unescape
 from pathlib import Path
 
@@ -15,6 +16,7 @@ from heturun.commands import compare
 from heturun.compare.bands import band_of
 from heturun.compare.charts import COLOURS, DARK, LIGHT, draw_charts
 from heturun.compare.metrics import Validation
+from heturun.compare.migrations import migrate_comparison, migrate_figures
 from heturun.compare.results import Comparison, Trial, plan_trials
 from heturun.compare.storage import read_comparison, save_comparison, write_report
 from heturun.compare.table import aggregate_results
@@ -192,7 +194,8 @@ def test_the_notes_leave_out_what_is_equal_or_obvious(page_of) -> None:
         for number, at_s in enumerate(seconds, 1):
             validations = (Validation(at_s, 1, 0, {"loss": 0.0}),)
             figures = {"settings": settings, "global_batch": 8, "gradient_age": 1, "validations": validations}
-            yield result(Trial(Variant(label, ()), "", number), **figures)
+            stored = result(Trial(Variant(label, ()), "", number), **figures)
+            yield replace(stored, figures=migrate_figures(stored.figures))
 
     results = [*run("all-reduce", "allreduce", (10, 30)), *run("mine", "allreduce", (20, 24), compressor="int8")]
     results += [*run("AD-PSGD", "adpsgd", (30, 12)), *run("partial reduce", "preduce", (9, 35))]
@@ -271,10 +274,12 @@ def test_a_token_of_the_script_is_only_in_results_that_others_cannot_read(tmp_pa
 
 
 def test_results_without_a_typed_command_get_one_that_asks_for_their_trials(page_of) -> None:
-    shown = page_of(comparison()).partition("heturun compare -")[2].partition(" 2 rounds")[0]
+    values = {name: value for name, value in comparison().to_values().items() if name != "typed"}
+    stored = migrate_comparison(values, lambda _: "")
+    shown = page_of(stored).partition("heturun compare -")[2].partition(" 2 rounds")[0]
     options, _, command = compare._parse(shlex.split(f"-{shown}"))
     assert parse_variants(options.run) == [A, B, ODD] and command == comparison().command
     assert (options.scenarios, options.rounds, options.steps, options.warmup) == ([SLOW], 2, 50, 5)
     added = ("--run", "new: --y")
-    extended = comparison().typed_as(added, [Trial(Variant("new", ("--y",)), "", 1)])
-    assert extended.commands == [*comparison().commands, added]
+    extended = stored.typed_as(added, [Trial(Variant("new", ("--y",)), "", 1)])
+    assert extended.typed == (*stored.typed, added)

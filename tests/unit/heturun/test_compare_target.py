@@ -12,6 +12,7 @@ import pytest
 
 from heturun.commands import compare
 from heturun.compare.metrics import RunMetrics, Validation, extract_metrics
+from heturun.compare.migrations import migrate_comparison
 from heturun.compare.results import Comparison, Outcome, Result, Trial, plan_trials
 from heturun.compare.storage import read_comparison, read_run
 from heturun.compare.table import aggregate_results
@@ -213,7 +214,7 @@ def test_a_stored_result_whose_writer_had_ended_has_not_missed():
         warnings=("JsonLines of this run ends here: No space left on device",),
     )
     stored = Comparison(results=(Result(trial=Trial(Variant("a", ()), "", 1), figures=figures),)).to_values()
-    (result,) = Comparison.from_values(stored).results
+    (result,) = migrate_comparison(stored, lambda _: "").results
     assert result.outcome(Target.parse("acc=90%")) is Outcome.UNRECORDED
 
 
