@@ -5,7 +5,7 @@ them into today's fields:
 
 - a field that did not exist yet gets its value from `ADDED_SETTINGS`: the value that describes what the run did,
   which need not be today's default;
-- a field whose stored value has changed its meaning is rewritten by a function in `MIGRATIONS`.
+- a field whose stored value has changed its meaning is rewritten.
 
 Every new field of `Settings` needs a line in `ADDED_SETTINGS`; tests/unit/checkpointing/test_migrations.py fails
 without it.
@@ -13,7 +13,7 @@ without it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Any
 
@@ -153,32 +153,16 @@ ADDED_SETTINGS: Mapping[str, Any] = MappingProxyType(
 )
 
 
-def _unset_unused_local_steps(stored: StoredSettings) -> StoredSettings:
-    """Release caf1492, which had no `sync`, stored `local_steps` 4 in runs without local SGD; today that is None."""
-    if "sync" not in stored and not stored.get("local_sgd"):
-        return {**stored, "local_steps": None}
-    return stored
-
-
-def _unset_unused_overlap(stored: StoredSettings) -> StoredSettings:
-    """Releases without `fragments` stored `overlap_steps` 1 by default; today that would overlap DiLoCo's rounds."""
-    if "fragments" not in stored and stored.get("overlap_steps") == 1:
-        return {**stored, "overlap_steps": None}
-    return stored
-
-
-# Applied in order, before absent fields are filled in. Each migration returns settings of other releases unchanged.
-MIGRATIONS: tuple[Callable[[StoredSettings], StoredSettings], ...] = (_unset_unused_local_steps, _unset_unused_overlap)
-
-
 def migrate_settings(stored: Mapping[str, Any]) -> StoredSettings:
     """Return stored settings of any release as JSON values with today's fields.
 
     Nothing is validated: the files that the settings name need not exist any more. Unknown fields are kept.
     """
     migrated = dict(stored)
-    for migration in MIGRATIONS:
-        migrated = migration(migrated)
+    if "sync" not in stored and not stored.get("local_sgd"):  # release caf1492 stored 4 in runs without local SGD
+        migrated["local_steps"] = None
+    if "fragments" not in stored and stored.get("overlap_steps") == 1:  # that default would now overlap DiLoCo's rounds
+        migrated["overlap_steps"] = None
     for name, value in ADDED_SETTINGS.items():
         if name not in migrated:
             migrated[name] = value(migrated) if callable(value) else value

@@ -7,7 +7,7 @@ from typing import Any
 
 from pipeline.checkpointing.migrations import migrate_settings
 from pipeline.loading.sampler import TrainSampler
-from pipeline.schedules.config import stored_batch_size
+from pipeline.schedules.config import stored_batch_size, stored_microbatches
 
 # Key -> its value in a checkpoint that lacks it. None stands for unknown.
 ABSENT_VALUES: Mapping[str, Any] = {
@@ -57,15 +57,9 @@ def _with_current_scheduler(values: Mapping[str, Any]) -> dict[str, Any]:
 def _from_first_release(values: Mapping[str, Any], settings: Mapping[str, Any]) -> dict[str, Any]:
     """Convert the values of release caf1492, which counted batches instead of samples and had no named states."""
     data = values["data"]
-    batch_size = settings["batch_size"]
-    if settings["microbatches"]:
-        microbatches = settings["microbatches"]
-    elif settings["pipeline"] in ("gpipe", "1f1b"):
-        microbatches = min(4, batch_size)  # release caf1492's default
-    else:
-        microbatches = 1
+    microbatches = stored_microbatches(settings) or 1
     sampler = TrainSampler(
-        size=data["samples"], batch_size=batch_size, pipelines=data["pipelines"], microbatches=microbatches
+        size=data["samples"], batch_size=settings["batch_size"], pipelines=data["pipelines"], microbatches=microbatches
     )
     skipped = values.get("skipped", 0)
     states = {"updates": {"made": values["updates"] - skipped, "skipped": skipped}}
