@@ -6,7 +6,6 @@ import dataclasses
 import math
 import re
 import shlex
-from dataclasses import replace
 from html import unescape
 from pathlib import Path
 
@@ -82,9 +81,10 @@ def test_losses_are_drawn_against_megabytes_where_those_were_counted() -> None:
 
 
 def test_several_comparisons_share_a_page(tmp_path: Path) -> None:
-    save_comparison(tmp_path / "a", comparison())
-    again = read_comparison(tmp_path / "a")
-    assert again == comparison()
+    results = tuple(dataclasses.replace(each, version=VERSION) for each in comparison().results)
+    measured = dataclasses.replace(comparison(), results=results)
+    save_comparison(tmp_path / "a", measured)
+    assert read_comparison(tmp_path / "a") == measured
     visible = text_of(write_report(tmp_path, {"speeds": comparison(), "losses": comparison()}).read_text())
     assert visible.index(" speeds ") < visible.index(" losses ")
     assert {file.name for file in tmp_path.glob("*.png")} == {
@@ -195,7 +195,7 @@ def test_the_notes_leave_out_what_is_equal_or_obvious(page_of) -> None:
             validations = (Validation(at_s, 1, 0, {"loss": 0.0}),)
             figures = {"settings": settings, "global_batch": 8, "gradient_age": 1, "validations": validations}
             stored = result(Trial(Variant(label, ()), "", number), **figures)
-            yield replace(stored, figures=migrate_figures(stored.figures))
+            yield dataclasses.replace(stored, figures=migrate_figures(stored.figures))
 
     results = [*run("all-reduce", "allreduce", (10, 30)), *run("mine", "allreduce", (20, 24), compressor="int8")]
     results += [*run("AD-PSGD", "adpsgd", (30, 12)), *run("partial reduce", "preduce", (9, 35))]
