@@ -232,7 +232,7 @@ def test_real_training_yields_all_metrics(tmp_path: Path) -> None:
     (result,) = json.loads((tmp_path / "results.json").read_text())["results"]
     figures = result["figures"]
     missing = {name for name, value in figures.items() if value is None}
-    assert missing == {"validation", "progress", "weight_lag"} and figures["curve"] == [], "emulation has no losses"
+    assert missing == {"validation", "progress"} and figures["curve"] == [], "emulation has no losses"
     assert figures["step_s"] >= 0.008 and 0 < figures["samples_per_s"] <= 2 * 4 / 0.008
     assert 1 <= figures["group"] <= 2 and 0 <= figures["bubble"] < 1 and figures["sent_bytes"] > 0
 

@@ -193,6 +193,8 @@ def test_a_comparison_with_a_target_is_continued_without_repeating_a_run(release
     for old, new in zip(stored["results"], read(tmp_path / "results.json")["results"], strict=True):
         for validation in old["figures"]["validations"]:
             validation += [None] * (6 - len(validation))  # the first releases did not record the step and the epochs
+        if old["figures"].get("settings", {}).get("layout") == "1 stage(s) x 2 pipeline(s)":
+            old["figures"]["settings"]["layout"] = "1 stage x 2 pipelines"
         assert {name: new["figures"][name] for name in old["figures"]} == old["figures"]
 
 
