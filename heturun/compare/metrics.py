@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from heturun.compare.records import Gap, History, Record, read_history
+from pipeline.core.io.encoding import nan_if_null
 from pipeline.core.io.file_format import replica_seconds
 from pipeline.core.warnings_file import NOT_COMPRESSED
 from pipeline.sync.registry import GOSSIPING, SYNC_FIELDS, chosen
@@ -145,10 +146,10 @@ class RunMetrics:
         """Rebuild the fields that results.json stores."""
         curves: dict[str, Any] = {}
         for name in ("curve", "traffic_curve"):
-            curves[name] = tuple((at, _number(loss)) for at, loss in values.get(name, ()))
+            curves[name] = tuple((at, nan_if_null(loss)) for at, loss in values.get(name, ()))
         curves["curve_samples"] = tuple(values.get("curve_samples", ()))
         validations = tuple(
-            Validation(seconds, samples, sent_bytes, {name: _number(metrics[name]) for name in metrics}, *position)
+            Validation(seconds, samples, sent_bytes, {name: nan_if_null(metrics[name]) for name in metrics}, *position)
             for seconds, samples, sent_bytes, metrics, *position in values.get("validations", ())
         )
         warnings = tuple(values.get("warnings", ()))
@@ -235,7 +236,7 @@ def _from_history(history: History, warmup: int) -> dict[str, Any]:
     if sent and windows and sent["update"] >= windows[-1]["update"]:  # else the job has sent more since
         found["replica_bytes"] = sent["bytes"]
     if history.last("validation"):
-        found["validation"] = _number(history.last("validation").get("loss"))
+        found["validation"] = nan_if_null(history.last("validation").get("loss"))
     if settings.get("emulate"):
         found["curve"] = ()  # this also discards the curves from the summary and the log
     else:
@@ -264,7 +265,7 @@ def _loss_points(windows: Sequence[Record]) -> list[_LossPoint]:
     for window in windows:
         samples = max(1.0, window.get("samples") or window["trained_samples"] - trained)
         trained = window["trained_samples"]
-        point = _LossPoint(window["update"], window["trained_s"], samples, _number(window.get("loss")))
+        point = _LossPoint(window["update"], window["trained_s"], samples, nan_if_null(window.get("loss")))
         if samples < SHORT_WINDOW * previous_samples:
             earlier = points.pop()
             total = earlier.samples + samples
@@ -349,7 +350,7 @@ def _validations(history: History) -> tuple[Validation, ...]:
         metrics = {}
         for name, value in record.items():
             if name not in NOT_METRICS and isinstance(value, int | float | None):
-                metrics[name.removeprefix("eval_")] = _number(value)
+                metrics[name.removeprefix("eval_")] = nan_if_null(value)
         validation = Validation(
             seconds=record["trained_s"],
             samples=record["trained_samples"],
@@ -387,8 +388,8 @@ def _from_summary(summary: Mapping[str, Any], peaks: Callable[[Iterable[float]],
         "trained_samples": totals.get("samples"),
         "sent_bytes": totals["bytes_sent"],
         "peak_bytes": peaks(rank["peak_bytes"] for rank in summary["ranks"]),
-        "curve": tuple((at * totals["seconds"] / losses[-1][0], _number(loss)) for at, loss in losses) or None,
-        "validation": _number(validations[-1][1]) if validations else None,
+        "curve": tuple((at * totals["seconds"] / losses[-1][0], nan_if_null(loss)) for at, loss in losses) or None,
+        "validation": nan_if_null(validations[-1][1]) if validations else None,
         **_of_replicas([rank for rank in summary["ranks"] if rank["seconds"]]),
     }
 
@@ -446,8 +447,3 @@ def _from_log(log: str) -> dict[str, Any]:
         "curve": tuple(curve) or None,
         "validation": float(validations[-1]) if validations else None,
     }
-
-
-def _number(value: float | None) -> float:
-    """Map JSON's null, which stands for a non-finite value, to NaN."""
-    return math.nan if value is None else value

@@ -22,7 +22,7 @@ from torch import Tensor
 
 from pipeline.core.agreement import Fold, Record
 from pipeline.core.config.base import FIT
-from pipeline.core.io.encoding import finite
+from pipeline.core.io.encoding import finite, nan_if_null
 from pipeline.core.io.file_format import METRICS_FILE
 from pipeline.core.log import STDOUT, get_logger
 from pipeline.loading.epochs import StepSchedule
@@ -138,7 +138,7 @@ class AsynchronousExchange:
             return own
         received_values = (row for rows in self._post.received_values() for row in rows)
         return own + [
-            (update, {name: _number(value) for name, value in sums.items()}) for update, sums in received_values
+            (update, {name: nan_if_null(value) for name, value in sums.items()}) for update, sums in received_values
         ]
 
 
@@ -552,13 +552,13 @@ class TrainingLog:
 
     def restore(self, state: dict[str, Any]) -> None:
         """Restore the state that `gather_state` returned."""
-        sums = {name: _number(value) for name, value in state["epoch_sums"].items()}
+        sums = {name: nan_if_null(value) for name, value in state["epoch_sums"].items()}
         if sums:  # a metric that was not measured from the epoch's start is NaN for that epoch
             sums = dict.fromkeys(self._names, math.nan) | sums
         self._epoch_sums = sums if self._is_logging_rank() else {}
-        self.log.losses.restore((x, _number(y)) for x, y in state["curve"])
-        self.log.validations = [(x, _number(y)) for x, y in state["validations"]]
-        self.log.reached = [(x, _number(y)) for x, y in state.get("reached", ())]
+        self.log.losses.restore((x, nan_if_null(y)) for x, y in state["curve"])
+        self.log.validations = [(x, nan_if_null(y)) for x, y in state["validations"]]
+        self.log.reached = [(x, nan_if_null(y)) for x, y in state.get("reached", ())]
         self.log.sent = Traffic(*state.get("sent", ()))
         self._load_counts(state)
         if "totals" in state:
@@ -624,11 +624,6 @@ def _sum_of(rows: Collection[Row]) -> dict[str, float]:
     """Return the correctly rounded sums of these rows."""
     names = dict.fromkeys(name for _, row in rows for name in row)
     return {name: math.fsum(row.get(name, 0.0) for _, row in rows) for name in names}
-
-
-def _number(value: float | None) -> float:
-    """Turn JSON's null back into NaN."""
-    return math.nan if value is None else value
 
 
 CUMULATIVE = (

@@ -14,6 +14,7 @@ from itertools import pairwise
 from operator import gt, lt
 from typing import Any
 
+from pipeline.core.io.encoding import nan_if_null
 from pipeline.core.options.piecewise_lr import Piece
 
 MIB = 2**20
@@ -130,12 +131,7 @@ class ChocoLog:
 def _measured(event: Mapping[str, Any]) -> dict[str, float]:
     """Return an event's metrics under ChocoSGD's names and scales."""
     table = TEXT_METRICS if "ppl" in event else IMAGE_METRICS
-    return {name: scale * _number(event[ours]) for name, (ours, scale) in table.items() if ours in event}
-
-
-def _number(value: float | None) -> float:
-    """Map JSON's null, which stands for a non-finite value, to NaN."""
-    return float("nan") if value is None else value
+    return {name: scale * nan_if_null(event[ours]) for name, (ours, scale) in table.items() if ours in event}
 
 
 def timer_summary(trace: Mapping[str, Any], *, pipeline: int = 0) -> list[str]:

@@ -44,6 +44,11 @@ def finite(value: Any) -> Any:
     return value
 
 
+def nan_if_null(value: float | None) -> float:
+    """Read a number that `finite` has written."""
+    return math.nan if value is None else value
+
+
 def to_json(value: Any, *, indent: int | None = None) -> str:
     """Serialise to strict JSON, with null for NaN and infinity."""
     return json.dumps(finite(value), indent=indent, allow_nan=False)
