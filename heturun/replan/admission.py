@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar
 
 from heturun.launch.cluster_config import GpuSpec, Node
 from heturun.launch.hosts import LOCAL
@@ -15,6 +15,8 @@ from heturun.replan.host.assignment import ip_address, name, number
 from heturun.replan.host.stored_job import StoredJob, job_name
 from pipeline.cluster.secure import channel as wire
 from pipeline.core.limits import MAX_PROCESSES_PER_HOST
+
+T = TypeVar("T")
 
 
 @dataclass(eq=False, kw_only=True)
@@ -138,6 +140,6 @@ def why_different(newcomer: Member, reference: Mapping[str, Any]) -> str | None:
     return None
 
 
-def in_parallel(act: Callable[[Any], Any], items: Collection[Any]) -> list[Any]:
+def in_parallel(act: Callable[[Any], T], items: Collection[Any]) -> list[T]:
     with ThreadPoolExecutor(max(1, len(items))) as pool:
         return list(pool.map(act, items))

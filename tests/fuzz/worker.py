@@ -93,11 +93,8 @@ class CheckedWorker(VirtualWorker):
         if job.ordered and mixes_on_device(job.replica_transport, self.sync):
             self.elastic_group.client = ObservedGroups(self.client, self.transport)
         builder = super()._make_builder()
-        return replace(
-            builder,
-            runtime=replace(builder.runtime, nccl_carrier=self._make_nccl_carrier),
-            options=replace(builder.options, interruptible=job.interruptible, checks_finite=job.has_fault("diverged")),
-        )
+        options = replace(builder.options, interruptible=job.interruptible, checks_finite=job.has_fault("diverged"))
+        return replace(builder, options=options)
 
     def _rejoined(self) -> None:
         self.has_trained = False

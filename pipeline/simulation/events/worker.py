@@ -23,9 +23,9 @@ from pipeline.loading.sampler import TrainSampler
 from pipeline.placement import Place
 from pipeline.replicas.background import BackgroundRunner
 from pipeline.replicas.builder import ReplicaBuilder, ReplicaOptions, Runtime, SectionParts, StageParts
-from pipeline.replicas.carrier import mixes_on_device
+from pipeline.replicas.carrier import Carrier, mixes_on_device
 from pipeline.replicas.elastic import ElasticReplicas, EmergencyOffer
-from pipeline.replicas.elastic_group import ElasticGroup
+from pipeline.replicas.elastic_group import ElasticGroup, Endpoint
 from pipeline.replicas.mixers import Mixer, NullMixer
 from pipeline.replicas.parameter_server.health_check import watch
 from pipeline.replicas.parameter_server.recovery import ServerRecovery
@@ -341,7 +341,7 @@ class VirtualWorker(ABC):
                 pause=engine.sleep,
                 background=lambda what: VirtualBackgroundRunner(engine, self.machine),
                 section_thread=lambda what: VirtualBackgroundRunner(engine, self.machine),
-                nccl_carrier=lambda endpoint: endpoint.p2p,
+                nccl_carrier=self._make_nccl_carrier,
             ),
             options=ReplicaOptions(
                 timeout_s=job.timeout_s,
@@ -362,6 +362,9 @@ class VirtualWorker(ABC):
         if schedule_of(job.schedule).delayed:
             return 0
         return job.min_slice_bytes
+
+    def _make_nccl_carrier(self, endpoint: Endpoint) -> Carrier:
+        raise NotImplementedError("this simulation has no model of NCCL between replicas")
 
     def _make_executor(self, spec: PipelineSpec) -> None:
         self.spec = spec
