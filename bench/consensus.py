@@ -18,10 +18,10 @@ from torch import Tensor
 from torch.nn.functional import softplus
 
 from pipeline.settings import Settings
-from pipeline.sync import BaseSynchroniser, make_synchroniser
+from pipeline.sync import make_synchroniser
 from pipeline.sync.comm_ops import CommGenerator
 from pipeline.sync.decentralized.stepsize_tuning import distances, mix_all
-from pipeline.sync.protocol import Part
+from pipeline.sync.protocol import BaseSynchroniser, Part
 from pipeline.train.lr.schedules import make_learning_rate
 
 NODES = 25

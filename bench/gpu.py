@@ -38,9 +38,9 @@ from pipeline.cluster.hardware.devices import configure_cuda
 from pipeline.core.config.training import ComputeConfig
 from pipeline.core.trace import Recorder
 from pipeline.loading.loader import InputSupply, TargetSupply
-from pipeline.models import build_blocks, build_whole, tie
+from pipeline.models import build_whole
 from pipeline.models.criterion import BertPretraining, Classification, Criterion
-from pipeline.models.layered import LayeredModel
+from pipeline.models.layered import LayeredModel, build_blocks, tie
 from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import max_in_flight, program

@@ -68,8 +68,9 @@ from pipeline.simulation.perf.network import LinkSpeed
 from pipeline.simulation.perf.prediction import Prediction, format_prediction, predict_job
 from pipeline.simulation.perf.run import TimedRun
 from pipeline.stage.memory_estimate import WorkerMemory, estimate_memory
-from pipeline.sync import BaseSynchroniser, make_synchroniser
+from pipeline.sync import make_synchroniser
 from pipeline.sync.compression.registry import COMPRESSORS, read_compressor
+from pipeline.sync.protocol import BaseSynchroniser
 from pipeline.train.checks.layout import check_layout
 from pipeline.train.checks.output_paths import Output, check_outputs_writable
 from pipeline.train.choices.flushes import FLUSHES_EACH_BATCH, must_flush_each_batch

@@ -25,13 +25,15 @@ from pipeline.compat.mxnet.translate import MxJob, model_of, needs_servers, num_
 from pipeline.datasets.recordio.files import RecordWriter
 from pipeline.datasets.recordio.record import ImageRecord, pack
 from pipeline.errors import UserError
-from pipeline.models import build_whole, full_state, load_full_state
+from pipeline.models import build_whole
 from pipeline.models.criterion import Classification
+from pipeline.models.layered import full_state
 from pipeline.settings import Settings
 from pipeline.zoo import make_model
 from pipeline.zoo.mxnet.initializers import INITIALIZERS, with_initializer
 from pipeline.zoo.mxnet.params import from_bytes, from_mxnet_name, to_bytes, to_mxnet_names
 from tests.conftest import ROOT, thorough
+from tests.helpers.blocks import load_full_state
 from tests.helpers.heturun_jobs import clean_environment
 
 pytestmark = pytest.mark.forkable

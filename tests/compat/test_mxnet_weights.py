@@ -18,8 +18,9 @@ from pipeline.cluster.world import join_world
 from pipeline.compat.mxnet.flags import parse
 from pipeline.compat.mxnet.params_files import ParamsFiles, check_description
 from pipeline.errors import UserError
-from pipeline.models import build_whole, full_state
+from pipeline.models import build_whole
 from pipeline.models.criterion import Classification
+from pipeline.models.layered import full_state
 from pipeline.train.plan import Task
 from pipeline.train.run import train
 from pipeline.zoo import make_model

@@ -18,8 +18,8 @@ from torch import Tensor
 from pipeline.core.peers import Group
 from pipeline.core.stateless_rng import draw, shuffled
 from pipeline.errors import GroupBroken
-from pipeline.sync import BaseSynchroniser
 from pipeline.sync.comm_ops import Average, Broadcast, CommGenerator, Exchange, Locate, ReplicaContext, Request
+from pipeline.sync.protocol import BaseSynchroniser
 
 Grouping = Callable[[Sequence[int], int], "list[tuple[int, ...]]"]
 

@@ -16,7 +16,8 @@ from torch import Tensor, nn
 from typing_extensions import override
 
 from pipeline.errors import PeerLost
-from pipeline.models import LayeredModel, build_whole, full_state
+from pipeline.models import LayeredModel, build_whole
+from pipeline.models.layered import full_state
 from pipeline.replicas.collectives import Collectives, StaticCollectives
 from pipeline.replicas.elastic_collectives import ElasticCollectives
 from pipeline.replicas.host_reduce.rendezvous import HostRendezvous

@@ -48,13 +48,13 @@ from pipeline.stage.optim.trial_step import has_global_post_hook, has_post_hook
 from pipeline.stage.protocols import Reducer
 from pipeline.stage.sections import StageSection, split_stage
 from pipeline.stage.stage import Stage
-from pipeline.sync import BaseSynchroniser, make_synchroniser
+from pipeline.sync import make_synchroniser
 from pipeline.sync.compression.int8_rows import trained_matrices
 from pipeline.sync.compression.rounded_weights import WeightRounding
 from pipeline.sync.config import AveragingConfig
 from pipeline.sync.factory import momentum_before_compression
 from pipeline.sync.model_averaging.streaming_diloco import StreamingDiLoCo
-from pipeline.sync.protocol import is_in_lockstep
+from pipeline.sync.protocol import BaseSynchroniser, is_in_lockstep
 from pipeline.sync.registry import is_elastic
 from pipeline.train.loop.weight_order import distinct_parameters, weight_order
 from pipeline.train.plan import RunPlan, Task, make_sampler, partitioned_order, samples_read

@@ -16,7 +16,8 @@ import torch
 from numpy.typing import NDArray
 
 from pipeline.settings import Settings
-from pipeline.sync import BaseSynchroniser, make_synchroniser
+from pipeline.sync import make_synchroniser
+from pipeline.sync.protocol import BaseSynchroniser
 from tests.helpers.sync_harness import Replicas
 
 Rows = NDArray[np.float64]  # (replicas, weights)

@@ -20,8 +20,9 @@ from pipeline.datasets.nlp.wordpiece import load_vocabulary
 from pipeline.export.from_checkpoint import export_checkpoint
 from pipeline.loading.loader import read_batch
 from pipeline.models.criterion import INPUT_TOKENS, BertPretraining
-from pipeline.models.layered import build_whole, full_state, named_parameters
+from pipeline.models.layered import build_whole, full_state
 from pipeline.zoo import make_model
+from tests.helpers.blocks import named_parameters
 from tests.unit.datasets.test_prepare_wiki import QUIET, random_text
 
 SIZES = {"hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 8, "vocab_size": 120}

@@ -17,7 +17,8 @@ from torch import nn
 from pipeline import datasets
 from pipeline.core.plugins import parse_file, read_constant
 from pipeline.errors import UserError
-from pipeline.models import build_blocks, build_whole, full_state
+from pipeline.models import build_whole
+from pipeline.models.layered import build_blocks, full_state
 from pipeline.models.profiler import blocks_and_sizes
 from pipeline.schedules.orders import schedule_of
 from pipeline.settings import Settings

@@ -13,10 +13,11 @@ import torch.nn.functional as F
 from torch import nn
 
 from pipeline.errors import UserError
-from pipeline.models.layered import build_blocks, full_state, named_parameters
+from pipeline.models.layered import build_blocks, full_state
 from pipeline.models.replay.blocks import fused
 from pipeline.models.replay.cut import cut
 from tests.conftest import thorough
+from tests.helpers.blocks import named_parameters
 from tests.helpers.model_families import FAMILIES, Stack, vectors
 
 

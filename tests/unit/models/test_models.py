@@ -12,20 +12,13 @@ from hypothesis import strategies as st
 from torch import Tensor, nn
 
 from pipeline.errors import UserError
-from pipeline.models import (
-    LayeredModel,
-    as_tuple,
-    build_blocks,
-    build_whole,
-    full_state,
-    load_full_state,
-    named_parameters,
-    tie,
-)
+from pipeline.models import LayeredModel, build_whole
 from pipeline.models.criterion import BertPretraining, Classification
+from pipeline.models.layered import as_tuple, build_blocks, full_state, tie
 from pipeline.models.min_batch_size import least_samples
 from pipeline.zoo import make_model
 from pipeline.zoo.mlp import mlp
+from tests.helpers.blocks import load_full_state, named_parameters
 
 
 def gathered(model: LayeredModel, cut: tuple[int, ...], seed: int) -> dict[str, Tensor]:

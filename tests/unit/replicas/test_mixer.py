@@ -29,12 +29,12 @@ from pipeline.stage.build import make_stage
 from pipeline.stage.executor import Executor
 from pipeline.stage.protocols import Hooks
 from pipeline.stage.stage import Stage
-from pipeline.sync import BaseSynchroniser
 from pipeline.sync.comm_ops import Payload
 from pipeline.sync.model_averaging.adpsgd import AdPsgd
 from pipeline.sync.model_averaging.local_sgd import LocalSgd, LocalSteps
 from pipeline.sync.model_averaging.outer_optimizers import OuterOptimiser, SlowMo
 from pipeline.sync.model_averaging.partial_reduce import PartialReduce
+from pipeline.sync.protocol import BaseSynchroniser
 from pipeline.sync.timing import Timing
 from pipeline.train.lr.schedules import cosine, warm_up
 from pipeline.transport.local import local_transports

@@ -13,7 +13,8 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torchvision.ops import StochasticDepth
 
-from pipeline.models import Block, LayeredModel, build_blocks
+from pipeline.models import Block, LayeredModel
+from pipeline.models.layered import build_blocks
 from pipeline.stage.rng import GENERATOR_LOCK, WATCHED, SeededCaller, generators_of
 from pipeline.stage.stage import StageOptions
 from pipeline.transport.local import local_transports

@@ -12,9 +12,10 @@ from torch import Tensor
 
 from pipeline.core.peers import Group
 from pipeline.settings import Settings
-from pipeline.sync import BaseSynchroniser, make_synchroniser
+from pipeline.sync import make_synchroniser
 from pipeline.sync.model_averaging.local_sgd import LocalSgd, LocalSteps
 from pipeline.sync.model_averaging.outer_optimizers import DiLoCo, OuterOptimiser, OuterRule, SlowMo
+from pipeline.sync.protocol import BaseSynchroniser
 from tests.unit.sync.test_sync import LEARNING_RATE, gradient, local_sgd, models, train, train_step
 
 

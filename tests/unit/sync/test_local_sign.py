@@ -11,9 +11,9 @@ import torch
 from torch import Size, Tensor
 
 from pipeline.settings import Settings
-from pipeline.sync import BaseSynchroniser, make_synchroniser
+from pipeline.sync import make_synchroniser
 from pipeline.sync.model_averaging.local_sign_sgd import ANCHOR, ERROR, fingerprint
-from pipeline.sync.protocol import Part
+from pipeline.sync.protocol import BaseSynchroniser, Part
 from tests.conftest import thorough
 from tests.helpers.sync_harness import Replicas
 from tests.integration.test_elastic import summary

@@ -12,7 +12,7 @@ from pipeline.core.options.value_parsers import parse_stepsize
 from pipeline.core.topologies.topology import read_topology
 from pipeline.errors import UserError
 from pipeline.settings import Settings
-from pipeline.sync import BaseSynchroniser, make_synchroniser
+from pipeline.sync import make_synchroniser
 from pipeline.sync.compression import make_compressor
 from pipeline.sync.decentralized.neighbor_estimates import contraction_factor, default_stepsize
 from pipeline.sync.decentralized.stepsize_tuning import (
@@ -24,6 +24,7 @@ from pipeline.sync.decentralized.stepsize_tuning import (
     proven_stepsize,
     spectrum,
 )
+from pipeline.sync.protocol import BaseSynchroniser
 from tests.conftest import thorough
 from tests.helpers.references.reference_algorithms import COMPRESSORS, ring
 from tests.helpers.sync_harness import Replicas

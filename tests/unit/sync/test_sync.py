@@ -12,13 +12,14 @@ from pipeline.core.peers import Group
 from pipeline.core.stateless_rng import draw
 from pipeline.errors import GroupBroken
 from pipeline.settings import Settings
-from pipeline.sync import BaseSynchroniser, make_synchroniser
+from pipeline.sync import make_synchroniser
 from pipeline.sync.comm_ops import average, broadcast, unless_broken
 from pipeline.sync.gradient.allreduce import AllReduce
 from pipeline.sync.model_averaging.adpsgd import AdPsgd, MatchedAdPsgd
 from pipeline.sync.model_averaging.local_sgd import LocalSgd, LocalSteps
 from pipeline.sync.model_averaging.outer_optimizers import OuterOptimiser, OuterRule
 from pipeline.sync.model_averaging.partial_reduce import PartialReduce
+from pipeline.sync.protocol import BaseSynchroniser
 from tests.helpers.sync_harness import Grouping, Replicas, everyone, pairs, ragged
 
 SIZE = 6

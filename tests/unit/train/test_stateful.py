@@ -14,9 +14,9 @@ from pipeline.stage.optim.factory import make_optimizer
 from pipeline.stage.optim.loss_scaler import LossScaler
 from pipeline.stage.optim.state import allocate_state, reset
 from pipeline.stage.stage import Stage, StageOptions
-from pipeline.sync import BaseSynchroniser
 from pipeline.sync.model_averaging.local_sgd import LocalSgd, LocalSteps
 from pipeline.sync.model_averaging.outer_optimizers import DiLoCo, OuterOptimiser, OuterRule, SlowMo
+from pipeline.sync.protocol import BaseSynchroniser
 from pipeline.train.saving.stateful import (
     LossScaleState,
     OptimizerState,

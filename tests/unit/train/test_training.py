@@ -22,10 +22,11 @@ from pipeline.cluster.world import join_world
 from pipeline.errors import UserError
 from pipeline.loading.epochs import StepSchedule
 from pipeline.models.criterion import Classification
-from pipeline.models.layered import build_whole, load_full_state
+from pipeline.models.layered import build_whole
 from pipeline.train.run import train
 from pipeline.zoo.mlp import mlp
 from tests.conftest import thorough
+from tests.helpers.blocks import load_full_state
 from tests.helpers.scripts.tiny_task import Points, losses, run_here, tiny_settings, tiny_task
 
 

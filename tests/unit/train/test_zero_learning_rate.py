@@ -6,7 +6,8 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from pipeline.models import build_whole, full_state
+from pipeline.models import build_whole
+from pipeline.models.layered import full_state
 from pipeline.settings import FLAGS
 from pipeline.sync.registry import SYNCHRONISERS
 from tests.conftest import thorough

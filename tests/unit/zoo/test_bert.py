@@ -13,19 +13,13 @@ from torch import Tensor, nn
 from transformers import BertForPreTraining
 
 from pipeline.errors import UserError
-from pipeline.models import (
-    LayeredModel,
-    as_tuple,
-    build_blocks,
-    build_whole,
-    full_state,
-    load_full_state,
-    named_parameters,
-)
+from pipeline.models import LayeredModel, build_whole
+from pipeline.models.layered import as_tuple, build_blocks, full_state
 from pipeline.models.profiler import profile_blocks
 from pipeline.zoo import make_model
 from pipeline.zoo.bert import TIES, configured, reference_cut, transformers_config
 from pipeline.zoo.bert_config import NAMED, BertShape, read_shape
+from tests.helpers.blocks import load_full_state, named_parameters
 
 SIZES = {
     "vocab_size": 50,

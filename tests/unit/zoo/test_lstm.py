@@ -31,8 +31,9 @@ from pipeline.datasets.nlp.language_modeling import (
 )
 from pipeline.errors import UserError
 from pipeline.loading.sampler import TrainSampler, ValidationSampler, sequential_order
-from pipeline.models import build_whole, full_state
+from pipeline.models import build_whole
 from pipeline.models.criterion import NextWord
+from pipeline.models.layered import full_state
 from pipeline.settings import Settings, check_text_model
 from pipeline.stage.stage import StageOptions
 from pipeline.zoo import make_model

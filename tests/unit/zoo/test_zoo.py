@@ -20,8 +20,8 @@ from torchvision.models.vgg import cfgs, make_layers
 
 from pipeline.cli import parse_resnet
 from pipeline.errors import UserError
-from pipeline.models import build_blocks, build_whole, full_state
-from pipeline.models.layered import Block, LayeredModel, as_tuple
+from pipeline.models import build_whole
+from pipeline.models.layered import Block, LayeredModel, as_tuple, build_blocks, full_state
 from pipeline.settings import Settings
 from pipeline.transport.local import local_transports
 from pipeline.zoo import make_model
