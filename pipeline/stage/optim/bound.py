@@ -86,6 +86,11 @@ class BoundOptimizer:
         # The schedule may advance before this worker's first step: after an overflow, or on a slow pipeline.
         patches.SCHEDULER_ORDER.mark(optimizer, "_opt_called", reader=LRScheduler.step)
 
+    @property
+    def entries(self) -> dict[Any, Any]:
+        """`optimizer.state`, whose keys need not be parameters."""
+        return self.optimizer.state
+
     def groups(self) -> dict[int, dict[str, Any]]:
         """Return the parameter group of each slot that has a group."""
         pairs = ((id(parameter), group) for group in self.optimizer.param_groups for parameter in group["params"])
@@ -105,7 +110,7 @@ class BoundOptimizer:
     def states(self) -> list[dict[str, Any]]:
         """Return the live state of each slot; a parameter in no group has an empty state."""
         groups = self.groups()
-        state = self.optimizer.state
+        state = self.entries
         slot_states: list[dict[str, Any]] = [
             state[parameter] if slot in groups else {} for slot, parameter in enumerate(self._parameters)
         ]
@@ -120,7 +125,7 @@ class BoundOptimizer:
 
     def named_slots(self) -> dict[str, int]:
         """Return the slot that owns each key of `optimizer.state` that is named after a parameter of this stage."""
-        keys = [key for key in self.optimizer.state if isinstance(key, str)]
+        keys = [key for key in self.entries if isinstance(key, str)]
         if not keys:
             return {}
         weights = self._weights
@@ -130,7 +135,7 @@ class BoundOptimizer:
 
     def add_state(self, entries: Mapping[Any, Any]) -> None:
         """Add entries, on any device, to `optimizer.state`."""
-        self.optimizer.state.update(entries)
+        self.entries.update(entries)
         self._placed = None
 
     def step(self, learning_rate: float) -> None:

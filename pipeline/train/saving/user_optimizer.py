@@ -128,7 +128,7 @@ def move_state(bound: BoundOptimizer | None, world: World) -> None:
     for key, entry in left.items():
         if key in owners:
             named.setdefault(owners[key], {})[key] = entry
-    offered = {}
+    offered: dict[str, Tensor] = {}
     for name, parameter in others.items():
         state = ParameterState(left.get(parameter, {}), named.get(name, {}))
         offered |= as_tensors(optimizer, name, parameter.dtype, state)
@@ -240,7 +240,7 @@ class UserOptimizerState:
     def tensors(self) -> dict[str, Tensor]:
         states = [ParameterState(dict(state), {}) for state in self._bound.states()]
         for key, slot in self._bound.named_slots().items():
-            states[slot].named[key] = self._optimizer.state[key]
+            states[slot].named[key] = self._bound.entries[key]
 
         # Entries without an owner may differ by stage too, so each stage stores them with its first parameter.
         unowned = {key: entry for key, entry in self._common().items() if isinstance(entry, dict) and entry}
@@ -249,7 +249,7 @@ class UserOptimizerState:
             states[min(slots)].named.update(unowned)
             states[min(slots)].own[STAGE_SIZE] = len(slots)
 
-        tensors = {}
+        tensors: dict[str, Tensor] = {}
         for layout, leaf, state in zip(self._weights.slots, self._weights.newest.leaves, states, strict=True):
             tensors |= as_tensors(self._optimizer, layout.name, leaf.dtype, state)
         return tensors
@@ -257,7 +257,7 @@ class UserOptimizerState:
     def _common(self) -> dict[Any, Any]:
         """Return the optimiser's entries that no parameter owns."""
         owned = self._bound.named_slots()
-        entries = self._optimizer.state.items()
+        entries = self._bound.entries.items()
         return {key: entry for key, entry in entries if not isinstance(key, Tensor) and key not in owned}
 
     def values(self) -> dict[str, Any]:
@@ -312,7 +312,7 @@ class UserOptimizerState:
         for state in states:
             state.clear()
         for key in self._bound.named_slots():
-            del self._optimizer.state[key]
+            del self._bound.entries[key]
         stored_states = from_tensors(tensors, device)
         sizes = [stored.own.pop(STAGE_SIZE) for stored in stored_states.values() if STAGE_SIZE in stored.own]
         is_same_stage = sizes == [len(self._bound.groups())]
@@ -329,7 +329,7 @@ class UserOptimizerState:
                 group.update(options)
             for key, entry in decode(values["common"], device=device).items():  # these are one stage's entries
                 if key not in self._bound.foreign_keys and not (is_same_stage and isinstance(entry, dict)):
-                    self._optimizer.state[key] = entry
+                    self._bound.entries[key] = entry
         for parameter, stored in stored_states.items():
             states[self._weights.slot_of[parameter]].update(stored.own)
-            self._optimizer.state.update(stored.named)
+            self._bound.entries.update(stored.named)
