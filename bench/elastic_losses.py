@@ -6,8 +6,10 @@ synchronisers depend on timing, so their jobs are simulated: the real mixers the
 
 from __future__ import annotations
 
+import io
 import os
 from collections.abc import Callable, Mapping
+from contextlib import redirect_stdout
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -38,7 +40,7 @@ def real(
     task = replace(tiny_task(train_size=64), model=model)
     defaults = {"pipeline": "dp", "microbatches": None, "validate_every": 0, "disp_batches": 1, "no_plots": True}
     settings = tiny_settings(folder, **{**defaults, **options})
-    with mock.patch.dict(os.environ, {PRETEND_HOSTS: str(hosts)}):
+    with mock.patch.dict(os.environ, {PRETEND_HOSTS: str(hosts)}), redirect_stdout(io.StringIO()):
         train_in_threads(settings, task, depths=depths)
     return losses(folder)
 

@@ -22,7 +22,8 @@ class Row(NamedTuple):
     mixer: MixerClass
 
 
-# The first row that fits counts. The first two mixers call no `mix`, and never get a plug-in that has its own.
+# The first row that fits counts. The first two mixers call no `mix`. A plug-in with its own `mix` gets neither: the
+# timing "delayed" is refused (`sync/plugin.py`), and `mix_is_mean` does not hold.
 MIXERS = (
     Row("delayed", None, DelayedMixer),  # Streaming DiLoCo's fragments, applied a fixed number of updates later
     Row("background", "mix_is_mean", BackgroundMixer),  # the mean of the live weights, part by part

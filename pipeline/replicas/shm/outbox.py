@@ -148,7 +148,6 @@ class Outbox:
         self._memory = self._control.view()
         self._sequence = 0
         self._data: Segment | None = None
-        self._bytes = torch.empty(0, dtype=torch.uint8)  # the data segment's bytes
         self._no_room_for = float("inf")
 
     def post(self, label: Label, payloads: Mapping[int, Pieces]) -> Notice:
@@ -183,16 +182,10 @@ class Outbox:
         self._sequence = (self._sequence + PHASES) % (1 << 32)
         self._state.store(self._sequence + WRITING, wake=wake)
 
-    def payload(self, notice: Notice, peer: int) -> Tensor:
-        """Return what the latest notice, which has a data segment, holds for a peer, as (bytes,) uint8."""
-        start, length = notice.extents[peer]
-        return self._bytes[start : start + length]
-
     def release(self) -> None:
         """Free the data segment."""
         self.withdraw()
         self._data = None
-        self._bytes = torch.empty(0, dtype=torch.uint8)
         self._no_room_for = float("inf")
 
     def _reserve(self, nbytes: int) -> Segment | None:
@@ -202,14 +195,12 @@ class Outbox:
         if nbytes >= self._no_room_for:
             return None
         self._data = None  # free the old segment first, so that two are never held
-        self._bytes = torch.empty(0, dtype=torch.uint8)
         try:
             self._data = shared_memory.create(nbytes)
         except SharedMemoryUnavailable as error:
             self._no_room_for = nbytes
             self._report(str(error))
             return None
-        self._bytes = self._data.tensor(torch.uint8)
         return self._data
 
 

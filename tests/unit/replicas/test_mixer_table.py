@@ -15,10 +15,12 @@ from pipeline.replicas.background_mixer import BackgroundMixer
 from pipeline.replicas.elastic import ElasticReplicas
 from pipeline.replicas.mixer_table import mixer_for
 from pipeline.sync import make_synchroniser
+from pipeline.sync.compression.int8 import Int8
 from pipeline.sync.compression.rounded_weights import WeightRounding
 from pipeline.sync.model_averaging.adpsgd import AdPsgd, MatchedAdPsgd
 from pipeline.sync.model_averaging.fragments import FragmentSchedule
 from pipeline.sync.model_averaging.local_sgd import LocalSgd, LocalSteps
+from pipeline.sync.model_averaging.outer_optimizers import DiLoCo
 from pipeline.sync.model_averaging.partial_reduce import PartialReduce
 from pipeline.sync.model_averaging.streaming_diloco import StreamingDiLoCo
 from pipeline.sync.plugin import complete_plugin
@@ -101,7 +103,7 @@ def test_a_subclass_of_streaming_diloco_is_refused_only_if_it_has_a_mix_to_lose(
         def mix(self, x: Tensor, *more: Any, **rest: Any) -> Any:
             return super().mix(x, *more, **rest)
 
-    arguments = (FragmentSchedule(local_steps=4, fragments=2, overlap=1), None, None)
+    arguments = (FragmentSchedule(local_steps=4, fragments=2, overlap=1), DiLoCo(), Int8())
     complete_plugin(StreamingDiLoCo(*arguments), name="mine")
     with pytest.raises(UserError, match=r"`mix` would never run; choose from .*'alongside'"):
         complete_plugin(Mixing(*arguments), name="mine")
