@@ -217,12 +217,12 @@ def _without_wrappers(state: ModelState, stored: Stored) -> dict[str, StoredTens
     """Leave out tensor subclasses, such as torchao's weights, which cannot take a plain tensor's values.
 
     Raises:
-        UserError: the first of these weights evidently was not quantised from the stored one.
+        UserError: the first of these matrices evidently was not quantised from the stored one.
     """
     tensors = state.tensors if state.module is None else dict(named_state(state.module))
     wrappers = [name for name in stored if is_wrapper(tensors.get(name))]
-    first = next((name for name in wrappers if not tensors[name].is_meta), None)
-    if first is not None and _are_unrelated(dequantised(tensors[first].detach()), stored[first].value()):
+    first = next((name for name in wrappers if tensors[name].dim() == 2 and not tensors[name].is_meta), None)
+    if first is not None and _are_unrelated(tensors[first], stored[first].value()):
         raise UserError(
             f"init= cannot replace {first}, which the script has quantised from other values; load the weights before "
             "quantising"
@@ -232,8 +232,12 @@ def _without_wrappers(state: ModelState, stored: Stored) -> dict[str, StoredTens
     return {name: tensor for name, tensor in stored.items() if name not in wrappers}
 
 
-def _are_unrelated(weight: Tensor, stored: Tensor) -> bool:
-    if weight.shape != stored.shape or not stored.is_floating_point() or not stored.float().any():
+def _are_unrelated(quantised: Tensor, stored: Tensor) -> bool:
+    if quantised.shape != stored.shape or not stored.is_floating_point() or not stored.float().any():
+        return False
+    try:
+        weight = dequantised(quantised.detach())
+    except Exception:  # a format may have no kernel for this device; the caller then only warns
         return False
     return bool(torch.cosine_similarity(weight.cpu().float().flatten(), stored.float().flatten(), dim=0) < UNRELATED)
 

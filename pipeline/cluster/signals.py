@@ -192,7 +192,7 @@ class SignalWatch:
             return self._signalled_at, "training has not begun"
         allowed_s = max(self._grace_s, self._extended_s)
         return min(
-            (self._signalled_at + allowed_s, f"it was not written within --grace {allowed_s:g}"),
+            (self._signalled_at + allowed_s, f"it was not written within {allowed_s:g} s; raise --grace"),
             (max(self._signalled_at, self._failed_at) + AFTER_FAILURE_S, "another rank has failed"),
         )
 

@@ -26,6 +26,7 @@ def fitted_batch_size(settings: Settings, *, pipelines: int) -> Decided:
         batches *= settings.accumulate
     elif settings.global_batch_size(pipelines) <= settings.global_batch:
         may_shrink = "global_batch" in settings.typed and "microbatches" not in settings.typed
+        may_shrink &= settings.partition_data == "random"  # otherwise a resume needs the batch size that it stored
         if may_shrink and settings.attempt is None:  # an attempt's batches are planned already
             return _dividing_batch_size(settings.global_batch / batches, default=settings.batch_size)
         return Decided()

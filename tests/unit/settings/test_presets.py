@@ -164,6 +164,7 @@ def test_a_typed_flag_is_never_dropped(capsys):
         ("--global-batch 2048", 3, 62, 11, 2046),
         ("--global-batch 130", 2, 64, 1, 128),
         ("--global-batch 200 --batch-size 64", 2, 64, 2, 256),
+        ("--global-batch 200 --partition-data fixed", 2, 64, 2, 256),
         ("--batch-size 256", 16, 256, 1, 4096),
         ("--batch-size 96,32", 2, 96, 16, None),
         ("--accumulate 3", 4, 64, 3, None),
