@@ -28,6 +28,7 @@ from pipeline.core.log import get_logger
 from pipeline.errors import UserError, attempt
 from pipeline.loading.stream_passes import EpochStart
 from pipeline.loading.streams import StreamReader
+from pipeline.loading.user_sampler import SHARED_INDICES
 from pipeline.settings import Settings
 from pipeline.stage.json_state import decode, encode
 from pipeline.stage.optim.bound import MEMBER_LISTS
@@ -111,10 +112,13 @@ class LoopCheckpoints:
         return self._begun_with.get(worker.position.epoch, worker.settings.seed)
 
     def _warn_of_other_seed(self, worker: SteppedWorker) -> None:
-        """Warn if the seed decides more of a resumed epoch than the order of indices."""
+        """Warn if the seed decides a resumed epoch's samples in a way that the checkpoint does not keep."""
         seed = self.order_seed(worker)
         settings = worker.settings
-        if seed != settings.seed and (self._stream is not None or settings.partition_data != "random"):
+        order = worker.sample_order()
+        has_unstored_order = order is not None and order.size > SHARED_INDICES
+        depends_on_seed = has_unstored_order or self._stream is not None or settings.partition_data != "random"
+        if seed != settings.seed and depends_on_seed:
             logger.warning(
                 f"warning: pipe.load: the epoch began with seed={seed}, but this run has {settings.seed}, so the rest "
                 f"of that epoch may repeat samples and miss others; use seed={seed}"

@@ -20,6 +20,7 @@ from pipeline.torch_internals import forcing_eager
 PROBE_STEPS = 6  # step-size estimators such as Prodigy's need a few to respond
 PROBE_WIDTH = 4  # the largest dimension of a stand-in parameter
 WIDEST_PROBE = 1024  # the same for a second try, which keeps most of a real shape
+LARGEST_PROBE = 1 << 23  # the most elements of that try, in one stand-in of every group
 PROBE_RATE = 1e-3
 ROUNDING_STEPS = 16  # enough steps for a compensated sum to reach the last digit
 SMALL_GRADIENT = 1e-3  # a usual magnitude, whose share of Adam's second moment is 0 in float16
@@ -87,6 +88,9 @@ def check_independent_updates(optimizer: Optimizer) -> None:
     try:
         first, second = _probe_twice(optimizer, PROBE_WIDTH)
     except ProbeFailed:  # it may need blocks of some size, or a matrix that is larger than its rank
+        shapes = [_stand_in_shape(group, WIDEST_PROBE) for group in optimizer.param_groups if group["params"]]
+        if sum(map(math.prod, shapes)) > LARGEST_PROBE:
+            raise
         first, second = _probe_twice(optimizer, WIDEST_PROBE)
     if not all(torch.allclose(a, b, rtol=0, atol=0, equal_nan=True) for a, b in zip(first, second, strict=True)):
         raise UserError(
@@ -173,6 +177,10 @@ def _steps(optimizer: Optimizer, dtype: torch.dtype, device: torch.device, rate:
     return changes
 
 
+def _stand_in_shape(group: Mapping[str, Any], width: int) -> list[int]:
+    return [min(size, width) for size in max(group["params"], key=Tensor.dim).shape]
+
+
 def _probe_twice(optimizer: Optimizer, width: int) -> tuple[list[Tensor], list[Tensor]]:
     with _probing():
         return _probe(optimizer, 1.0, width), _probe(optimizer, -300.0, width)
@@ -185,7 +193,7 @@ def _probe(optimizer: Optimizer, scale: float, width: int) -> list[Tensor]:
     with seeded(0):
         gradients: dict[nn.Parameter, Tensor] = {}
         for group in groups:
-            shape = [min(size, width) for size in max(group["params"], key=Tensor.dim).shape]
+            shape = _stand_in_shape(group, width)
             pair = {nn.Parameter(torch.randn(shape) * size * 1e-3): torch.randn(shape) * size for size in (1.0, scale)}
             group["params"] = list(pair)
             if group.get("lr") is not None:  # Adafactor may have none
