@@ -50,7 +50,13 @@ def _with_current_scheduler(values: Mapping[str, Any]) -> dict[str, Any]:
     scheduler = states.get("scheduler") or {}
     if "update" not in scheduler:
         return dict(values)
-    absent = {"steps": scheduler["update"], "pace": [], "length": None, "functions": None, "built": None}
+    absent: dict[str, Any] = {
+        "steps": scheduler["update"],
+        "pace": [],
+        "length": None,
+        "functions": None,
+        "built": None,
+    }
     return {**values, "states": {**states, "scheduler": absent | scheduler}}
 
 

@@ -6,9 +6,9 @@ Numbers may be in quotes, and none is negative. Null means absent. The key "comm
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Hashable, Mapping
 from functools import cache
-from typing import Annotated, Any, TypeVar, get_type_hints
+from typing import Annotated, Any, TypeVar, cast, get_type_hints
 
 import msgspec
 
@@ -36,7 +36,7 @@ def read_record(
     Raises:
         ValueError: a key is unknown or missing, or a value is invalid.
     """
-    parameters = _parameters(kind)
+    parameters = _parameters(cast(Hashable, kind))
     by_key = {(renamed or {}).get(parameter.name, parameter.name): parameter for parameter in parameters}
     try:
         if not isinstance(raw, dict):
