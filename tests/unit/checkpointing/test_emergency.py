@@ -177,4 +177,4 @@ def test_periodic_saves_that_outlast_the_grace_period_warn_once(tmp_path, capfd,
             store.save(step, background=True, **PART)
             store.wait_for_writes(background=False)
             assert store.collect() is not None
-    assert "".join(capfd.readouterr()).count("SIGTERM may end the job before it saves") == warnings
+    assert "".join(capfd.readouterr()).count("may be killed before it saves") == warnings

@@ -91,5 +91,5 @@ def test_a_format_that_is_not_true_or_false_is_refused(tmp_path):
     values = json.loads(path.read_text())
     values["conditions"]["channels_last"] = "no"
     path.write_text(json.dumps(values))
-    with pytest.raises(UserError, match="channels_last is 'no', expected true or false"):
+    with pytest.raises(UserError, match="channels_last is 'no', expected `bool`"):
         read_profile_file(path)

@@ -136,6 +136,7 @@ def test_a_host_resumes_the_leaders_checkpoint_at_its_own_paths(monkeypatch, is_
     folder = "/theirs/step-00000002"
     damaged = ["/theirs/replica-1/step-00000002", "/theirs/../other"]
     found = {"folder": folder, "position": [0, 0], "updates": 2, "damaged": damaged, "is_own": is_own}
+    found |= {"settings": {}, "init_checksum": None}
     follower = SimpleNamespace(connect=lambda: None, is_leader=False, broadcast_from_zero=lambda _: found)
     settings = SimpleNamespace(resume="old", resume_directory="old", checkpoint="new", attempt=2)
     monkeypatch.setattr("pipeline.checkpointing.dcp.latest", lambda directory: f"{directory}/step-00000002")
