@@ -488,7 +488,7 @@ class _BatchReader:
 
     def _as_value(self, error: UserError | SampleReadError, first_key: tuple[int, int]) -> _ReadError:
         if is_batch_readable(self._samples) and isinstance(self._samples, Locatable):  # such as BERT's shards
-            blame_sample(error, partial(place_of, self._samples, first_key[1]), partial(self._reads_others, first_key))
+            blame_sample(error, partial(self._samples.place, first_key[1]), partial(self._reads_others, first_key))
         message = str(error)
         if isinstance(error, DamagedSample):
             message += "; train_resnet.py can also skip it, with --skip-damaged N"
