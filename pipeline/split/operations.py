@@ -151,8 +151,8 @@ class Operations:
         if traits.changes_layout:
             remote = next(tensor for tensor in tensors_in(arguments) if isinstance(tensor, Remote))
             raise refusal(
-                f"{operator._opname} would change the shape or storage of {describe(remote)}; "
-                "assign a new tensor to its .data instead"
+                f"{operator._opname} cannot be used on {describe(remote)}; "
+                "to change its shape or storage, assign a new tensor to its .data instead"
             )
         if traits.written:
             self._snapshots.clear()
