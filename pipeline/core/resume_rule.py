@@ -27,6 +27,8 @@ LAST_SAVE = "last save"  # key of the latest `Save`
 ADVICE = "advice"  # key of a warning that names a checkpoint to go back to; that checkpoint is kept
 KEPT_FOR_ADVICE = 3  # most checkpoints kept for such warnings in a directory: the first and the latest
 SHARED_DIRECTORY = "shared directory"  # key that is set once all hosts have seen the same --checkpoint directory
+# The remedy of every refused bare --resume. The launcher goes by it, since an error loses its class between ranks.
+START_NEW_RUN = "to start a new run, use a new --checkpoint directory"
 
 
 class Save(NamedTuple):

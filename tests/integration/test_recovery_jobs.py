@@ -109,6 +109,7 @@ class Night:
         if state.global_step == 43 and not os.path.exists("orphaned"):
             open("orphaned", "w").close()
             time.sleep(3)
+torch.manual_seed(0)
 data = torch.randn(80, 6), torch.arange(80) % 3
 heturun.fit(torch.nn.Linear(6, 3), data, batch_size=8, epochs=6, disp_batches=1, callbacks=[Night()])
 """
@@ -142,6 +143,32 @@ def test_a_job_waits_for_its_disk_saves_without_its_launcher_and_keeps_one_journ
         "command", "restart", "wait", "resume", "command", "resume", "end",
     ]  # fmt: skip
     assert json.loads((tmp_path / "out/summary.json").read_text())["totals"]["samples"] == 480
+
+
+STOPS_ITSELF = """
+import os, signal, heturun, torch
+class Stop:
+    def on_log(self, args, state, control, **_):
+        if state.global_step == 3:
+            os.kill(os.getpid(), signal.SIGTERM)
+torch.manual_seed(int(open("seed").read()))
+data = torch.randn(80, 6), torch.arange(80) % 3
+model = torch.nn.Sequential(torch.nn.Linear(6, 6), torch.nn.Linear(6, 3))
+heturun.fit(model, data, batch_size=8, epochs=1000, disp_batches=1, callbacks=[Stop()])
+"""
+
+
+@thorough
+def test_a_stopped_job_that_is_repeated_on_other_data_is_refused_and_not_retried(tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(STOPS_ITSELF)
+    command = "-w 2 --max-restarts 1 python3 train.py --placement 2x1 --checkpoint ck --resume --no-plots"
+    (tmp_path / "seed").write_text("0")
+    assert heturun(*command.split(), cwd=tmp_path).returncode == 143
+    saved = checkpoints(tmp_path / "ck")
+    (tmp_path / "seed").write_text("1")
+    done = heturun(*command.split(), cwd=tmp_path)
+    assert done.returncode == 2 and "was trained on other data" in done.stderr, done.stderr
+    assert "tried again" not in done.stderr and checkpoints(tmp_path / "ck") == saved
 
 
 @thorough

@@ -11,6 +11,7 @@ from typing import NamedTuple
 from heturun.launch.supervisor.crash_output import find_cause
 from heturun.launch.supervisor.root_cause import SIGNALLED, USER_ERROR_STATUS, RootCause
 from pipeline.core.error_report import BAD_SAMPLE, GPU_ERROR, ErrorReport
+from pipeline.core.resume_rule import START_NEW_RUN
 
 KILLED = tuple(128 + number for number in (signal.SIGKILL, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1))
 NOT_STARTED_STATUS = 127  # the command or its working directory is missing
@@ -141,6 +142,8 @@ def classify(
         return Fault(Cause.DIVERGED, identity)
 
     cause = Cause.USAGE_ERROR if verdict.exited == USER_ERROR_STATUS else Cause.SCRIPT_FAILED
+    if START_NEW_RUN in error.message:  # the checkpoint belongs to another run, and waiting cannot change that
+        return Fault(cause, identity)
     if error.is_a(BAD_SAMPLE) and not out_of_memory:
         return Fault(cause, re.sub(r"0x\w+", "", error.message), is_bad_sample=True)
     if error.is_a("SampleReadError") or error.is_outage or OUTAGE.search(error.line):

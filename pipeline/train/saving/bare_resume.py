@@ -29,7 +29,7 @@ from pipeline.core.attempt import current_attempt
 from pipeline.core.config.base import FIT
 from pipeline.core.config.evaluation import EvaluationConfig
 from pipeline.core.options.flags import flags_of
-from pipeline.core.resume_rule import restart_directories
+from pipeline.core.resume_rule import START_NEW_RUN, restart_directories
 from pipeline.core.startup import report_progress
 from pipeline.errors import UserError
 from pipeline.loading.epochs import StepSchedule
@@ -67,10 +67,7 @@ def is_bare_resume(asked: Settings) -> bool:
 
 def ways_out(asked: Settings) -> str:
     """Return the remedy of each refusal."""
-    return (
-        "to start a new run, use a new --checkpoint directory; to continue the old one anyway, pass "
-        f"--resume {asked.checkpoint} --checkpoint NEW"
-    )
+    return f"{START_NEW_RUN}; to continue the old one anyway, pass --resume {asked.checkpoint} --checkpoint NEW"
 
 
 def script_world_size(world: World) -> int:
