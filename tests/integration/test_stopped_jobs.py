@@ -262,9 +262,13 @@ def test_a_refused_command_changes_nothing_and_changed_options_continue_the_snap
 
 @thorough
 @pytest.mark.usefixtures("short_job")
-def test_a_run_that_is_shortened_to_before_its_snapshot_keeps_that_as_a_checkpoint(hosts: LocalHosts) -> None:
+def test_a_run_may_be_shortened_to_its_snapshot_and_keeps_that_as_a_checkpoint(hosts: LocalHosts) -> None:
     step = killed_after_a_snapshot(hosts, same_command(hosts, "--placement", "1x1"))
-    shorter = same_command(hosts, "--placement", "1x1", "--max-steps", "1")
+    too_short = same_command(hosts, "--placement", "1x1", "--max-steps", "1")
+    too_short.ends_with(2, "are kept")
+    assert "--max-steps 1 (was not given) would have no effect" in too_short.text()
+    kept_step = too_short.wait_for(r"snapshots of step (\d+)")[1]
+    shorter = same_command(hosts, "--placement", "1x1", "--max-steps", kept_step)
     shorter.ends_with(0)
     resumed = int(shorter.wait_for(RESUMED)[1])
     assert dcp.read_values(dcp.latest(hosts.folder / "saved"))["updates"] == resumed >= step

@@ -57,7 +57,7 @@ def test_example_plugins_train_end_to_end(folder: Path) -> None:
     options = ["--placement", "2x2", "--batch-size", "32", "--epochs", "3", "--learning-rate", "0.05"]
     done = heturun("-w", "4", sys.executable, str(ROOT / "train_resnet.py"), *options, *named, cwd=folder)
     assert done.returncode == 0, done.stderr
-    assert "schedule deep; blocks per stage" in done.stdout
+    assert re.search(r"schedule \S*examples/own.py:deep; blocks per stage", done.stdout)
     assert len(re.findall("EVAL", done.stdout)) == 3
 
 
