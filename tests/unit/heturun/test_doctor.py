@@ -247,7 +247,7 @@ def test_a_real_nccl_rank_that_finds_no_gpu_reports_why() -> None:
 
 def test_link_responder_requires_its_token_and_listens_on_one_address() -> None:
     responder = Responder("127.0.0.1", b"t" * 32)
-    listening = [each.laddr for each in psutil.Process().net_connections() if each.status == psutil.CONN_LISTEN]
+    listening = [each.laddr for each in psutil.net_connections("tcp") if each.status == psutil.CONN_LISTEN]
     assert [address.ip for address in listening if address.port == responder.port] == ["127.0.0.1"]
     carried = measure("127.0.0.1", responder.port, b"t" * 32)
     assert carried.latency_s > 0 and carried.bytes_per_s > 0

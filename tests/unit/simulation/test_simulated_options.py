@@ -59,7 +59,7 @@ CHANGES = {
     "nccl_duplex": ("bert", "--extra-in-flight 1", "--nccl-duplex"),
     "recompute": ("resnet", "", "--recompute"),
     "clip_grad_norm": ("emulated", "--pipeline 1f1b", "--clip-grad-norm 1"),
-    "norm_rule": ("emulated", "--clip-grad-norm 1", "--norm-rule exact"),
+    "norm_rule": ("emulated", "--pipeline pipedream --clip-grad-norm 1", "--norm-rule exact"),
     "hetero": ("emulated", "", STRAGGLER),
     "emulate": ("emulated", "", "--emulate 10,30,5"),
     "emulate_blocks": ("emulated", "", "--emulate-blocks 4"),
