@@ -38,7 +38,7 @@ class Deadlines:
     # the coordinator
     coordinator_silent_s: float = 10.0  # the least time that workers wait for the coordinator
     coordinator_probe_s: float = 2.0  # time for the coordinator to answer the launcher's probe
-    coordinator_start_s: float = 30.0  # time for a replacement coordinator to publish its address
+    coordinator_start_s: float = 30.0  # time for a new coordinator to publish its address
 
     # hangs
     still_s: float = 20.0  # the least time without a step after which the launcher asks the workers why

@@ -34,6 +34,7 @@ from pipeline.coordination.rpc.client import Client
 from pipeline.coordination.rpc.errors import Welcome
 from pipeline.coordination.rpc.messages import FRAME_BYTES, JobRules
 from pipeline.core.agreement import Record, decode_record, encode_record, fold_records
+from pipeline.core.deadlines import DEADLINES
 from pipeline.core.device_thread import DeviceThread
 from pipeline.core.log import STDOUT, get_logger
 from pipeline.core.peers import server
@@ -329,8 +330,9 @@ class ElasticCollectives:
         """
         world = self.world
         if world.control is not None:
+            timeout_s = max(world.timeout_s, DEADLINES.coordinator_start_s)  # its process may only now be starting
             try:
-                address = world.control.lookup("coordinator", timeout_s=world.timeout_s)
+                address = world.control.lookup("coordinator", timeout_s=timeout_s)
             except (TimeoutError, ConnectionError) as error:
                 raise PeerLost(f"no coordinator: {error}") from error
             return address, bytes.fromhex(os.environ["HETURUN_KEY"])
