@@ -1,5 +1,5 @@
 # The image that the manifest of `heturun --print k8s` names: docker build -t heturun:latest .
-FROM python:3.11-slim
+FROM python:3.14-slim
 # --compile needs a C++ compiler.
 RUN apt-get update && apt-get install -y --no-install-recommends g++ && rm -rf /var/lib/apt/lists/*
 # GKE mounts NVIDIA's driver and nvidia-smi here.

@@ -13,8 +13,8 @@
 # make test-all     run test-ci and both of these; it resumes in the same way
 # make test-unit    run only the tests of test-ci that start no Python process
 # make costs        run test-all, and record what its tests cost in tests/costs.tsv
-# make test-floor   install the lowest declared version of every dependency on the lowest Python, in .venv-floor; run the
-#                   unit tests and a job of each kind there
+# make test-floor   install the lowest declared version of every dependency in .venv-floor (FLOOR_VENV); run the unit
+#                   tests and a job of each kind there
 # make test-latest  install the newest release of every dependency in .venv-latest (LATEST_VENV), and run test-ci there
 # make test-gpu     run `heturun doctor --train` on this machine's GPUs, then bench/gpu.py; fails without a GPU
 # make check        check formatting, lint, packed idioms and types
@@ -30,9 +30,8 @@
 # make bench        measure fine-tuning's speed and the recovery from faults; needs idle cores (see bench/README.md)
 # make clean        remove .venv, .venv-floor, .venv-latest and caches; keeps runs/, out/ and checkpoints/
 #
-# PYTHON=python3.12   the interpreter for .venv
+# PYTHON=PATH         the interpreter for these environments, in place of that of .python-version
 # VENV=DIR            another location for .venv
-# FLOOR_PYTHON=PATH   the Python 3.10 for test-floor; FLOOR_VENV=DIR is another location for .venv-floor
 # TRAIN_ARGS='...'    replaces the arguments of train_resnet.py
 # COMPARE_ARGS='--rounds 3'  further options for heturun compare
 # TEST_ARGS='-k mpi'  further arguments for pytest
@@ -41,7 +40,7 @@
 # PASSED=FILE         the list of passed tests from which the long tests resume, also after an edit of the code
 # FORK_SERVER=        start every process of a test's job afresh (slower; see tests/helpers/plugins/forking)
 
-PYTHON ?= python3
+PYTHON ?= python$(file <.python-version)
 VENV ?= .venv
 TRAIN_ARGS ?= --dataset digits --model resnet8 --image-size 8 --placement local_2x2 \
     --pipeline pipedream --preduce --batch-size 32 --learning-rate 0.05 --lr-schedule cosine --epochs 8
@@ -54,7 +53,6 @@ CI_TIERS ?= quick,ci
 # The tests that have passed in an unfinished run of a long target, under a checksum of the code.
 PASSED = out/$@/$(firstword $(shell find *.py bench config docs examples heturun pipeline tests -type f \
     ! -name costs.tsv ! -name '*.pyc' ! -name '*.nb[ci]' | sort | xargs cat | cksum))
-FLOOR_PYTHON ?= python3.10
 FLOOR_VENV ?= .venv-floor
 LATEST_VENV ?= .venv-latest
 FLOOR_JOBS := $(addprefix tests/integration/, \
@@ -67,10 +65,7 @@ FLOOR_JOBS := $(addprefix tests/integration/, \
     test_parameter_server_jobs.py::test_under_torchrun_rank_0_starts_a_server \
     test_fit_jobs.py::test_unseeded_ranks_train_rank_zeros_model_and_keep_only_their_stage \
     test_fit_jobs.py::test_elastic_replicas_start_from_pipeline_zero_with_flags_from_the_environment \
-    test_pods.py)
-# Trainer needs a later transformers than the rest, and gets a pass of its own.
-FLOOR_TRAINER_TESTS := tests/unit/hf_trainer/test_trainer.py tests/unit/hf_trainer/test_trainer_resume.py \
-    tests/integration/test_unchanged_programs.py
+    test_unchanged_programs.py test_pods.py)
 
 STAMP := $(VENV)/.installed
 TRAIN_STAMP := $(VENV)/.installed-for-training
@@ -122,15 +117,12 @@ costs: test-all
 # uv resolves the lowest versions in seconds; pip backtracks through them for a very long time.
 test-floor: export PATH := $(abspath $(FLOOR_VENV))/bin:$(PATH)
 test-floor:
-	@test -x $(FLOOR_VENV)/bin/python3 || $(FLOOR_PYTHON) -m venv $(FLOOR_VENV) || \
-	    { echo "make: $(FLOOR_PYTHON) cannot create a virtual environment; set FLOOR_PYTHON to a Python 3.10" >&2; exit 1; }
+	@test -x $(FLOOR_VENV)/bin/python3 || $(PYTHON) -m venv $(FLOOR_VENV)
 	$(FLOOR_VENV)/bin/python3 tests/floors.py > $(FLOOR_VENV)/floors.txt
 	$(FLOOR_VENV)/bin/python3 -m pip install --disable-pip-version-check --quiet uv
 	$(FLOOR_VENV)/bin/uv pip install --python $(FLOOR_VENV)/bin/python3 --compile-bytecode -c $(FLOOR_VENV)/floors.txt -e '.[dev]'
 	$(FLOOR_VENV)/bin/python3 -m pytest -n $(or $(TESTS_AT_ONCE),2) -m 'not integration' $(TEST_ARGS)
 	$(FLOOR_VENV)/bin/python3 -m pytest -n $(or $(TESTS_AT_ONCE),2) --tiers quick,ci,long $(FLOOR_JOBS)
-	$(FLOOR_VENV)/bin/uv pip install --python $(FLOOR_VENV)/bin/python3 --compile-bytecode $$($(FLOOR_VENV)/bin/python3 tests/floors.py trainer)
-	$(FLOOR_VENV)/bin/python3 -m pytest -n $(or $(TESTS_AT_ONCE),2) --dist loadgroup $(FLOOR_TRAINER_TESTS)
 
 # The stamp keeps test-ci from installing again with pip.
 .PHONY: test-latest
@@ -185,7 +177,7 @@ $(TRAIN_STAMP): PACKAGE = .
 $(STAMP): PACKAGE = .[dev]
 $(STAMP) $(TRAIN_STAMP): pyproject.toml
 	@test -x $(VENV)/bin/python3 || $(PYTHON) -m venv $(VENV) || \
-	    { echo "make: $(PYTHON) cannot create a virtual environment; on Debian and Ubuntu: apt-get install python3-venv" >&2; exit 1; }
+	    { echo "make: $(PYTHON) cannot create a virtual environment; install it with its venv module, or set PYTHON" >&2; exit 1; }
 	$(VENV)/bin/python3 -m pip install --disable-pip-version-check --progress-bar off --no-compile -e '$(PACKAGE)'
 	@# pip would compile on one core, and also the libraries' own tests. Some libraries ship files that do not compile.
 	@test '$(PACKAGE)' = . || $(VENV)/bin/python3 -m compileall -qq -j 0 -x 'site-packages/.*/tests/' $(VENV)/lib || true

@@ -13,8 +13,6 @@
     --preduce etc.   pipeline/sync/
 """
 
-from __future__ import annotations
-
 import sys
 from dataclasses import replace
 from pathlib import Path

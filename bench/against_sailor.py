@@ -12,8 +12,6 @@ tuned. The measured runtime is not heturun, so this tests the simulator's model 
     error     simulated / measured seconds per step - 1
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

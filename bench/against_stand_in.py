@@ -10,8 +10,6 @@ Blocks and links are stretched until a batch takes so long that two cores keep u
     error     simulated / measured seconds per batch - 1; without --host, the status is 1 if one exceeds 10 %
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

@@ -7,8 +7,6 @@ for ResNet-50, with its preset. `SMALL` gives it a perceptron on handwritten dig
 the learning rate. The launcher's delays are shortened.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

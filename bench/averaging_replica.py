@@ -3,8 +3,6 @@
 It prints its addresses, reads those of all replicas, and then runs a round for each line of its input.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time

@@ -11,8 +11,6 @@ Only the manual reads this table; `heturun plan` and `heturun simulate` use that
 Repeating the command resumes it. To measure a setting again, delete its lines from the files runs-*.jsonl.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A small transformer on two replicas, for `bench/diloco.py`: byte_transformer.py TEXT [flags]."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

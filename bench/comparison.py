@@ -9,8 +9,6 @@ those of a row in docs/benchmarks.md, and its cluster file and profile are in be
 of 16 GPUs that never communicate. Progress is speed times the estimated sample efficiency.
 """
 
-from __future__ import annotations
-
 import argparse
 import io
 import json

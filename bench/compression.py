@@ -13,8 +13,6 @@ time / codec time), followed by its range. Times are CPU times, which other load
 give the measured and the theoretical payload size.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import sys

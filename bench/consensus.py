@@ -7,8 +7,6 @@ All replicas run in this process and use the same synchronisers as training jobs
 Stich, Jaggi, ICML 2019 (figures 2 to 6) and Zhao et al., NeurIPS 2022 (BEER).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cache

@@ -15,8 +15,6 @@ isolates this part: it applies the same load on a virtual clock, without sockets
 compute, so all of them queue and the latency is workers / rate. "CPU" is CPU time over wall-clock time.
 """
 
-from __future__ import annotations
-
 import argparse
 import heapq
 import multiprocessing

@@ -13,8 +13,6 @@ link, start-up included. The summed speed is what the replicas would train if ne
 something only with --bandwidth, which puts each replica into a namespace. Namespaces need root and Linux.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import shutil

@@ -1,7 +1,5 @@
 """One run of `bench/sample_efficiency.py`: a task under one setting, trained by `examples/algorithms.py`."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections import defaultdict

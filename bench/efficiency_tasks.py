@@ -3,8 +3,6 @@
 Their cost is that of torch's calls, so they compute for many replicas at once: every tensor has a leading replica axis.
 """
 
-from __future__ import annotations
-
 import gzip
 import math
 from collections.abc import Callable, Mapping, Sequence

@@ -4,8 +4,6 @@ A real job repeats exactly if its pipelines step together, or if there is only o
 synchronisers depend on timing, so their jobs are simulated: the real mixers then run on a virtual clock.
 """
 
-from __future__ import annotations
-
 import io
 import os
 from collections.abc import Callable, Mapping

@@ -6,8 +6,6 @@
 Two hosts, which are network namespaces with rate-limited links, average a vector with and without encryption in turn.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

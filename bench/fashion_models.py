@@ -1,7 +1,5 @@
 """The model and data of `bench/time_to_accuracy.py`, as plug-ins of train_resnet.py."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

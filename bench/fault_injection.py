@@ -9,8 +9,6 @@
 The job is observed only through `HETURUN_EVENT_LOG` (pipeline/report/event_log.py), the process table and its output.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

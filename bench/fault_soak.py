@@ -19,8 +19,6 @@ status      a job must end with 0; all-reduce without --max-restarts with 137 wh
 file        anything left in the job's temporary directory, in /dev/shm, or of the coordinator's journal
 """
 
-from __future__ import annotations
-
 import argparse
 import getpass
 import os
@@ -231,7 +229,7 @@ class Injector:
                 kind = LAUNCHER_KILLED
             try:
                 self._inject(kind)
-            except (ProcessLookupError, LookupError):
+            except ProcessLookupError, LookupError:
                 continue  # the process has just ended
             done[kind] += 1
             self._quiet_since = time.time() + 1.0  # batches that were granted in advance are done by then

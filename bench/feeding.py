@@ -14,8 +14,6 @@ which can feed it a third faster than it trains. The job is bench/feeding_script
 The loader processes limit an evaluation, whose passes are shorter, to 44 %.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

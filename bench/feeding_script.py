@@ -3,8 +3,6 @@
 The variable FEEDING_JOB describes the job. Every process appends what it does to the file `events` in its directory.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -7,8 +7,6 @@ and ratios are to the first. `fit` runs with its defaults, on the layouts 1x2 an
 The CPU time of a rank includes its busy waiting; the peak is the resident memory, start-up included.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

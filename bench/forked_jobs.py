@@ -3,8 +3,6 @@
 Workers do not each import torch: they are forked from a server that has (`tests/helpers/plugins/forking/`).
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 import subprocess

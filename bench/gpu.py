@@ -10,8 +10,6 @@ Two stages are two processes that communicate through pinned host memory. FLOPs 
 convolutions of one forward and backward pass (torch.utils.flop_counter); the peak is the GPU's dense bf16 rate.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -15,8 +15,6 @@ To emulate many GPUs on few cores, --stretch makes everything slower by one fact
 divides all sizes and the links' speeds by another. Neither changes the ratio of any two times.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

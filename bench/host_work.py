@@ -10,8 +10,6 @@ waits: two pipelines train ResNet-50 on small images under partial reduce. Their
 the head, which hold 73 MB, as in the cut 4,4,4,4. Counted are all its waits from the third update to the last.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

@@ -6,8 +6,6 @@ Every loader gives uint8 batches of random crops of 224 pixels, flipped at rando
 take turns batch by batch, so that other load on the machine affects all alike. Times are CPU seconds.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import time

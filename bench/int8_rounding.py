@@ -7,8 +7,6 @@ Each model trains with AdamW on one process, whose gradients pass through the pr
 matrices that are rounded, the further bytes of the exact ones, and the largest frozen share in any window.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Callable

@@ -10,8 +10,6 @@ The two ways alternate, and each pair of rounds gives one saving. Times are the 
 other load affects less than the time on the clock.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

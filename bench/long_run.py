@@ -8,8 +8,6 @@ twice a second. The table compares the first tenth of each series with the secon
 warm-up. Memory is the resident anonymous memory. On a busy machine, CPU time is steadier than the time per step.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -9,8 +9,6 @@ and a resume. Each process has one thread; weights, data order and masks are see
 jobs, which reach every mixer that runs on CPUs.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

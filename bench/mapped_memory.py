@@ -7,8 +7,6 @@ The weights are random. Memory is the peak of RssAnon + RssShmem above that afte
 At 196M the status is 1 if a rank exceeds a limit. Linux only.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

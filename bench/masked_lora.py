@@ -4,8 +4,6 @@ Two replicas predict masked word pieces of the text, and validate on its last te
 are masked and scored, since the whole vocabulary would cost more than the encoder.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

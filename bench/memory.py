@@ -7,8 +7,6 @@
 "measured" is the highest peak among a stage's replicas, minus that of the same job with a tiny model.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

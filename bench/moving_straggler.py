@@ -22,8 +22,6 @@ rounds, with their range. The limit is the mean of the replicas' speeds. Speed l
 sample_efficiency.py measures.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """A replica of moving_straggler.py: a model whose passes sleep, and its training under DDP or heturun."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

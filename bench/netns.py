@@ -8,8 +8,6 @@ Every host has a name of its own, so that its processes use the link and not sha
 No failure leaves anything behind: the kernel removes a namespace and its links when its last process exits.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import subprocess

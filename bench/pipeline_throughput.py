@@ -11,8 +11,6 @@ every micro-batch. Interleaved schedules and ZB-V cut the model into four stages
 its variant with the lowest median time.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

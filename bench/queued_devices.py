@@ -13,8 +13,6 @@ The devices are slow by themselves; --hetero only emulates a link. Each figure i
 It needs idle cores, and g++ to compile the stand-in.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

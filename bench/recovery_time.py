@@ -19,8 +19,6 @@ kept          batches done / (live replica seconds x one replica's batches/s bef
               down from its kill until its new process registers, or from SIGSTOP to SIGCONT: rejoining counts as loss
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

@@ -8,8 +8,6 @@ lora     LoRA on SmolLM2-135M over 20 Mbit/s with 100 ms. A host joins, gets a r
          is killed and started again. The adapter is compared with that of the same script without heturun
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import subprocess

@@ -12,8 +12,6 @@ join    a third host joins a pipeline of two, without ssh and in another directo
 The hosts of the last two are network namespaces, which need root.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -1,7 +1,5 @@
 """The faults of bench/fault_soak.py for jobs with --replan: the launcher is on w0, and w1 and w2 join without ssh."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import signal

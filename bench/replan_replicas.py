@@ -1,7 +1,5 @@
 """The program of `bench/replan.py`'s replicas, whose devices and data sleep. The last replica is the slow one."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import time

@@ -10,8 +10,6 @@ A round lasts from the forming of its group until the first replica has its resu
 sends from one round to the next, by the kernel's count. Both are medians, without the first rounds.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -12,8 +12,6 @@ PipeDream without a preset.
 Repeating the command resumes it. To measure a setting again, delete its lines from runs.jsonl.
 """
 
-from __future__ import annotations
-
 import argparse
 import csv
 import json

@@ -7,8 +7,6 @@ batch, so their losses should agree. The first update is not timed. Memory is th
 mapped files included, above that after the imports. Linux only.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """An ordinary TRL script that fine-tunes SmolLM2-135M in float32, and prints its speed and memory; see `sft.py`."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

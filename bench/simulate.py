@@ -20,8 +20,6 @@ drifts for longer, use several --rounds.
     error     predicted / measured samples per second - 1; medians over the rounds, with their ranges
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -18,8 +18,6 @@ every byte. Results are scaled back. The simulation is of the job at its real si
     error         simulated / measured samples per second - 1; the status is 1 if one exceeds 10 %
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

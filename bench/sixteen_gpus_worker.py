@@ -4,8 +4,6 @@ The benchmark stretches times and shrinks sizes, so copying, summing and encrypt
 average therefore lasts at least as long as that work takes at the measured rates, stretched like everything else.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

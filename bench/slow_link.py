@@ -25,8 +25,6 @@ Gloo's all-reduce is a ring. On two hosts NCCL takes a tree, which about halves 
 same precision. The race leaves out PCIe, and the codecs' time on a GPU.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import json

@@ -1,7 +1,5 @@
 """A replica of slow_link.py: the scaled model, and its training under DDP or heturun."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

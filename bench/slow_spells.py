@@ -7,8 +7,6 @@ BatchNorm. A replica's time is proportional to its samples, communication is fre
 The parts are passing slowdowns, lasting ones, and a day of noise; `--only` selects some.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Callable, Collection, Mapping, Sequence

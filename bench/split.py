@@ -9,8 +9,6 @@ worst process's peak of resident memory, start-up included, above that after the
 comparison costs what an update with it takes longer than an update without. That is scaled to a run of 1,000 calls.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -11,8 +11,6 @@ stages; the results are scaled back. --ideal-host leaves the host out altogether
 training thread and autograd's, and lack the driver's own time.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

@@ -12,8 +12,6 @@ Repeating the command resumes it. Options after -- replace the model, data, layo
         --preset resnet50-imagenet --data DIR --batch-size 64
 """
 
-from __future__ import annotations
-
 import argparse
 import shlex
 import subprocess

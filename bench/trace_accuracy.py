@@ -18,8 +18,6 @@ The trace predicts the step time without that slowdown, and a second job measure
     recording     microseconds per action, and their total as a fraction of an update
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import subprocess

@@ -17,8 +17,6 @@ Gloo, and includes the copies of the gradients into the buckets. "Already in buc
 backward that accumulates. The baselines sum in place, and neither copy nor divide.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -11,8 +11,6 @@ prediction_at_sdpipe_rates.csv has one seed's sample efficiency where all runs, 
 Repeating the command resumes it. To measure a setting again, delete its lines from runs.jsonl.
 """
 
-from __future__ import annotations
-
 import statistics
 import sys
 from collections.abc import Iterator, Mapping, Sequence

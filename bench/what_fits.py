@@ -5,8 +5,6 @@ needs the least, and at most `MAX_LOAD` of each card. A layer's activations are 
 neither weights nor a GPU.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import cache
 

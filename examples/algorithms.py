@@ -28,8 +28,6 @@ It differs from the papers in these ways:
 Stages send no messages here: a batch is differentiated in one piece, at the weights that each stage has stashed for it.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections import defaultdict, deque

@@ -6,8 +6,6 @@
 It starts one process per GPU, or --nprocs processes on the CPU.
 """
 
-from __future__ import annotations
-
 import argparse
 import socket
 import time

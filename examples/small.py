@@ -3,8 +3,6 @@
 heturun -w 4 python3 train_resnet.py --placement 2x2 --model examples/small.py:net --dataset digits --batch-size 32
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

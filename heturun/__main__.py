@@ -1,7 +1,5 @@
 """Entry point of `heturun [SUBCOMMAND] ...`: dispatches to the subcommand and prints usage errors as one line."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

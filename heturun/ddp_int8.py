@@ -3,8 +3,6 @@
 python3 -m heturun.ddp_int8 (SCRIPT | -m MODULE | CONSOLE_SCRIPT) [ARGUMENTS]
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import sys

@@ -1,7 +1,5 @@
 """Detect a user's module `pipeline` that hides heturun's library. This file thus imports nothing from the library."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -3,8 +3,6 @@
 python3 -m heturun.trainer (SCRIPT | -m MODULE | CONSOLE_SCRIPT) [ARGUMENTS]
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

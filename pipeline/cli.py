@@ -6,8 +6,6 @@
 This module does not import torch.
 """
 
-from __future__ import annotations
-
 import os
 from argparse import SUPPRESS, Action, ArgumentTypeError, Namespace, RawDescriptionHelpFormatter
 from collections.abc import Collection, Mapping, Sequence
@@ -15,9 +13,7 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from itertools import groupby
 from types import MappingProxyType
-from typing import Any, NoReturn
-
-from typing_extensions import override
+from typing import Any, NoReturn, override
 
 from pipeline.cluster.exit_handler import USER_STATUS, report_user_error
 from pipeline.core.config.base import FIT

@@ -1,15 +1,10 @@
 """Exception types that callers tell apart: user errors, lost peers, and the faults that replicas recover from."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable
 from functools import cached_property
-from typing import TypeVar
+from typing import override
 
-from typing_extensions import override
-
-T = TypeVar("T")
 # Limits for error messages, in characters.
 MAX_WORD_LENGTH = 300
 MAX_LINE_LENGTH = 1200
@@ -118,7 +113,7 @@ def problem_of(error: BaseException) -> str:
     return error.problem if isinstance(error, UserError) else str(error)
 
 
-def attempt(act: Callable[[], T]) -> T | UserError:
+def attempt[T](act: Callable[[], T]) -> T | UserError:
     """Return the result of `act`, or the `UserError` that it raises.
 
     A rank that decides for all can then broadcast the error instead of leaving the others waiting.

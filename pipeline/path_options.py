@@ -1,7 +1,5 @@
 """Expand the paths among a run's options, on the host that uses them."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Mapping
 from pathlib import Path

@@ -13,8 +13,6 @@ their ranks are consecutive in the same way:
     mixed = pipelines([rgpu("w0", 0)], [rgpu("w1", 0), rgpu("w1", 1), rgpu("w1", 2)])
 """
 
-from __future__ import annotations
-
 import json
 import re
 import socket
@@ -25,9 +23,7 @@ from functools import cached_property
 from itertools import accumulate, groupby, pairwise
 from pathlib import Path
 from types import ModuleType
-from typing import Any, NamedTuple
-
-from typing_extensions import override
+from typing import Any, NamedTuple, override
 
 from pipeline.core.io.formatting import plural
 from pipeline.core.io.safe_parse import parse_json

@@ -14,11 +14,9 @@ Each source is a `Layer`, and `merge` applies them in order:
 This module does not import torch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from pipeline.core.options.flags import Flag, as_typed, option
 from pipeline.errors import UserError
@@ -27,7 +25,6 @@ from pipeline.settings import FLAGS
 from pipeline.sync.config import synchroniser_name
 from pipeline.sync.registry import SWITCHES, SYNC_FIELDS, SYNCHRONISERS, chooses_synchroniser, chosen, takes_codecs
 
-T = TypeVar("T")
 FLAGS_BY_FIELD: Mapping[str, Flag] = {flag.field: flag for flag in FLAGS}
 SYNCHRONISER = "synchroniser"  # pseudo-field for the synchroniser that the real fields choose
 
@@ -138,7 +135,7 @@ class Merged:
         self.changed_by[name] = by
 
 
-def merge(layers: Sequence[Layer], build: Callable[[Merged], T]) -> T:
+def merge[T](layers: Sequence[Layer], build: Callable[[Merged], T]) -> T:
     """Combine layers, the weakest first, and return what `build` makes of the result.
 
     Args:

@@ -4,8 +4,6 @@
 typed flags that change either of the two are checked here.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress

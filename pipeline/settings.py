@@ -13,13 +13,9 @@ manual's tables follow from that. Defaults are those of train_resnet.py, and `ta
 train_bert.py. Both follow SDPipe: batch size 128 at learning rate 0.1 for ResNet, and 64 at 1e-4 for BERT.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from pipeline.core.config.base import FIT
 from pipeline.core.config.base import TASKS as TASKS

@@ -16,7 +16,7 @@ from contextlib import AbstractContextManager, nullcontext
 from datetime import timedelta
 from importlib import import_module
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NoReturn, cast
 
 import torch
 from torch import Tensor
@@ -79,7 +79,6 @@ __all__ = [
 ]
 
 _C: Any = torch._C  # its stubs are incomplete, and differ between releases
-_Function = TypeVar("_Function", bound=Callable[..., Any])
 
 
 # --- names that a release may lack
@@ -112,7 +111,7 @@ def _alias(module: str, name: str) -> Any:
     """Return a member of a module, or a stand-in if this release lacks the member."""
     try:
         return attrgetter(name)(import_module(module))
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return _Gone(f"{module}.{name}", (), {})
 
 
@@ -246,9 +245,9 @@ def import_dynamo() -> Any:
     return import_module("torch._dynamo")
 
 
-def without_dynamo(function: _Function) -> _Function:
+def without_dynamo[Function: Callable[..., Any]](function: Function) -> Function:
     """As `torch.compiler.disable`, but TorchDynamo is imported only when the function is called."""
-    return cast(_Function, private(torch, "_disable_dynamo")(function))
+    return cast(Function, private(torch, "_disable_dynamo")(function))
 
 
 def forcing_eager() -> AbstractContextManager[object]:

@@ -1,7 +1,5 @@
 """Shared test setup: one thread per process, seeded generators, and the real data sets."""
 
-from __future__ import annotations
-
 import gc
 import os
 import random

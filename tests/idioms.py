@@ -3,8 +3,6 @@
 python3 tests/idioms.py DIRECTORY_OR_FILE ...
 """
 
-from __future__ import annotations
-
 import ast
 import sys
 from collections.abc import Iterator

@@ -22,6 +22,11 @@ jobs:
         with:
           fetch-depth: 0 # .ci/run clones the checkout
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
+      - name: Let root find that Python
+        run: sudo ln -s "$pythonLocation/bin/python$(cat .python-version)" /usr/local/bin/
       - name: Make room for PyTorch
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet /opt/ghc
       - name: Let root use the checkout # the two-host and Slurm tests need root

@@ -1,7 +1,5 @@
 """Print the table of simulated weeks, and exit with 1 if an invariant was broken."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 

@@ -1,7 +1,5 @@
 """The coordinator's part in a simulated week: its rule for silence, and its work queue."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from bench.week.events import TIMEOUT_S

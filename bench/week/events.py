@@ -4,8 +4,6 @@ The rates are from Table 5 of "The Llama 3 Herd of Models" (arXiv 2407.21783): 4
 GPUs in 54 days. Its 6 silent corruptions are left out. The paper gives no durations, so these are assumed.
 """
 
-from __future__ import annotations
-
 from math import exp, inf, log
 from random import Random
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """A job's processes on a virtual clock, under heturun's policies. Work is counted in seconds of one healthy GPU."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache

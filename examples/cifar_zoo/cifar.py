@@ -6,8 +6,6 @@ r"""The CIFAR zoo's cifar.py on heturun's trainer, with the same flags and log l
 Every process holds the whole network. Start it with torchrun, mpirun, srun or heturun, or directly.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

@@ -6,8 +6,6 @@ r"""Networks for the scripts in this directory: `small` for CIFAR, and every tor
 A torchvision model is a single block, so it cannot be partitioned. The prefix `pretrained_` loads its weights.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -3,8 +3,6 @@
 The command starts one process per GPU; each loads the data, then trains or evaluates.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

@@ -7,8 +7,6 @@ python3 train_resnet.py --dataset recordio --data pets_train.rec
 With --pass-through, the output equals MXNet's byte for byte.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -8,8 +8,6 @@ Output lines are prefixed with their process. A failed worker, Ctrl-C or the end
 hosts, so no kill-mxnet.py is needed.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shlex

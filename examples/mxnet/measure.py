@@ -6,8 +6,6 @@
 One process runs per GPU. Without GPUs, the processes exchange CPU tensors through the same code.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import socket

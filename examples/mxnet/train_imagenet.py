@@ -6,8 +6,6 @@ r"""MXNet's train_imagenet.py on heturun's trainer, with the same flags and log 
 Every process holds the whole network. Start it with heturun, torchrun, mpirun or srun, or directly.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

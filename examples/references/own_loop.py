@@ -3,8 +3,6 @@
 python -m torch.distributed.run --nproc_per_node=2 examples/references/own_loop.py
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

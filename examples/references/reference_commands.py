@@ -7,8 +7,6 @@
 These are the only edits. `run_references.py` sets the variables and runs each command with bash in an empty directory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

@@ -8,8 +8,6 @@ Output goes to out/references/NAME/output.txt. A command that has passed is skip
 an interrupted run continues where it stopped.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re
@@ -194,7 +192,7 @@ def marked(mark: str) -> list[psutil.Process]:
         try:
             if process.environ().get(MARK) == mark and process.status() != psutil.STATUS_ZOMBIE:
                 found.append(process)
-        except (psutil.Error, OSError):  # exited, a zombie, or another user's
+        except psutil.Error, OSError:  # exited, a zombie, or another user's
             continue
     return found
 

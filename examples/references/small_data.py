@@ -7,8 +7,6 @@ wikitext-2/wikitext-2/wiki.*.tokens         scikit-learn's data set descriptions
 Hosts, hostfile                             this machine, for MXNet's launcher and for Open MPI
 """
 
-from __future__ import annotations
-
 import os
 import pickle
 import shutil

@@ -13,8 +13,6 @@ The agent needs only the standard library and `cryptography`. It spawns from its
 fires when the spawning thread exits.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json
@@ -29,13 +27,12 @@ import time
 from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from queue import Empty
+from queue import Empty, SimpleQueue
 from typing import IO, NamedTuple
 
 from heturun.agent import mpi_cleanup
 from heturun.agent.output import open_terminal, read_lines
 from heturun.agent.send_queue import SendQueue
-from heturun.launch.event_queue import EventQueue
 from pipeline.cluster.addresses import resolve
 from pipeline.cluster.hardware import cpu_limits
 from pipeline.cluster.process_tree import PR_SET_CHILD_SUBREAPER, PR_SET_PDEATHSIG, kill_orphans, prctl
@@ -114,7 +111,7 @@ class Agent:
         self.key = key
         self.lost_s = lost_s
         self.send_queue = SendQueue(channel.send)
-        self.events: EventQueue[Ended | StopRequest] = EventQueue()
+        self.events: SimpleQueue[Ended | StopRequest] = SimpleQueue()
         self.children: dict[int, Child] = {}
         self.open: set[int] = set()  # ranks not yet reported as closed
         self.disconnected = threading.Event()  # set when the launcher disconnects

@@ -11,8 +11,6 @@ A separate process is needed because prted kills its agents one second after los
 unreachable host. Standard library only.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Split a process's output into lines, including the states of a progress bar that rewrites one line."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

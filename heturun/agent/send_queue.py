@@ -4,8 +4,6 @@ Output is flow-controlled: only a small amount may be unacknowledged, because th
 whose peer stops reading. Further output is queued; on overflow the oldest is dropped and a line reports the loss.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 import time

@@ -3,8 +3,6 @@
 If the first argument is not a subcommand, `run` is assumed.
 """
 
-from __future__ import annotations
-
 from pipeline.core.registry import RegistryEntry
 
 COMMANDS: dict[str, RegistryEntry] = {

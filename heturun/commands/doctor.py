@@ -1,7 +1,5 @@
 """Check hosts, GPUs and network links for problems that would stop a job, and suggest remedies."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

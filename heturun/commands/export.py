@@ -1,7 +1,5 @@
 """Write the model in a checkpoint as files that its own library loads, without the training script."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from importlib import import_module

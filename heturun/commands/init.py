@@ -1,7 +1,5 @@
 """heturun init: write the training scripts, device_list.py, config/ and examples/paced.py into a directory."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Sequence
 from pathlib import Path

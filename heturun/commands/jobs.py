@@ -1,7 +1,5 @@
 """List the unfinished --replan jobs that this host keeps, with their disk use, or delete them."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Sequence

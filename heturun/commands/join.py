@@ -1,7 +1,5 @@
 """Lend this machine to a job that has --invite or --listen. COMMAND runs here, in this directory and environment."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

@@ -7,9 +7,7 @@ import sys
 from argparse import REMAINDER, Namespace, RawDescriptionHelpFormatter
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
-
-from typing_extensions import override
+from typing import TYPE_CHECKING, override
 
 from pipeline.core.limits import MAX_PROCESSES_PER_HOST, check_limit
 from pipeline.core.options.argparser import Parser, torchrun_option_error

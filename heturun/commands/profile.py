@@ -1,7 +1,5 @@
 """Measure the compute and memory cost of a model's blocks on every device, and the links between hosts."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Build an HTML report from the output of `heturun compare` or of training runs."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Show the live status of a running job: throughput, idle time and loss per worker, and lost pipelines."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from heturun.commands.parser import subcommand_parser

@@ -1,7 +1,5 @@
 """Analyse a run recorded with --trace: who waited for whom, and which change would speed it up most."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Find the best consensus step size for compressed gossip (CHOCO-SGD), without training."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Combine the curves of a run's rounds into a median and a band."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Each scenario gets its own panels, on common scales; each variant has the same c
 The speeds of a sweep are a line per variant instead.
 """
 
-from __future__ import annotations
-
 import io
 import math
 import re

@@ -1,7 +1,5 @@
 """The data behind the curves of a comparison, as CSV: one row per validation, and one per window of training."""
 
-from __future__ import annotations
-
 import csv
 import io
 import math

@@ -1,7 +1,5 @@
 """Say how the runs of a comparison were set up, in which settings they differ, and what they have warned of."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any

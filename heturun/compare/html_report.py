@@ -1,7 +1,5 @@
 """The HTML report of a comparison: one self-contained file with embedded charts, light or dark."""
 
-from __future__ import annotations
-
 import struct
 from base64 import b64encode
 from collections import defaultdict

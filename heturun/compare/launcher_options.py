@@ -5,8 +5,6 @@ in results.json   --env HF_TOKEN=<digest 1a2b3c4d>     so that a change is notic
 shown             --env HF_TOKEN
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -1,7 +1,5 @@
 """The summary of a comparison as a matrix of runs by scenarios: for a terminal, as CSV, and as a LaTeX table."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Sequence

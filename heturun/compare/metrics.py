@@ -5,8 +5,6 @@ that start after the warm-up. If there are many windows, the last is left out to
 wait for a straggler.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import re

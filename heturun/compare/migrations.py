@@ -3,8 +3,6 @@
 A comparison that continues is written and read again, so each migration leaves its own result unchanged.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Callable, Mapping

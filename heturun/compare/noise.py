@@ -1,7 +1,5 @@
 """Tell a difference between two variants from noise. Values are compared within each round, under the same load."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import permutations
 from math import comb, inf, log, sqrt

@@ -1,7 +1,5 @@
 """The text around a comparison's table, which the terminal, table.md and the page all show."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 

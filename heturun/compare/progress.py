@@ -1,7 +1,5 @@
 """Progress output of a comparison: a bar on a terminal, and a line per finished trial."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from heturun.compare.metrics import SPEED

@@ -6,8 +6,6 @@
 The files of release 0.5.0 and earlier have no totals, so their totals are rebuilt from the windows' rates.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
 from pathlib import PurePath

@@ -7,15 +7,11 @@
 Variants are interleaved so that a busy period of the machine affects all of them alike.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from pathlib import Path
-from typing import Any, NamedTuple
-
-from typing_extensions import override
+from typing import Any, NamedTuple, override
 
 from heturun.commands.run import without_replan_flags
 from heturun.compare.launcher_options import (

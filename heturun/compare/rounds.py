@@ -1,7 +1,5 @@
 """Arrange separate jobs as trials: jobs that differ only in --seed and --hetero are one run's rounds and scenarios."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from os.path import commonprefix

@@ -3,8 +3,6 @@
 A trial with a target is an ordinary job: it saves on a signal, and the same command resumes it in the same directory.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

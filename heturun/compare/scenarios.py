@@ -3,8 +3,6 @@
 A scenario is a text: `LABEL: FLAGS` from --scenario, a value of --hetero, or "" in a comparison without either.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import shlex

@@ -1,7 +1,5 @@
 """`heturun compare --simulate`: predict each trial in this process, in place of running it."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 

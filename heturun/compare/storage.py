@@ -9,8 +9,6 @@ OUT/results.json    all metrics; an interrupted comparison resumes from it
     trials/001 ...  each trial's log.txt, metrics.jsonl, summary.json and tensorboard/; checkpoint/ until it ends
 """
 
-from __future__ import annotations
-
 import fcntl
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The axis of a sweep: a comparison whose scenarios are all named by numbers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from heturun.compare.scenarios import scenario_name, scenario_number, scenario_options

@@ -4,8 +4,6 @@ Speed-up and loss at equal time are computed within each round, under the same m
 A row without a finished run shows the figures of its unfinished runs so far, and says so.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """What each run has spent to reach the --target of `heturun compare`."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Mapping

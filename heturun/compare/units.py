@@ -1,7 +1,5 @@
 """Units that suit a figure's magnitude, for runs of seconds and of days. A report uses one unit per quantity."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Distinguish a usage error in the command that all runs share from an error that only some runs have."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

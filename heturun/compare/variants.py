@@ -7,8 +7,6 @@ mine.py:Ring:accumulate=2      --sync mine.py:Ring --accumulate 2
 LABEL: --any --flags           --any --flags
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The sentences above a comparison's table: which run wins, as far as the rounds show, and the caveats."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Mapping, Sequence

@@ -7,13 +7,9 @@ WRONG  torch         2.14.0 on w0; 2.13.1 on w1; install the same on every host
 WRONG is for what would stop a job or change its result. What only costs speed, or harms only some jobs, is a note.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Sequence
-from typing import NamedTuple
-
-from typing_extensions import override
+from typing import NamedTuple, override
 
 from heturun.doctor.host_info import HostInfo
 from heturun.doctor.link_benchmark import ONLY_SMALL_MESSAGES

@@ -1,7 +1,5 @@
 """Collect a host's versions, network, GPUs and limits, on that host."""
 
-from __future__ import annotations
-
 import os
 import platform
 import resource
@@ -136,6 +134,6 @@ def free_ports() -> int | None:
     try:
         first, last = map(int, PORTS.read_text().split())
         used = {connection.laddr.port for connection in psutil.net_connections("tcp") if connection.laddr}
-    except (OSError, ValueError, psutil.Error):
+    except OSError, ValueError, psutil.Error:
         return None
     return last - first + 1 - sum(first <= port <= last for port in used)

@@ -6,8 +6,6 @@
 A client without the token gets no data. The payload is meaningless, so it is not encrypted.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hmac
 import socket

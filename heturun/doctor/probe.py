@@ -1,7 +1,5 @@
 """The probe that `heturun doctor` runs on every host: it replies to requests, one line of JSON each."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Start a probe on every host in parallel, collect their reports, and have them test their links and NCCL."""
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

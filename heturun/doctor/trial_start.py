@@ -1,7 +1,5 @@
 """Start an empty program on every worker through the launcher itself, since the probes are started differently."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 import tempfile

@@ -7,8 +7,6 @@ A node gets one worker per allocated GPU, or else one per task. Slurm chooses th
     a shape, or cpu(i)             the ranks fill the nodes in order
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 from collections import Counter

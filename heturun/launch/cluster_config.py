@@ -20,8 +20,6 @@ env:                    # optional: variables for every process, exactly as type
 A hostfile, as for DeepSpeed or Horovod, has one line of `[USER@]HOST slots=N` per host; the first host is the chief.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace

@@ -6,8 +6,6 @@
 A secret is recognised by its form, or by its name as an option, an HTTP header, a JSON key or a URL's parameter.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import stat

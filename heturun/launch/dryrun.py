@@ -4,8 +4,6 @@ Helpers are listed last; the coordinator starts only on demand, e.g. for --predu
 running the training script here, as rank 0, with its own --dry-run.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

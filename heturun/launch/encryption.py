@@ -1,7 +1,5 @@
 """The launcher's check for --require-encryption. The workers repeat the check with facts that only they know."""
 
-from __future__ import annotations
-
 from heturun.launch import hosts
 from heturun.launch.backends.slurm import allocated_node
 from heturun.launch.process_plan import ProcessPlan

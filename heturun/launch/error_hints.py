@@ -1,7 +1,5 @@
 """Remedies for the errors of ssh, Python and torch when a host is unreachable, or a process cannot start."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 An event's `incarnation` is the number of times that the rank's pipeline has been restarted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

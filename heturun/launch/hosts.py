@@ -1,7 +1,5 @@
 """Host lookups: which hosts of a cluster file are this machine, and at which address other hosts reach it."""
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 from collections.abc import Iterable, Mapping

@@ -11,8 +11,6 @@ A new launcher learns from the journal that the job has trained, with which prog
 People share the journal along with the checkpoints, so the command's tokens and passwords are masked in every entry.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 import threading

@@ -13,8 +13,6 @@ may name the directory only after the start (`Journal.move_to`).
 A launcher locks its journal, and touches it every few seconds: over NFSv3, a dead host keeps its locks until it boots.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import tempfile

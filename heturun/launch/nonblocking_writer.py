@@ -5,8 +5,6 @@
 On overflow the oldest lines are dropped, and one line reports how many.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import threading

@@ -14,8 +14,6 @@ connection does, which fails all the others, and their replacements resume from 
 variables of torchrun, which cannot be used itself: it gives a host consecutive ranks, and lets hosts succeed alone.
 """
 
-from __future__ import annotations
-
 import argparse
 import ctypes
 import os
@@ -27,10 +25,9 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from queue import Empty
+from queue import Empty, SimpleQueue
 from typing import NamedTuple
 
-from heturun.launch.event_queue import EventQueue
 from pipeline.cluster.secure import channel as wire
 from pipeline.cluster.secure.pending_connections import PendingConnections, raise_file_limit
 from pipeline.core.config.output import DEFAULT_GRACE_S
@@ -87,7 +84,7 @@ class Pod:
         self._options = options
         self._index = index
         self._key = key
-        self._events: EventQueue[Event] = EventQueue()
+        self._events: SimpleQueue[Event] = SimpleQueue()
         self._peers: dict[wire.Channel, int] = {}  # pod number by channel; the other pods connect only to pod 0
         self._workers: list[subprocess.Popen[bytes]] = []
 
@@ -290,7 +287,7 @@ def main(argv: Sequence[str]) -> int:
     try:
         index = int(os.environ["JOB_COMPLETION_INDEX"])
         key = bytes.fromhex(os.environ["HETURUN_KEY"])
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         arguments.error("expected JOB_COMPLETION_INDEX and HETURUN_KEY, as in the pods of heturun --print k8s")
     if not 0 <= index < len(options.ranks):
         arguments.error(

@@ -7,8 +7,6 @@
 Without a layout, every host runs one process per worker, and each process is a pipeline of one stage.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re
@@ -18,8 +16,7 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-
-from typing_extensions import override
+from typing import override
 
 from heturun.launch.allocation import Allocation, fits_exactly, on_allocation, with_room_for
 from heturun.launch.cluster_config import LOCAL, Cluster, Node

@@ -9,13 +9,10 @@ heturun starts the helpers, prefixes their output with their names, notifies the
 allowed and stops them after the workers. A helper signals that it is ready by publishing a value under its name.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-
-from typing_extensions import override
+from typing import override
 
 from heturun.launch.cluster_config import Cluster
 

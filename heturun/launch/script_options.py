@@ -5,8 +5,6 @@ So the user may put those flags into HETURUN_ARGS, and the launcher passes its o
 script's parser knows no heturun flags, so the launcher moves them from the script's command line to HETURUN_ARGS.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

@@ -1,7 +1,5 @@
 """Refuse a --hetero that names a pipeline or a stage which the layout lacks, before any worker starts."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

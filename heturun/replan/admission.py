@@ -1,12 +1,10 @@
 """A host as the launcher knows it, and the checks that a new host must pass before the job admits it."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from heturun.launch.cluster_config import GpuSpec, Node
 from heturun.launch.hosts import LOCAL
@@ -15,8 +13,6 @@ from heturun.replan.host.assignment import ip_address, name, number
 from heturun.replan.host.stored_job import StoredJob, job_name
 from pipeline.cluster.secure import channel as wire
 from pipeline.core.limits import MAX_PROCESSES_PER_HOST
-
-T = TypeVar("T")
 
 
 @dataclass(eq=False, kw_only=True)
@@ -140,6 +136,6 @@ def why_different(newcomer: Member, reference: Mapping[str, Any]) -> str | None:
     return None
 
 
-def in_parallel(act: Callable[[Any], T], items: Collection[Any]) -> list[T]:
+def in_parallel[T](act: Callable[[Any], T], items: Collection[Any]) -> list[T]:
     with ThreadPoolExecutor(max(1, len(items))) as pool:
         return list(pool.map(act, items))

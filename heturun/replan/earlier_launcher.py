@@ -3,8 +3,6 @@
 A launcher that is frozen or cut off does not answer. Its job may be taken over, and its hosts then stop obeying it.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The launcher's part in `heturun join --export`: have the final weights written, and the hosts fetch them."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

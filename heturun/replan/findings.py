@@ -1,7 +1,5 @@
 """The launcher's store of what the workers' trials have found out; see `pipeline/replan/findings.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from heturun.launch.events import JobEvent, Published

@@ -1,7 +1,5 @@
 """The members that a job with --replan can plan with, and the release of those that leave."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from concurrent.futures import Future

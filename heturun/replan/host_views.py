@@ -1,7 +1,5 @@
 """Each host's share of a layout, for `heturun top`, and the job's status for the hosts that have joined."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextlib import suppress

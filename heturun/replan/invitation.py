@@ -6,8 +6,6 @@
 White space and any surrounding text are ignored, so an invitation may be pasted from a message.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import re

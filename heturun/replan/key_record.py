@@ -1,7 +1,5 @@
 """The job's record next to the key file, for a launcher whose host has lost its disk."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 The records of earlier releases lack some facts. They are filled in here, so that the rule knows one kind of record.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable, Sequence

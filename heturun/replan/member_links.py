@@ -1,7 +1,5 @@
 """Measure the slow links between the hosts of a --replan job; the planner would otherwise assume 10 Gbit/s."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import combinations

@@ -11,8 +11,6 @@ even if the old one was only frozen or cut off. There is no election. A job with
 directory. `start_rule.py` decides which job is continued, perhaps only after a provisional start (`naming.py`).
 """
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

@@ -8,8 +8,6 @@ answer, admits no others, and changes nothing that an earlier job has left. Flag
 continued job that first start. The workers' side is `pipeline/core/named_directory.py`.
 """
 
-from __future__ import annotations
-
 import json
 from concurrent.futures import Future
 

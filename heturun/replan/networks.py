@@ -1,14 +1,11 @@
 """How the launcher and the members reach each other: directly, or through the launcher's relay."""
 
-from __future__ import annotations
-
 import ipaddress
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
-
-from typing_extensions import override
+from typing import override
 
 from heturun.agent.main import LOOPBACK
 from heturun.launch.supervisor.control_server import ControlServer

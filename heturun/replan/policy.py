@@ -21,8 +21,6 @@ after an attempt
 while the hosts cannot run an attempt          `HostWait`
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto

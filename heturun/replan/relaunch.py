@@ -12,8 +12,6 @@ still lead to an earlier job.
 This module acts between two attempts, and `review.py` while one runs.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import threading

@@ -1,14 +1,10 @@
 """One attempt of a job with --replan: a `Job` that its relaunch loop can observe, drain and stop."""
 
-from __future__ import annotations
-
 import signal
 import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from heturun.launch.events import JobEvent, Lost, Published, Signalled
 from heturun.launch.supervisor.elastic_policy import HOST_UNREACHABLE, TooFewPipelines

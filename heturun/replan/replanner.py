@@ -5,8 +5,6 @@ their measured compute and loading times ───────┼──► offer
 the hosts that are there now ───────────────────┘
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, field, replace

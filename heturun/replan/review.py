@@ -1,7 +1,5 @@
 """The launcher's review of a running attempt: it measures the workers, and plans while they train."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from math import inf

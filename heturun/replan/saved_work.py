@@ -6,8 +6,6 @@ The workers of a continued job resume its snapshot by the rules of a checkpoint 
 options may change. A new job leaves the earlier snapshots alone until it has finished.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -1,7 +1,5 @@
 """What a job with --replan has saved, over all its attempts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from heturun.replan.members import Members

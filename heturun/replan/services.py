@@ -1,7 +1,5 @@
 """The backend of --replan: start a service on each host of the cluster file, and agents through the services."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex
@@ -15,9 +13,7 @@ from contextlib import closing, suppress
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from heturun.launch import hosts
 from heturun.launch.backends import ssh

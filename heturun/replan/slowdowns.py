@@ -9,8 +9,6 @@ Nobody knows how long a slowdown will last, so:
     `SlowDevices`    a device that is left out as slow is tried again, at growing intervals
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace

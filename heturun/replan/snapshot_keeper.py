@@ -4,8 +4,6 @@ It knows only the hosts' inventories, so a launcher that adopts the hosts contin
 `pipeline.cluster.snapshots.plan` makes the decisions.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress

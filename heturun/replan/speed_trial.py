@@ -9,8 +9,6 @@ As in the planner, layouts are compared by progress: speed times sample efficien
    predictions are restored, and the trial ends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple

@@ -11,8 +11,6 @@ A Trainer's empty directory gets no link, so there the path stands in, and the s
 docs/guides/spot-instances.md has the resulting table. A new job abandons an earlier job only at its own first save.
 """
 
-from __future__ import annotations
-
 import json
 import posixpath
 from collections.abc import Sequence

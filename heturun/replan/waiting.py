@@ -1,7 +1,5 @@
 """How the launcher waits between two attempts: slow calls run on threads, so that it still answers signals."""
 
-from __future__ import annotations
-
 import signal
 import threading
 import time
@@ -9,11 +7,10 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from math import inf
-from queue import Empty
+from queue import Empty, SimpleQueue
 from typing import TypeVar
 
 from heturun.launch.backends.launchers import LaunchEnded
-from heturun.launch.event_queue import EventQueue
 from heturun.launch.events import JobEvent, Signalled
 from heturun.launch.supervisor.grace_period import SAVING_SIGNALS
 from heturun.replan.members import Members
@@ -51,7 +48,7 @@ class Waiter:
         self._saves = saves
         self._note = note
         self._grace_s = grace_s
-        self.events: EventQueue[JobEvent | LaunchEnded] = EventQueue()
+        self.events: SimpleQueue[JobEvent | LaunchEnded] = SimpleQueue()
 
     def idle(self, seconds: float) -> None:
         """Wait; raise `JobEnds` on a signal, or if this launcher has lost its hosts."""
@@ -101,7 +98,7 @@ class Waiter:
         return future.result()
 
 
-def in_background(call: Callable[[], T]) -> Future[T]:
+def in_background[T](call: Callable[[], T]) -> Future[T]:
     """Call a function on a thread that, unlike an executor's, does not delay the launcher's exit."""
     future = Future[T]()
 

@@ -1,7 +1,5 @@
 """Find this user's jobs on this machine and connect to their status servers."""
 
-from __future__ import annotations
-
 import json
 import os
 import tempfile
@@ -46,7 +44,7 @@ def _read(directory: Path) -> JobEndpoint | None:
         values = json.loads((directory / FILE).read_text(encoding="utf-8"))
         key = bytes.fromhex(values["key"])
         return JobEndpoint(int(values["pid"]), values["command"], values["address"], key)
-    except (OSError, ValueError, KeyError, TypeError):  # the job has just ended, or this is another kind of directory
+    except OSError, ValueError, KeyError, TypeError:  # the job has just ended, or this is another kind of directory
         return None
 
 
@@ -68,7 +66,7 @@ class StatusClient:
             return None
         try:
             return JobView.from_values(reply)
-        except (KeyError, TypeError, ValueError):
+        except KeyError, TypeError, ValueError:
             raise UserError(OTHER_VERSION) from None
 
     def close(self) -> None:

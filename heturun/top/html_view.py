@@ -1,7 +1,5 @@
 """The page of `heturun top --serve`: self-contained HTML, light or dark, that reloads its body every second."""
 
-from __future__ import annotations
-
 from html import escape
 
 from heturun.launch.supervisor.job_view import JobView, WorkerView

@@ -1,7 +1,5 @@
 """HTTP server of `heturun top --serve`. It requires a token and listens on the loopback interface by default."""
 
-from __future__ import annotations
-
 import hmac
 import socket
 import threading
@@ -9,9 +7,8 @@ import time
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from ipaddress import ip_address
+from typing import override
 from urllib.parse import parse_qs, urlsplit
-
-from typing_extensions import override
 
 from heturun.launch.supervisor.job_view import JobView
 from heturun.top.discovery import StatusClient

@@ -9,8 +9,6 @@ There is one row per worker if all fit, else one per pipeline (its slowest stage
 are not training and for the slowest pipelines.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from datetime import timedelta

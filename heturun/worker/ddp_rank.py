@@ -9,8 +9,6 @@ bound to MASTER_ADDR, and all ranks are its clients, as they are of torchrun's a
 The program does not get the launcher's address, so heturun's own API treats the program as a worker of torchrun.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

@@ -1,7 +1,5 @@
 """Find a script, module or console script on this host, and run it as Python would."""
 
-from __future__ import annotations
-
 import builtins
 import os
 import pkgutil

@@ -1,7 +1,5 @@
 """Run `trl sft`, `trl dpo` and `trl reward` in this process; TRL's command would start new processes for them."""
 
-from __future__ import annotations
-
 import os
 import sys
 from importlib import import_module

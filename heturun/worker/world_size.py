@@ -3,8 +3,6 @@
 A script divides its batch or its accumulation steps by WORLD_SIZE, and the stages of a pipeline share one batch.
 """
 
-from __future__ import annotations
-
 import ast
 import os
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 devices, profiles ─► planning problem ─► search, packing ─► simulate the best ─► table, device list, command
 """
 
-from __future__ import annotations
-
 import sys
 from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence

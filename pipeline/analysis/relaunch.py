@@ -4,8 +4,6 @@ The planner and the settings of the relaunch are those of a real job. Only what 
 from the profile and the cluster file instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from math import inf

@@ -1,7 +1,5 @@
 """Predict how the synchronisers' throughput scales with the number of pipelines, by simulating up to 1,024."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from math import inf

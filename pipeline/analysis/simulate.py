@@ -5,8 +5,6 @@ layout, cluster ──────────┼─► TimedJob ─► TimedRun
 profile, or --emulate ────┘
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

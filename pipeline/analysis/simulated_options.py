@@ -1,7 +1,5 @@
 """Which options a simulation models. The report names a new option as unsimulated until it is listed here."""
 
-from __future__ import annotations
-
 from pipeline.core.options.flags import option
 from pipeline.settings import FLAGS, Settings
 

@@ -4,8 +4,6 @@ The layout is chosen as if the rounds were as cheap as they can be. Then sets of
 frequent, dense rounds to rare, sparse ones. The first set whose rounds are hidden behind the training is proposed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import replace
 from itertools import permutations

@@ -1,7 +1,5 @@
 """Per-stage time and size costs of a partitioned model, from a profile of its blocks or from --emulate."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial

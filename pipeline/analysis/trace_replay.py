@@ -9,8 +9,6 @@ Messages and averages take their typical recorded time. A predicted gain is the 
 costs that the simulation omits are omitted from both.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

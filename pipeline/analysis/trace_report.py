@@ -1,7 +1,5 @@
 """The report of `heturun trace` on one or more recorded runs: throughput, causes of waiting, and possible gains."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path

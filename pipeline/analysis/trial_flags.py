@@ -5,8 +5,6 @@ trial      --sync adpsgd --max-steps 120
 kept       --checkpoint TRIAL/checkpoint --data DIR
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from pipeline.core.options.flags import option

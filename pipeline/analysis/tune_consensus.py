@@ -1,7 +1,5 @@
 """`heturun tune-consensus`: find CHOCO-SGD's consensus step size for a topology and a compressor by trial."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path

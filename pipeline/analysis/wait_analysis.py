@@ -12,8 +12,6 @@ each wait is followed transitively to a worker that was working meanwhile:
     stage 2   ───── F4 ───── B4 ─ |
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence

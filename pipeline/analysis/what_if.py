@@ -7,8 +7,6 @@ Replicas that average weights would get other partners and other shares of the w
 replay cannot show that, so speed changes in such runs go to a `Resimulate` function.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The task of `train_bert.py`: BERT's pretraining, with the tokenizer that its checkpoints and exports carry."""
 
-from __future__ import annotations
-
 import tempfile
 from contextlib import suppress
 from dataclasses import replace

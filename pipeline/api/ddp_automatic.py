@@ -8,17 +8,14 @@ Frameworks register hooks as late as in their first step, and some programs call
 gradient is the last moment before DDP needs the hook, and no way of training skips that moment.
 """
 
-from __future__ import annotations
-
 import weakref
-from typing import Any
+from typing import Any, override
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed import GradBucket  # type: ignore[attr-defined]
 from torch.nn.parallel import DistributedDataParallel
-from typing_extensions import override
 
 from pipeline.api.ddp_connection import connect
 from pipeline.api.ddp_hook import HookState, comm_hook

@@ -10,8 +10,6 @@ The copy is made piece by piece, since DDP's first bucket is the whole model. Th
 buffer, as `gradient_as_bucket_view` needs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field

@@ -6,8 +6,6 @@ of one process group, as stock DDP needs too. A model on another group has an or
 Under NCCL the host only launches an exchange on the side stream; under Gloo a thread runs the exchange.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import secrets

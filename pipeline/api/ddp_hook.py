@@ -8,7 +8,7 @@ DDP itself handles `no_sync` and unused parameters. `ddp_buckets.py` exchanges D
 import weakref
 from functools import cache
 from multiprocessing.context import get_spawning_popen
-from typing import Any
+from typing import Any, override
 
 import torch
 import torch.distributed as dist
@@ -17,7 +17,6 @@ from torch.distributed import GradBucket  # type: ignore[attr-defined]
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
-from typing_extensions import override
 
 from pipeline.api.ddp_buckets import Int8Buckets, is_capturing
 from pipeline.api.ddp_connection import connect, gather_from_ranks

@@ -11,8 +11,6 @@ The sums have random signs, so two ranks' sums differ by about the distance betw
 round differently, so that distance is measured against how far the weights have moved.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -5,21 +5,18 @@
 DDP weights all ranks equally, so each rank must weight its mean loss by its batch size. The sampler checks for this.
 """
 
-from __future__ import annotations
-
 import inspect
 import math
 from collections.abc import Iterator, Sequence
 from functools import cached_property
 from itertools import count
 from numbers import Integral
-from typing import Any
+from typing import Any, override
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.utils.data import BatchSampler, DistributedSampler
-from typing_extensions import override
 
 from pipeline.api.ddp_steps import STEPS, values_of_ranks
 from pipeline.core.io.formatting import plural

@@ -8,15 +8,13 @@ Passes are timed in windows of updates, at growing intervals. Each rank leaves a
 rank 0 compares the summaries once all have arrived. So no rank waits for another rank, and no host waits for its GPU.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import socket
 import statistics
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, ClassVar, NamedTuple
 
 import torch
@@ -115,7 +113,7 @@ class _Window:
 class SpeedReport:
     """Times the passes of one model. All ranks must create their reports in the same order."""
 
-    _numbers: ClassVar[itertools.count[int]] = itertools.count()
+    _numbers: ClassVar[Iterator[int]] = itertools.count()
     _has_reported: ClassVar[bool] = False
 
     def __init__(self, device: torch.device) -> None:

@@ -1,7 +1,5 @@
 """Watches the optimisers of a program that has a `ShareSampler`, and warns if the ranks' learning rates differ."""
 
-from __future__ import annotations
-
 import json
 import os
 import weakref

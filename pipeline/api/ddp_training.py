@@ -7,8 +7,6 @@ Rank 0 sees both causes of diverging replicas by itself, without reading a value
 time the samples of `ddp_report.py`.
 """
 
-from __future__ import annotations
-
 import inspect
 import weakref
 from collections import Counter

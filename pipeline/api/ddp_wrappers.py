@@ -1,13 +1,10 @@
 """Finds the `DistributedDataParallel` objects of a program, and reads their state. Nothing here patches torch."""
 
-from __future__ import annotations
-
 import gc
 import inspect
 import weakref
 from collections.abc import Callable
 from itertools import compress
-from typing import TypeVar
 
 from torch import Tensor, nn
 from torch.nn.modules.module import register_module_module_registration_hook
@@ -16,12 +13,10 @@ from torch.utils.hooks import RemovableHandle
 
 from pipeline.torch_internals import private
 
-T = TypeVar("T")
-
 _is_trained: weakref.WeakKeyDictionary[DistributedDataParallel, list[bool]] = weakref.WeakKeyDictionary()
 
 
-def instances_of(kind: type[T]) -> list[T]:
+def instances_of[T](kind: type[T]) -> list[T]:
     """Return all objects of a class in this process, each of which refers to its class. This searches all objects."""
     classes = [kind]
     for each in classes:  # the list grows meanwhile

@@ -1,7 +1,5 @@
 """The arguments of `fit` and `Pipeline` that concern evaluation: metrics, named data sets, and data without labels."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace

@@ -1,19 +1,16 @@
 """`heturun.fit`: train any model on any data set, in one process or as one rank of a job."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
-from typing_extensions import override
 
 from pipeline.api.evaluation import make_evaluation
 from pipeline.api.task import make_task

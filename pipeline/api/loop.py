@@ -1,7 +1,5 @@
 """`heturun.Pipeline`: pipeline-parallel training in a loop of the user's own."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """The data of `heturun.Pipeline`: its data sets, read as whole batches for training and as a split for validation."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """How `heturun.Pipeline` opens the data sets and splits the batches that it is given. The first data start the job."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace

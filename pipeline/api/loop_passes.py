@@ -1,7 +1,5 @@
 """The passes of `heturun.Pipeline` over its training data, and how far they have come."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from typing import Any

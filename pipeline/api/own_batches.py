@@ -10,8 +10,6 @@ signs:
     only the script                     have no tensor in common whose rows differ
 """
 
-from __future__ import annotations
-
 from functools import cache, wraps
 from typing import Annotated, Any, NamedTuple
 from weakref import WeakSet

@@ -1,18 +1,14 @@
 """`heturun.quantize`: have the linear layers of a model on the meta device quantised while they are read."""
 
-from __future__ import annotations
-
-from typing import Any, TypeVar
+from typing import Any
 
 from torch import nn
 
 from pipeline.errors import UserError
 from pipeline.models.quantised import prepare_for_training, quantise_on_meta, quantised_layers
 
-Model = TypeVar("Model", bound=nn.Module)
 
-
-def quantize(model: Model, config: Any = None) -> Model:
+def quantize[Model: nn.Module](model: Model, config: Any = None) -> Model:
     """Give a transformers model on the meta device the layers that `from_pretrained(quantization_config=)` gives it.
 
     Call it before peft's `get_peft_model`. With `init=`, each rank then quantises the weights of its own stage, one

@@ -1,15 +1,11 @@
 """`heturun.run_recipe`: the skeleton of a training script whose model and data are chosen by flags."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from pipeline import datasets
 from pipeline.api.recipe_loss import task_with_blocks, task_with_module

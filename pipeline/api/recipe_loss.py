@@ -4,17 +4,14 @@ A loss is a function (model, (input, label)) -> loss. A cut model runs the loss 
 so their last stage passes the loss a stand-in that returns the outputs which the pipeline has computed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor, nn
-from typing_extensions import override
 
 from pipeline.core.plugins import is_plugin, load_object
 from pipeline.datasets.base import Split, Splits

@@ -1,7 +1,5 @@
 """Turn the arguments of `fit` into the `Task` that the worker takes."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import replace

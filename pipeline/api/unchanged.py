@@ -6,8 +6,6 @@ No library is imported here, since the program may set variables such as HF_HOME
 installed by an entry module, `heturun/trainer.py`, since a `sitecustomize` would reach every child process.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

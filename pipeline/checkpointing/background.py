@@ -8,8 +8,6 @@ The writer threads use no communicator and no GPU: a stage signals that it has f
 stage-N.writing, which works even on a full disk. `disk.py` limits how long the training thread waits for the disk.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -7,18 +7,15 @@ Checkpoints and joining replicas get the state in that form. The checksum is com
 a frozen weight through `.data`, as with an EMA teacher. A weight that has changed is stored like any other.
 """
 
-from __future__ import annotations
-
-import os
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
+from functools import partial
 
 import torch
 from torch import Tensor, nn
 
 from pipeline.checkpointing.weight_conversion import converted_for
 from pipeline.checkpointing.weight_files import Source, checkpoint_at, open_files
-from pipeline.core.attempt import current_attempt
 from pipeline.errors import UserError, attempt
 from pipeline.models.checksums import checksum
 from pipeline.models.origins import BASE, Origin, finish_loading
@@ -36,11 +33,8 @@ class BaseReader:
 
     def open(self, origins: Iterable[Origin]) -> None:
         """Open the origins' sources now; an open file can be read even after it has been deleted or replaced."""
-        # Under --replan another host may have named the source, which can be any model on the hub.
-        is_own_choice = self._init is not None or current_attempt(os.environ) is None
-        may_unpickle = is_own_choice or torch.__version__ >= "2.10"
         for where in {self._init or origin.source for origin in origins} - self._opened.keys():
-            self._opened[where] = attempt(lambda: open_files(where, may_unpickle=may_unpickle))  # noqa: B023
+            self._opened[where] = attempt(partial(open_files, where))
 
     def read(self, name: str, origin: Origin, device: torch.device | str = "cpu") -> tuple[Entries, Origin]:
         """Return the entries of the parameter `name`, and their origin in the source that was read.

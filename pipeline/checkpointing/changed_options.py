@@ -1,7 +1,5 @@
 """List the options in which a resumed run differs from the one that wrote its checkpoint."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping
 from typing import Any
 

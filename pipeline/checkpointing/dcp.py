@@ -12,8 +12,6 @@ tokenizer. The values have the writing pipeline's "partition" and, if the pipeli
 The functions that read also take the folder of a snapshot, whose tensors are in the format of `tensor_files.py`.
 """
 
-from __future__ import annotations
-
 import os
 import pickle
 import shutil

@@ -11,20 +11,17 @@ torch 2.16 appends a tensor's strides to its properties, which earlier versions 
 the strides, so they are neither read nor written, and a checkpoint opens under every supported torch.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import io
 import pickle
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch.distributed.checkpoint import filesystem, metadata
 from torch.distributed.checkpoint.filesystem import FileSystemReader
 from torch.distributed.checkpoint.metadata import BytesStorageMetadata, Metadata, StorageMeta, TensorStorageMetadata
-from typing_extensions import override
 
 from pipeline.checkpointing.tensor_files import StoredTensor
 from pipeline.errors import one_line

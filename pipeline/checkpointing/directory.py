@@ -17,8 +17,6 @@ A checkpoint whose validation is outstanding is replaced by the next one of its 
 A recovery checkpoint is removed after the run's next checkpoint of either kind, and counts in no rotation.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re
@@ -387,7 +385,7 @@ def _read_pointer(directory: Path) -> Path | None:
     """Return the checkpoint that `latest` names, if it exists."""
     try:
         name = (directory / POINTER).read_text(encoding="utf-8").strip()
-    except (OSError, UnicodeDecodeError):
+    except OSError, UnicodeDecodeError:
         return None  # a missing or damaged pointer: the caller lists the directory
     checkpoint = directory / name
     if _NAME.fullmatch(checkpoint.name) and (checkpoint / VALUES_FILE).is_file():

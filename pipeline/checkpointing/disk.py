@@ -3,8 +3,6 @@
 While an overdue call is outstanding, no other call is started: new calls fail, as they would on a full disk.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import Future, wait
 from contextlib import suppress

@@ -8,8 +8,6 @@ All pipelines write their per-replica state at once. Each therefore deletes only
 the shared checkpoint deletes whole checkpoints. A recovery checkpoint makes no room, and leaves enough for another.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import shutil

@@ -7,8 +7,6 @@
 A tensor that held such a value when the model was built may keep it. Frozen parameters cannot diverge.
 """
 
-from __future__ import annotations
-
 import math
 
 import torch

@@ -7,8 +7,6 @@
 The other pipelines wait for their turns, since the launcher may end the job once one of them exits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path

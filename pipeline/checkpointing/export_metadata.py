@@ -1,7 +1,5 @@
 """The descriptions of exported weights: their safetensors metadata, transformers' config.json, and BERT's tokenizer."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from contextlib import suppress

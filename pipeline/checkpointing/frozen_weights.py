@@ -8,8 +8,6 @@ Checksums are computed every time, since code may change a frozen weight through
 A changed weight goes into the snapshots like any other. Weights from `init=` never get here (`base_weights.py`).
 """
 
-from __future__ import annotations
-
 import hashlib
 import zlib
 from collections.abc import Collection, Iterator, Mapping

@@ -7,8 +7,6 @@ A directory keeps the first and the latest of these checkpoints: the loss may ne
 or that jump may have been harmless.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import secrets

@@ -5,8 +5,6 @@ the weights are the same, so the pooling is recorded beside them: in a checkpoin
 our PREFIX-symbol.json. A file of ours without that record is from release 1cac1df.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from pipeline.checkpointing.export_metadata import GOOGLENET, METADATA, export_metadata
@@ -56,7 +54,7 @@ def _pooling_of_params(path: str) -> str | None:
     prefix = path.rpartition("-")[0]
     try:
         symbol = parse_json(Path(f"{prefix}-symbol.json").read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     if not isinstance(symbol, dict):
         return None

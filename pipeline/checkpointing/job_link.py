@@ -3,8 +3,6 @@
 The launcher writes the file after each snapshot and checkpoint; `heturun/replan/start_rule.py` says what it decides.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from contextlib import suppress

@@ -3,8 +3,6 @@
 The workers report each checkpoint that they write or resume, and the launcher hands the last report to later starts.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

@@ -11,8 +11,6 @@ waits for that job before it chooses the checkpoint to resume. A process that ha
 .lock-ending, so the age of .lock tells the process whether the rest of the job is alive (`emergency.py`).
 """
 
-from __future__ import annotations
-
 import json
 import os
 import secrets
@@ -331,7 +329,7 @@ def _read_lock(path: Path) -> _LockFile | None:
         with open(path, "rb") as file:  # opening makes a network file system ask its server
             stat = os.fstat(file.fileno())
             content = file.read()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     owner = None
     with suppress(ValueError, TypeError, KeyError):

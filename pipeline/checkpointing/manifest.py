@@ -8,8 +8,6 @@ A run spans a fresh start and all the jobs that resume it; its checkpoints are n
 1 had no run, job, number or sum. Format 2 could not leave frozen weights out (`base_weights.py`).
 """
 
-from __future__ import annotations
-
 import json
 import re
 import zlib

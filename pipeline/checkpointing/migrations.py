@@ -11,8 +11,6 @@ Every new field of `Settings` needs a line in `ADDED_SETTINGS`; tests/unit/check
 without it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Any

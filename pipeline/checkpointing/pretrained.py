@@ -11,8 +11,6 @@ A file with different values under the names of one tied parameter is refused; o
 taken with a warning. A run that resumes a checkpoint takes only the frozen weights from --init.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path

@@ -7,8 +7,6 @@ A recovery checkpoint gets no sync point of its own where that would change the 
 relaxed synchronisers. `directory.py` removes it when the run has a later checkpoint.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from math import inf

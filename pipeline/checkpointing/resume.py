@@ -12,8 +12,6 @@ After a change of the batch, `fit` keeps the size of the checkpoint's micro-batc
 one that saves at the same updates.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Write safetensors files: from tensors that are all in memory, or as a stream that needs one tensor at a time."""
 
-from __future__ import annotations
-
 import json
 import math
 import stat

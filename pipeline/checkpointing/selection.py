@@ -7,8 +7,6 @@
 Nothing is changed here. The job sets damaged checkpoints aside once it holds the lock (`store.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -117,7 +115,7 @@ def _same_attempt(stored: Mapping[str, Any], settings: Settings) -> bool:
 def _manifest(checkpoint: Path) -> Manifest | None:
     try:
         return from_text((checkpoint / VALUES_FILE).read_bytes())
-    except (OSError, ValueError):  # `find_damage` or loading reports the error
+    except OSError, ValueError:  # `find_damage` or loading reports the error
         return None
 
 
@@ -152,7 +150,7 @@ def find_damage(checkpoint: Path) -> str | None:
     """
     try:
         return _read_damage(checkpoint)
-    except (OSError, NewerFormat):
+    except OSError, NewerFormat:
         return None
 
 
@@ -160,7 +158,7 @@ def is_intact(checkpoint: Path) -> bool:
     """Return whether all files of a checkpoint can be read, and match their checksums."""
     try:
         return _read_damage(checkpoint) is None
-    except (OSError, NewerFormat):
+    except OSError, NewerFormat:
         return False
 
 

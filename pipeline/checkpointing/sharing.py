@@ -4,8 +4,6 @@ Without a shared directory, a job can save if its first pipeline has one disk, b
 unless it can save and is not set up to resume, and then it gets a warning. --replan needs no shared directory.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 from collections.abc import Callable, Iterator

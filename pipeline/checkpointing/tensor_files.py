@@ -7,8 +7,6 @@ Tensors are stored as bytes because safetensors lacks some of torch's dtypes. Th
 find out which of the large files it needs.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable, Iterator, Mapping
@@ -103,6 +101,6 @@ def read_index(*paths: Path) -> dict[str, StoredTensor]:
                 if not is_tensor_file(stored.file) or any(size < 0 for size in stored.shape):
                     raise ValueError
                 index.setdefault(name, stored)
-        except (AttributeError, KeyError, TypeError, ValueError):
+        except AttributeError, KeyError, TypeError, ValueError:
             raise ValueError(f"{path.name} is not valid tensor metadata") from None
     return index

@@ -8,8 +8,6 @@ Later releases of torch read the two early formats only if the file may run code
 weights do not need, such as a training script's `argparse.Namespace`, is replaced by `Foreign` and never imported.
 """
 
-from __future__ import annotations
-
 import os
 import pickle
 import struct
@@ -17,11 +15,10 @@ import tarfile
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
-from typing import IO, Any
+from typing import IO, Any, override
 
 import torch
 from torch import Tensor, nn
-from typing_extensions import override
 
 _MAGIC_NUMBER = 0x1950A86A20F9469CFC6C  # the first pickle of the format before 1.6
 _SAFE_GLOBALS_LOCK = threading.Lock()  # torch has one list of safe globals per process, whose threads may be workers

@@ -1,7 +1,5 @@
 """Migrations of the values in a checkpoint. `dcp.read_values` applies them, so its callers know only today's form."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -8,8 +8,6 @@
 tensor is computed when it is read, so a rank reads only the parts of its own stage.
 """
 
-from __future__ import annotations
-
 import copy
 import sys
 from collections.abc import Iterable, Iterator, Mapping

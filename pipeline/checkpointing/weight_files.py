@@ -1,7 +1,5 @@
 """Open files of weights, so that their tensors can be read one by one; `pretrained.py` lists the kinds."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Mapping
@@ -67,20 +65,20 @@ def checkpoint_at(path: str | Path) -> Path | None:
     return find_latest(path)
 
 
-def open_files(path: str | Path, config: Mapping[str, Any] | None = None, *, may_unpickle: bool = True) -> Source:
+def open_files(path: str | Path, config: Mapping[str, Any] | None = None) -> Source:
     """Open a file, a directory or a model on the hub; its config.json, if any, must agree with `config`.
 
     Raises:
         UserError: the source cannot be read, holds no tensors, or is of another configuration.
     """
     if is_hub_model_id(path):
-        return replace(open_files(_download(str(path)), config, may_unpickle=may_unpickle), where=str(path))
+        return replace(open_files(_download(str(path)), config), where=str(path))
     path = Path(path)
     try:
         if path.is_dir():
-            source = _open_folder(model_folder(path), config or {}, may_unpickle)
+            source = _open_folder(model_folder(path), config or {})
         else:
-            source = _open_file(path, may_unpickle)
+            source = _open_file(path)
     except OSError as error:
         raise UserError(
             f"--init {path}: cannot be read ({error.strerror or error}){missing_owner_hint(path)}"
@@ -134,31 +132,31 @@ def _download(name: str) -> Path:
     raise UserError(f"--init {name}: contains none of {', '.join(_MAIN_FILES)}; download and pass its weights file")
 
 
-def _open_folder(path: Path, config: Mapping[str, Any], may_unpickle: bool) -> Source:
+def _open_folder(path: Path, config: Mapping[str, Any]) -> Source:
     stored_config = _checked_config(path, config)
     for name in _MAIN_FILES:
         if (path / name).is_file():
-            return replace(_open_file(path / name, may_unpickle), where=str(path), config=stored_config)
+            return replace(_open_file(path / name), where=str(path), config=stored_config)
         index = path / f"{name}.index.json"
         if index.is_file():
-            return replace(_open_parts(path, index, may_unpickle), config=stored_config)
+            return replace(_open_parts(path, index), config=stored_config)
 
     # diffusers' models are often downloaded in one variant, such as fp16.
     variants = [file for file in path.iterdir() if _DIFFUSERS_VARIANT.fullmatch(file.name)]
     if len(variants) == 1:
         (variant,) = variants
         if variant.suffix == ".json":
-            return replace(_open_parts(path, variant, may_unpickle), config=stored_config)
-        return replace(_open_file(variant, may_unpickle), config=stored_config)
+            return replace(_open_parts(path, variant), config=stored_config)
+        return replace(_open_file(variant), config=stored_config)
     raise UserError(
         f"--init {path}: contains no model.safetensors, diffusion_pytorch_model.safetensors or shard index; "
         "pass a directory that a job or save_pretrained wrote, or the weights file"
     )
 
 
-def _open_parts(path: Path, index: Path, may_unpickle: bool) -> Source:
+def _open_parts(path: Path, index: Path) -> Source:
     files = set(_json(index).get("weight_map", {}).values())
-    parts = [_open_file(path / str(name), may_unpickle) for name in sorted(files)]
+    parts = [_open_file(path / str(name)) for name in sorted(files)]
     part_of = {name: part for part in parts for name in part.shapes}
     shapes = {name: part.shapes[name] for name, part in part_of.items()}
     return Source(str(path), shapes, lambda name: part_of[name].read(name))
@@ -188,7 +186,7 @@ def _json(path: Path) -> dict[str, Any]:
     return values
 
 
-def _open_file(path: Path, may_unpickle: bool = True) -> Source:
+def _open_file(path: Path) -> Source:
     """Open a file by its magic bytes; the suffix only chooses the error for anything else."""
     from pipeline.zoo.mxnet.params import FILE
 
@@ -199,12 +197,12 @@ def _open_file(path: Path, may_unpickle: bool = True) -> Source:
     if start[8:9] == b"{":  # a JSON header after its length
         return _open_safetensors(path)
     if start.startswith((b"PK", b"\x80")):  # a zip archive, or the pickle of early versions of torch
-        return _open_state_dict(path, may_unpickle)
+        return _open_state_dict(path)
     if path.suffix == ".safetensors":
         return _open_safetensors(path)
     if path.suffix == ".params":
         return _open_params(path)
-    return _open_state_dict(path, may_unpickle)
+    return _open_state_dict(path)
 
 
 def _open_params(path: Path) -> Source:
@@ -227,12 +225,8 @@ def _open_safetensors(path: Path) -> Source:
 
     file: Any
     try:
-        try:  # the pages of a mapped file would count as this process's memory for the whole run
-            file = safe_open(path, framework="pt", backend="pread")
-            is_mapped = False
-        except TypeError:  # before safetensors 0.8
-            file = safe_open(path, framework="pt")
-            is_mapped = True
+        # The pages of a mapped file would count as this process's memory for the whole run.
+        file = safe_open(path, framework="pt", backend="pread")
     except SafetensorError as error:
         raise UserError(f"--init {path}: is not a safetensors file, or is damaged ({error})") from None
     shapes = {name: torch.Size(file.get_slice(name).get_shape()) for name in file.keys()}  # noqa: SIM118
@@ -242,14 +236,12 @@ def _open_safetensors(path: Path) -> Source:
             tensor: Tensor = file.get_tensor(name)
         except (SafetensorError, OSError) as error:
             raise UserError(f"--init {path}: {name} cannot be read ({error}); restore the file") from None
-        return tensor.clone() if is_mapped else tensor
+        return tensor
 
     return Source(str(path), shapes, read, "safetensors", file.metadata() or {})
 
 
-def _open_state_dict(path: Path, may_unpickle: bool) -> Source:
-    if not may_unpickle:
-        raise UserError(f"{path} is a pickle, which can execute arbitrary code in torch versions before 2.10")
+def _open_state_dict(path: Path) -> Source:
     if may_be_fetched(path):  # a snapshot names its frozen weights' files, and could name a file that it brought
         raise UserError(f"{path} may have come from another host, so it is not unpickled; pass a safetensors file")
     try:

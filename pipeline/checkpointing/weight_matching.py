@@ -7,8 +7,6 @@ One matcher serves every model. It gives each tensor a reader, which applies tra
 alone.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ The same tensor goes by other names in a wrapped model (DistributedDataParallel,
 libraries. Both sides are reduced to canonical names, which are torchvision's for ResNets and transformers' for BERT.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Collection

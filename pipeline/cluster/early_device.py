@@ -7,8 +7,6 @@ GPU 0 on every rank. Only the environment and the command line are known that ea
 A program that imports the hook for DDP chooses its GPU itself.
 """
 
-from __future__ import annotations
-
 import argparse
 import dis
 import os

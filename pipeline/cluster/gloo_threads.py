@@ -5,8 +5,6 @@ and polls again at once if it fails. If its wake-up has pre-empted the lock's ho
 slice, which is milliseconds per message. Under SCHED_BATCH, a thread that wakes up pre-empts no other.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress

@@ -1,7 +1,5 @@
 """The address that a host advertises, and the network interfaces that Gloo and NCCL use. Does not import torch."""
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 from collections.abc import Collection, Mapping, MutableMapping, Sequence

@@ -7,8 +7,6 @@ A `UserError` passed as a value is raised on every rank, and so is the error for
 rank that failed alone would leave the others waiting.
 """
 
-from __future__ import annotations
-
 import json
 import struct
 from collections.abc import Callable, Sequence

@@ -8,8 +8,6 @@ It uses `pipeline.cluster.secure.channel`; `heturun.launch.supervisor.control_se
 torch.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import threading

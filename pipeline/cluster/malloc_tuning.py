@@ -5,8 +5,6 @@ then page-faults, which costs as much as several passes over its elements. Keepi
 fragments the heap: a ResNet runs twice as fast and takes 1.5 times the memory of its tensors.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 
@@ -54,7 +52,7 @@ def _set_thresholds(mmap_bytes: int, trim_bytes: int, *, mappings: int = _DEFAUL
         return False
     try:
         mallopt = ctypes.CDLL(None).mallopt
-    except (AttributeError, OSError, TypeError):
+    except AttributeError, OSError, TypeError:
         return False
     _thresholds.update({_MMAP_THRESHOLD: mmap_bytes, _TRIM_THRESHOLD: trim_bytes, _MMAP_MAX: mappings})
     return all(mallopt(parameter, value) for parameter, value in _thresholds.items())

@@ -1,7 +1,5 @@
 """One rank of `heturun doctor`'s NCCL test: an all-reduce and a send around a ring, checked and then timed."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """The arguments that bind a new NCCL process group to its rank's GPU, for heturun's jobs and for the DDP hook."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

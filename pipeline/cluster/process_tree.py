@@ -1,7 +1,5 @@
 """Linux's means to keep processes from outliving their parents."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

@@ -1,7 +1,5 @@
 """Share progress (`pipeline.core.progress`) through the job's store, and wait at start-up while ranks make progress."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

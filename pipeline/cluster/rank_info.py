@@ -8,8 +8,6 @@ srun         SLURM_STEP_ID, SLURM_PROCID, SLURM_NTASKS, SLURM_LOCALID, SLURM_JOB
 none         a single process (`launcher` is "nobody")
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil
@@ -118,7 +116,7 @@ def import_mpi() -> Any:
     bind_to_tunnel(os.environ)  # the import chooses the network
     try:
         from mpi4py import MPI
-    except (ImportError, RuntimeError):  # RuntimeError: mpi4py is there, but no MPI library
+    except ImportError, RuntimeError:  # RuntimeError: mpi4py is there, but no MPI library
         return None
     return MPI
 

@@ -8,8 +8,6 @@ Under torchrun and srun the address is fixed in advance. Store values are signed
 generates a key and distributes it through MPI.
 """
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 import json

@@ -7,8 +7,6 @@ Schedulers signal every process of a job, often twice. So repeats change nothing
 need stay: forked data loaders, and the coordinator and the servers (`HelperSignals`).
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import select

@@ -4,8 +4,6 @@ Under plain srun, Slurm records a job as FAILED even if it has survived the loss
 COMPLETED.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """Start a coordinator or parameter server on this host when heturun is not there to do it."""
 
-from __future__ import annotations
-
 import os
 import select
 import subprocess

@@ -1,7 +1,5 @@
 """A Gloo group of one pipeline's workers that stays connected after the job's own groups have been destroyed."""
 
-from __future__ import annotations
-
 import json
 import weakref
 from collections.abc import Sequence

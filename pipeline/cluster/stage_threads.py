@@ -1,7 +1,5 @@
 """The stages of one pipeline when they are threads of one process, and so have no process group."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any, TypeVar
 

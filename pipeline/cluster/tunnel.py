@@ -3,8 +3,6 @@
 A tunnel is a network interface that encrypts, such as WireGuard's. heturun cannot verify that it does.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import MutableMapping, Sequence
 

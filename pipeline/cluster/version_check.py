@@ -4,8 +4,6 @@ An agent is compared with the launcher, a training process with the first one th
 startup, but only a warning after a restart, because people edit code while a job runs.
 """
 
-from __future__ import annotations
-
 import hashlib
 import socket
 from pathlib import Path

@@ -9,8 +9,6 @@ Every wait has a timeout whose message names the missing ranks. The waits of sta
 reports progress (`pipeline.core.progress`).
 """
 
-from __future__ import annotations
-
 import json
 import os
 import secrets
@@ -150,7 +148,7 @@ class PeerInfo:
             host, cuda, shares_gpu, cores, tunnel, vendor = values
             affinity = tuple(int(core) for core in cores)
             return PeerInfo(str(host), bool(cuda), bool(shares_gpu), affinity, tunnel is True, str(vendor))
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise UntrustedMessage(f"rank {rank} sent a malformed description of itself: {values!r:.60}") from None
 
 

@@ -1,7 +1,5 @@
 """Collectives over torch.distributed for the local SGD optimiser: flat all-reduce, broadcast and gather."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Data-parallel placement for scripts whose launcher only starts processes: every process holds the whole model."""
 
-from __future__ import annotations
-
 from pipeline.cluster.rank_info import RankInfo
 from pipeline.placement import Device, Placement
 

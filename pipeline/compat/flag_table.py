@@ -3,8 +3,6 @@
 "lr": compat_flag("--lr --learning-rate", 0.1, field="learning_rate")
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 from collections.abc import Callable, Mapping

@@ -4,8 +4,6 @@ w0                              w0:2222         [fd00::8]:2222
 w0 slots=4 max_slots=8          w0 4 all.q@w0 UNDEFINED
 """
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

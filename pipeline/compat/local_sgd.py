@@ -13,20 +13,17 @@ arXiv:1808.07217). An outer optimiser can be applied to the average: SlowMo (Wan
 arXiv:1910.00643) or DiLoCo's Nesterov step (Douillard et al., arXiv:2311.08105).
 """
 
-from __future__ import annotations
-
 import socket
 import zlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from itertools import product
 from types import MappingProxyType
-from typing import Any
+from typing import Any, override
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.compat.collectives import AveragingGroup, connect, make_averaging_group
 from pipeline.errors import UserError

@@ -4,8 +4,6 @@ The file has to outlive the process, not the host, so it is never synced to the 
 keeps two coordinators of a job from running at the same time.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import time

@@ -14,8 +14,6 @@ Under heturun the coordinator keeps a journal (`state/journal.py`). If the coord
 replacement continues from that journal.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import select

@@ -6,15 +6,11 @@ several stages `5F3` is the forward of stage 5, and `U0` the update of all that 
 schedules split `B0` into `BI0`, which gives the gradients of the inputs, and a later `BW0` for those of the weights.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from enum import Enum
-from typing import NamedTuple
-
-from typing_extensions import override
+from enum import StrEnum
+from typing import NamedTuple, override
 
 
 class Box(NamedTuple):
@@ -81,7 +77,7 @@ class Traits:
 _NO_TRAITS = Traits()
 
 
-class Op(str, Enum):
+class Op(StrEnum):
     """The operations of a program; each has its letters in the text form as its value, and `traits`."""
 
     traits: Traits

@@ -1,7 +1,5 @@
 """The values of `--activation-compression`, and the size of the messages under each."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from types import MappingProxyType
 

@@ -8,20 +8,16 @@
 without knowing its class. Every rank receives the result, so avoid a union whose size grows with the number of ranks.
 """
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum
 from functools import cache
-from typing import Any, TypeVar, get_args, get_type_hints
+from typing import Any, get_args, get_type_hints
 
 import msgspec
 
 from pipeline.errors import UntrustedMessage, UserError
-
-Record = TypeVar("Record", bound=tuple[Any, ...])
 
 MAX_INT = 1 << 1000  # larger integers overflow a float
 
@@ -64,7 +60,7 @@ def fold_records(messages: Sequence[Any]) -> list[Any]:
         raise ValueError(f"a record is malformed ({error!s:.80})") from None
 
 
-def decode_record(record_class: type[Record], values: Any) -> Record:
+def decode_record[Record: tuple[Any, ...]](record_class: type[Record], values: Any) -> Record:
     """Return the result of `fold_records` as a record, with the declared types.
 
     Raises:
@@ -77,7 +73,7 @@ def decode_record(record_class: type[Record], values: Any) -> Record:
     return record
 
 
-def decode_inner_record(record_class: type[Record], message: Any) -> Record:
+def decode_inner_record[Record: tuple[Any, ...]](record_class: type[Record], message: Any) -> Record:
     """Return the value of a `Fold.RECORD` field as a record.
 
     Raises:

@@ -3,8 +3,6 @@
 All-reduce rounds gradients with these codecs. Partial reduce, AD-PSGD and plain local SGD round weights.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 

@@ -4,8 +4,6 @@ The description may come from another host, so it holds only numbers and the nam
 arrive separately, as in any job. `pipeline/train/attempts/attempt_settings.py` applies it to the script's settings.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

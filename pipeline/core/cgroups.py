@@ -1,7 +1,5 @@
 """The control groups that limit this process, and the memory that is left under their limits."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 
@@ -44,7 +42,7 @@ def available_memory(root: Path = CGROUPS, membership: Path = MEMBERSHIP, meminf
         for limit, usage, prefix in _MEMORY_FILES:
             try:
                 unused = int((group / limit).read_text()) - int((group / usage).read_text())
-            except (OSError, ValueError):  # no such file, or "max"
+            except OSError, ValueError:  # no such file, or "max"
                 continue
             stat = _counters(group / "memory.stat")
             available.append(unused + stat.get(f"{prefix}active_file", 0) + stat.get(f"{prefix}inactive_file", 0))
@@ -55,5 +53,5 @@ def _counters(file: Path) -> dict[str, int]:
     """Read lines of a name and a number; empty if the file is missing."""
     try:
         return {name: int(value) for name, value, *_ in map(str.split, file.read_text().splitlines())}
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}

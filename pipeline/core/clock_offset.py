@@ -4,8 +4,6 @@ local    sent ─╮            ╭─► received      the remote clock was rea
 remote         ╰─► read at ─╯                 midpoint is wrong by at most half the round trip
 """
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ Tests that would wait for a deadline to expire change it for the processes that 
     HETURUN_DEADLINES='{"member_silent_s": 6}'
 """
 
-from __future__ import annotations
-
 import json
 import os
 from dataclasses import dataclass

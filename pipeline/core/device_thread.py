@@ -1,13 +1,9 @@
 """A thread that works on the GPU of the thread that created it."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Callable, Mapping
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 
 class DeviceThread(threading.Thread):

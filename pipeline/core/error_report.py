@@ -3,8 +3,6 @@
 The launcher searches a worker's output for the error only if there is no such report.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The environment variables that carry flags, and other facts of the launch, to a training script."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Mapping

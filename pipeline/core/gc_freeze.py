@@ -1,7 +1,5 @@
 """Exempt long-lived objects from garbage collection, without keeping them from being finalised at exit."""
 
-from __future__ import annotations
-
 import atexit
 import gc
 import os

@@ -1,7 +1,5 @@
 """Recognise the errors of libraries that mean that a host with GPUs is not set up, and give their remedies."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager

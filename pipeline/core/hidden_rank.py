@@ -16,8 +16,6 @@ What a stream has read earlier cannot be hidden. Left: what it has stored ("size
     the size, and that it is rank 0       a warning, from the reads that `rank_reads.py` records
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

@@ -1,7 +1,5 @@
 """The time that an elastic replica's host spends on an average: copying, summing, encrypting and the kernel's TCP."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

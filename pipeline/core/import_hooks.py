@@ -1,7 +1,5 @@
 """Adapt a library when the user's script imports it, without importing it here."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Sequence
 from importlib.machinery import ModuleSpec, PathFinder

@@ -1,7 +1,5 @@
 """The time that heturun's own code takes on a GPU's host, in addition to launching the model's kernels."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 MAX_QUEUED_FORWARDS = 3  # the GPU still has two micro-batches of work when the host resumes

@@ -3,8 +3,6 @@
 __getattr__ = exports(__name__, {"OUTER_RULES": "pipeline.sync.factory"})
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from importlib import import_module
 from typing import Any

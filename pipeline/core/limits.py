@@ -1,7 +1,5 @@
 """Upper limits on user input, far above real use. Data and weights have no limit."""
 
-from __future__ import annotations
-
 from pipeline.errors import UserError
 from pipeline.errors import shorten as shorten
 

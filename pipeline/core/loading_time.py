@@ -1,7 +1,5 @@
 """How long a replica takes to load its samples, and what that adds to its compute time. Does not import torch."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 

@@ -15,8 +15,6 @@ A root logger at its default level, WARNING, does not count as configured even i
 calls `logging.warning` adds one, as does pytest, and the progress lines must not vanish because of that.
 """
 
-from __future__ import annotations
-
 import copy
 import logging
 import os
@@ -67,7 +65,7 @@ class Logger:
         threshold = next((candidate.level for candidate in configured if candidate.level), logging.INFO)
         if level < threshold or level <= logger.manager.disable or logger.disabled:
             return
-        caller = sys._getframe(2)  # `findCaller` counts frames differently before Python 3.11
+        caller = sys._getframe(2)
         path = caller.f_code.co_filename
         line = caller.f_lineno
         function = caller.f_code.co_name

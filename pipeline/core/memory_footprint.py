@@ -5,8 +5,6 @@ synchroniser    ▃▃▃▃▃ ▆ ▃▃▃▃▃ ▆ █         would overes
                 kept  exchange  stop
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 STAGED_SHARE = 0.08  # share of a GPU's peak memory that corrections may take while they wait for an update

@@ -1,7 +1,5 @@
 """How a worker names its checkpoint directory to the launcher of --replan (`heturun/replan/naming.py`)."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ A file never overrides a variable, so a variable that heturun sets would hide th
 NCCL's `src/misc/param.cc`: a line is NAME=VALUE, without any spaces around the name.
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 from collections.abc import Mapping

@@ -3,8 +3,6 @@
 A transfer is a kernel, which holds its SMs from its start, also while it waits for the peer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, MutableMapping
 from typing import NamedTuple
 

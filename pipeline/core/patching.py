@@ -1,7 +1,5 @@
 """Replace attributes of other libraries, after checking that they exist. `patches.py` declares all such changes."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager

@@ -7,8 +7,6 @@
 A peer ID is an integer because it is part of every message header.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 

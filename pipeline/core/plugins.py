@@ -7,10 +7,7 @@ Every failure is a one-line `UserError`: a missing file or name, an exception in
 kind.
 """
 
-from __future__ import annotations
-
 import ast
-import gc
 import inspect
 import re
 import runpy
@@ -21,15 +18,14 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from types import MappingProxyType, ModuleType
-from typing import Any, TypeVar
+from typing import Any
 
+from pipeline.core.signatures import signature_of
 from pipeline.errors import UserError
 
-T = TypeVar("T")
 PLUGIN_SYNTAX = "FILE.py:NAME"
 _PLUGIN = re.compile(r"(.+?\.py):(\w+)(?::(.*))?")
 _RUN_LOCK = threading.RLock()  # running a file changes sys.path, and workers may be threads
-_PARSE_LOCK = threading.Lock()
 _loaded_files: set[str] = set()
 
 
@@ -217,28 +213,11 @@ def _parameters(function: Any) -> list[inspect.Parameter]:
     if inspect.isclass(function) and getattr(function.__init__, "__module__", None) == "typing":
         inits = (vars(base)["__init__"] for base in function.__mro__ if "__init__" in vars(base))
         init = next(candidate for candidate in inits if getattr(candidate, "__module__", None) != "typing")
-        return [] if init is object.__init__ else list(inspect.signature(init).parameters.values())[1:]
-    return list(inspect.signature(function).parameters.values())
+        return [] if init is object.__init__ else list(signature_of(init).parameters.values())[1:]
+    return list(signature_of(function).parameters.values())
 
 
-def parse_file(path: Path) -> ast.Module:
-    """Return the syntax tree of a Python file, whatever other threads parse meanwhile.
-
-    Python 3.11 raises SystemError if a second `ast.parse`, as for a traceback, starts during the first. Only a garbage
-    collection lets other code run during a parse, so the collector is disabled.
-    """
-    source = path.read_bytes()
-    with _PARSE_LOCK:
-        was_enabled = gc.isenabled()
-        gc.disable()
-        try:
-            return ast.parse(source)
-        finally:
-            if was_enabled:
-                gc.enable()
-
-
-def read_constant(given: str, attribute: str, otherwise: T, *, directories: Sequence[Path]) -> T:
+def read_constant[T](given: str, attribute: str, otherwise: T, *, directories: Sequence[Path]) -> T:
     """Return a constant attribute of a plugin, or `otherwise`, by parsing its file without running it.
 
     Both of these forms are recognised:
@@ -249,8 +228,8 @@ def read_constant(given: str, attribute: str, otherwise: T, *, directories: Sequ
     file, name, _ = split_plugin(given)
     path = search(file, directories)
     try:
-        body = [] if path is None else parse_file(path).body
-    except (OSError, SyntaxError, ValueError):  # reported when the file is run
+        body = [] if path is None else ast.parse(path.read_bytes()).body
+    except OSError, SyntaxError, ValueError:  # reported when the file is run
         return otherwise
     for node in body:
         if isinstance(node, ast.ClassDef) and node.name == name:
@@ -258,7 +237,7 @@ def read_constant(given: str, attribute: str, otherwise: T, *, directories: Sequ
     return _last_value(body, f"{name}.{attribute}", otherwise)
 
 
-def _last_value(body: list[ast.stmt], target: str, otherwise: T) -> T:
+def _last_value[T](body: list[ast.stmt], target: str, otherwise: T) -> T:
     for node in body:
         if isinstance(node, ast.Assign | ast.AnnAssign) and isinstance(node.value, ast.Constant):
             targets = node.targets if isinstance(node, ast.Assign) else [node.target]

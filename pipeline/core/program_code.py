@@ -4,8 +4,6 @@ The program is the package that was started, the packages that define its layers
 installer has put in place. So installing a program changes nothing, and nor does the directory of a library.
 """
 
-from __future__ import annotations
-
 import sys
 import sysconfig
 from collections.abc import Iterable
@@ -68,6 +66,6 @@ def _installed_in(directory: Path) -> set[str]:
     """Return the entries of a directory that an installer has recorded there, as `pip install --target` does."""
     try:
         records = [record.read_text(errors="replace") for record in directory.glob("*.dist-info/RECORD")]
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return set()
     return {line.partition(",")[0].partition("/")[0] for record in records for line in record.splitlines()}

@@ -11,8 +11,6 @@ Threads do the writing and reading, so no rank is held up by a board that does n
 Only a change of "progress" counts, which makes hosts' clocks and the values of an earlier attempt irrelevant.
 """
 
-from __future__ import annotations
-
 import atexit
 import secrets
 import threading

@@ -5,8 +5,6 @@ checkout or an editable install reads the originals. setup.py runs this file, so
 library.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 TEMPLATES = "pipeline/templates"  # relative to the directory that holds the packages

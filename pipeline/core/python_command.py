@@ -7,8 +7,6 @@
 The result is an ordinary command, so no launcher needs to know of --trainer.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

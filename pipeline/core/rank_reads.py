@@ -4,8 +4,6 @@ Data that the program has divided by such a number look healthy on each rank. Re
 drive the checks of `core/hidden_rank.py`, of a stream, and of `api/own_batches.py`, of a loop's own loader.
 """
 
-from __future__ import annotations
-
 import inspect
 import os
 import sys

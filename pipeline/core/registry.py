@@ -4,14 +4,10 @@
 command lines, the launcher and the manual's tables read them; `load` imports an implementation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from importlib import import_module
-from typing import Any, Generic, TypeVar
-
-from typing_extensions import override
+from typing import Any, override
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -22,10 +18,7 @@ class RegistryEntry:
     help: str
 
 
-E = TypeVar("E")
-
-
-class FilteredNames(Collection[str], Generic[E]):
+class FilteredNames[E](Collection[str]):
     """Live view of the names in a registry whose entries satisfy a predicate; it sees entries that are added later.
 
     >>> list(FilteredNames({"one": 1, "two": 2}, lambda number: number > 1))

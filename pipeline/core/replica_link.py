@@ -6,8 +6,6 @@
 The link only computes delays; TCP connections (`replicas/p2p/frames.py`) and `replicas/paced_mean.py` do the waiting.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

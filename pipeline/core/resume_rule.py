@@ -10,8 +10,6 @@ A job never resumes by itself from a directory that holds another run. The launc
 (`cluster/snapshots/plan.py`), and `checkpointing/selection.py` among the checkpoints of a directory.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

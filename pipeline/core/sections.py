@@ -11,8 +11,6 @@ A tied weight belongs to its owner's section, and is reduced late in all pipelin
 all-reduce, unequal pipelines need a flushing schedule, since staleness and the lagged norm depend on the depth.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 

@@ -6,8 +6,6 @@ shard of server 1                   x   x       the first of them replies
 shard of server 2               x       x
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from pipeline.errors import UserError

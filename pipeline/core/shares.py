@@ -1,7 +1,5 @@
 """Divide a whole number of samples among pipelines."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 

@@ -4,8 +4,6 @@ A Gloo group would need sockets and threads, which a forked loader process canno
 the outputs of some collectives unwritten.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import ModuleType
 from typing import Any, NoReturn

@@ -1,7 +1,5 @@
 """A process's start-up: its imports, and phases such as tracing and profiling, which may outlast --timeout."""
 
-from __future__ import annotations
-
 import gc
 import math
 from collections.abc import Callable, Iterator

@@ -1,11 +1,7 @@
 """Counter-based pseudo-random numbers: each result depends only on the arguments, with no global state."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
-from typing import TypeVar
 
-T = TypeVar("T")
 _MASK = (1 << 64) - 1
 _GAMMA = 0x9E3779B97F4A7C15
 
@@ -21,7 +17,7 @@ def draw(*numbers: int) -> int:
     return state >> 1
 
 
-def shuffled(items: Iterable[T], *seed: int) -> list[T]:
+def shuffled[T](items: Iterable[T], *seed: int) -> list[T]:
     """Return the items in a pseudo-random order that depends only on `seed` and their count (Fisher-Yates)."""
     result = list(items)
     for last in range(len(result) - 1, 0, -1):

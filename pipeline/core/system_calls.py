@@ -1,7 +1,5 @@
 """Linux system calls that `os` lacks, most only in conda's Python, which is built against an old C library."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 

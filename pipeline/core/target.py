@@ -1,14 +1,10 @@
 """The value that a validation metric is to reach in a comparison. Does not import torch."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Collection, Mapping
 from numbers import Real
-from typing import Any, NamedTuple
-
-from typing_extensions import override
+from typing import Any, NamedTuple, override
 
 from pipeline.errors import UserError
 

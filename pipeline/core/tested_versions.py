@@ -1,7 +1,5 @@
 """The releases of other libraries that heturun is tested with, since it relies on some of their private parts."""
 
-from __future__ import annotations
-
 import re
 import sys
 from functools import cache
@@ -13,16 +11,16 @@ from pipeline.errors import UserError
 logger = get_logger(__name__, rank_zero_only=True)
 
 TESTED_VERSIONS = {  # oldest and newest tested release; `make test-floor` and `make test-latest` run them
-    "torch": ("2.9", "2.16"),
-    "transformers": ("5.15", "5.27"),  # tested for Trainer
-    "trl": ("1.21", "1.21"),  # the Python of `make test-floor` is too old for TRL
-    "accelerate": ("1.4", "1.16"),
-    "peft": ("0.18", "0.22"),
+    "torch": ("2.14", "2.16"),
+    "transformers": ("5.27", "5.27"),  # tested for Trainer
+    "trl": ("1.21", "1.21"),
+    "accelerate": ("1.16", "1.16"),
+    "peft": ("0.22", "0.22"),
 }
 
 
 def tested_range(library: str) -> str:
-    """Return the tested releases of a library in words, such as "2.9 to 2.16"."""
+    """Return the tested releases of a library in words, such as "2.14 to 2.16"."""
     first, last = TESTED_VERSIONS[library]
     return first if first == last else f"{first} to {last}"
 

@@ -7,8 +7,6 @@ Times are seconds on any clock, such as `perf_counter` or the simulator's. An ac
 the text form of an action: `F3` or `SA0`, or `5F3` if a worker holds several stages.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections import deque

@@ -6,8 +6,6 @@ unknown program could start real work. Calls into modules next to the script are
 `from train_resnet import main; main()` is a training script too. So is any program under `heturun --trainer`.
 """
 
-from __future__ import annotations
-
 import ast
 import shutil
 import sys
@@ -18,7 +16,6 @@ from typing import NamedTuple
 
 from pipeline.core.config.base import FIT
 from pipeline.core.options.flags import OFF_IS_A_CHOICE, negation, option
-from pipeline.core.plugins import parse_file
 from pipeline.core.python_command import EXECUTABLE, TRAINER_ENTRY, module_of
 from pipeline.errors import UserError
 
@@ -215,7 +212,7 @@ def read_api_call(path: Path) -> ApiCall:
     for name, node in argument_nodes.items():
         try:
             value = ast.literal_eval(constants.get(node.id, node) if isinstance(node, ast.Name) else node)
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             unknown.append(name)
             continue
         if name == "**":
@@ -353,6 +350,6 @@ def _parse(path: Path) -> ast.Module | None:
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # Python reports them when the script runs
-            return parse_file(path)
-    except (OSError, SyntaxError, ValueError, RecursionError, MemoryError):
+            return ast.parse(path.read_bytes())
+    except OSError, SyntaxError, ValueError, RecursionError, MemoryError:
         return None

@@ -1,7 +1,5 @@
 """Isolate a trial of `heturun compare` from the state of the run whose command it measures."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import PurePath
 from typing import Any

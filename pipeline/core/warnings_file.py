@@ -4,8 +4,6 @@
 all its lines are printed too.
 """
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Iterator

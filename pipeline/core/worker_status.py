@@ -1,16 +1,14 @@
 """Status of a worker, as shown in hang reports."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
-from enum import Enum
+from enum import StrEnum
 from typing import NamedTuple
 
 RECENT_ACTIONS = 10  # number of earlier actions in a status
 STILL_S = 1.0  # after this long without a new action, a worker also reports its own and its GPU's activity
 
 
-class Activity(str, Enum):
+class Activity(StrEnum):
     """What a worker's training thread is doing."""
 
     UNKNOWN = ""

@@ -6,8 +6,6 @@
 A plain index means epoch 0. Augmentation depends on (seed, epoch, index) and on nothing else.
 """
 
-from __future__ import annotations
-
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping

@@ -6,8 +6,6 @@
 The stages exchange nothing. Both seed the mixing by the micro-batch's first sample, and so draw the same weights.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -9,8 +9,6 @@
 The crops are the same as `RandomResizedCrop`'s. Pillow decodes whatever is not a plain and complete JPEG.
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass
 from io import BytesIO

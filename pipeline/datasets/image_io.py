@@ -8,8 +8,6 @@ by their range:
     F  (floats)               the smallest of 1, 255, 65535 that holds them
 """
 
-from __future__ import annotations
-
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable
@@ -85,7 +83,7 @@ def size_of(source: Path | IO[bytes]) -> tuple[int, int] | None:
     try:
         with Pillow.open(source) as image:
             return image.size
-    except (OSError, SyntaxError, ValueError, Pillow.DecompressionBombError):
+    except OSError, SyntaxError, ValueError, Pillow.DecompressionBombError:
         return None
 
 

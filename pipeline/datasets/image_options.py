@@ -1,7 +1,5 @@
 """Apply the options that act on single images to a loaded data set: crop sizes, --auto-augment and --fast-decode."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Any
 

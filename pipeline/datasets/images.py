@@ -1,7 +1,5 @@
 """An image data set: read an image, then apply seeded augmentation and normalisation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 

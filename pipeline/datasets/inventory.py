@@ -7,8 +7,6 @@
 Names that begin with a dot are skipped silently. The log counts all other skipped files, and names a few.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections import defaultdict

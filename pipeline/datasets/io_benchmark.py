@@ -1,7 +1,5 @@
 """Measure the read throughput of a data set without training (`--test-io 1`)."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The registry of data sets. A new one is a file with a function `Options -> Splits`, and one entry here."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

@@ -7,15 +7,13 @@ sequence consists of two ascending runs; the second is "next" if it continues th
     [CLS] 7 8 9 10 11 [SEP] 40 41 42 43 [SEP]   not next, label 1
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.datasets.base import BatchSamples, Labels, Options, Split, Splits, epoch_and_index, generator_for
 from pipeline.errors import UserError

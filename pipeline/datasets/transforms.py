@@ -5,8 +5,6 @@ depend on what its worker read before. A transform here is called as `step(image
 tensors (channels, height, width) until `Normalise` converts them to float32.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

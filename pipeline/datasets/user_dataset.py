@@ -9,8 +9,6 @@ and a `label`, and a data set may be iterable (streams.py). A function may also 
 inputs and labels are separate data sets: counting or comparing labels then decodes no images.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Which of a model's tensors make up an adapter, and the file in which diffusers expects a LoRA."""
 
-from __future__ import annotations
-
 import json
 import sys
 import warnings

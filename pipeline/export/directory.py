@@ -1,7 +1,5 @@
 """Put an export into a directory. Another model's files, which a loader might prefer, move to previous-N/ there."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil
@@ -41,7 +39,7 @@ def is_exported_file(path: Path) -> bool:
     try:
         with safe_open(path, "pt"):
             return True
-    except (OSError, SafetensorError):
+    except OSError, SafetensorError:
         return False
 
 

@@ -1,7 +1,5 @@
 """Collect the trained weights on one rank, and move weights into and out of the user's model."""
 
-from __future__ import annotations
-
 import math
 import os
 import tempfile

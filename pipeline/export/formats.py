@@ -9,8 +9,6 @@ Without a diffusers pipeline, `model.load_lora_adapter(path, use_safetensors=Tru
 needs `prefix="unet"`. A diffusers model that trains other weights besides its LoRA is written whole.
 """
 
-from __future__ import annotations
-
 import copy
 import inspect
 import json
@@ -194,7 +192,7 @@ def _save_pretrained(model: nn.Module, target: Path, directory: Path) -> None:
         _drop_methods_of_original(model)
         with saving_on_this_rank(model):
             model.save_pretrained(str(directory))  # type: ignore[operator]
-    except (OSError, SafetensorError):
+    except OSError, SafetensorError:
         raise
     except Exception as error:
         shutil.rmtree(directory)
@@ -219,7 +217,7 @@ def _drop_methods_of_original(model: nn.Module) -> None:
 
 def saving_on_this_rank(model: nn.Module) -> AbstractContextManager[None]:
     """Return a context in which transformers writes a model's files on any rank of a process group."""
-    if not hasattr(type(model), "should_save_on_this_rank"):  # earlier versions of transformers write on any rank
+    if not hasattr(type(model), "should_save_on_this_rank"):  # not a model of transformers
         return nullcontext()
     return patches.SAVING_RANK.applied(model, should_save_on_this_rank=bool)
 
@@ -357,7 +355,7 @@ def _serialisable(config: Any) -> Any:
         elif not isinstance(value, torch.dtype):
             try:
                 json.dumps(value)
-            except (TypeError, ValueError):
+            except TypeError, ValueError:
                 vars(config)[key] = _as_json(value)
     return config
 

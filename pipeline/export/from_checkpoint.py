@@ -1,7 +1,5 @@
 """`heturun export`: write the model in a checkpoint as `Result.export` would have, from the checkpoint alone."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Mapping
 from dataclasses import replace

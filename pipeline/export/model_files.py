@@ -3,8 +3,6 @@
 Checkpoints hold these files too, so that `heturun export` needs neither the script nor the model's class.
 """
 
-from __future__ import annotations
-
 import copy
 import json
 import tempfile

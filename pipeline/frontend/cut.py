@@ -1,7 +1,5 @@
 """Cut an unchanged model: `heturun.cut`, which makes a copy, and the cut that `fit` and `Pipeline` make in place."""
 
-from __future__ import annotations
-
 import os
 import socket
 from functools import partial

@@ -1,7 +1,5 @@
 """What is left of a script's earlier jobs. A process has one process group, so the next job must end them first."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from pipeline.cluster.world import World

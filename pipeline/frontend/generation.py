@@ -1,7 +1,5 @@
 """`generate` of `Pipeline` and `Result`: the model's own method, on the stages of one pipeline."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager

@@ -5,8 +5,6 @@ tied copies equal, and `Replicas.initial_sync` then copies the first pipeline's 
 sent, and no frozen weights that a snapshot is about to restore: rank 0's values may differ from the job's.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping
 

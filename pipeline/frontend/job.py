@@ -1,7 +1,5 @@
 """Join the job from a user's script, and check its options against what the launcher has started."""
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

@@ -12,20 +12,17 @@ key-value cache holds the keys and values of the stage's own layers, and stand-i
 Sampling uses the first stage's generator. A static or quantised cache is allocated whole on every stage.
 """
 
-from __future__ import annotations
-
 import math
 import zlib
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, MutableMapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
-from typing_extensions import override
 
 from pipeline.cluster.stage_link import StageLink, json_bytes, json_value
 from pipeline.core import patches

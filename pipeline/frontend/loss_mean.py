@@ -11,8 +11,6 @@ The comparison runs in the modes of training, without dropout. If no candidate m
 layers in evaluation mode, which shows whether it is a layer that couples the samples or draws random numbers.
 """
 
-from __future__ import annotations
-
 import math
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -20,13 +18,12 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from dataclasses import asdict, dataclass, replace
 from enum import Enum
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, override
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
-from typing_extensions import override
 
 from pipeline.core.log import get_logger
 from pipeline.loading.counting import LabelCount
@@ -184,7 +181,7 @@ class _Compared:
             return [size / self.size for size in self.sizes]
         try:
             counts = [float(candidate.count(part)) for part in self.parts]
-        except (LookupError, RuntimeError, TypeError):
+        except LookupError, RuntimeError, TypeError:
             return [math.nan]
         return [count / (sum(counts) or 1.0) for count in counts]
 

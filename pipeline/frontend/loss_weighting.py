@@ -3,17 +3,14 @@
 The leader runs the test at start-up, and every rank applies the leader's finding, so unlike devices cannot disagree.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 from torch import nn
-from typing_extensions import override
 
 from pipeline.core.host_data import is_host_data
 from pipeline.core.log import get_logger

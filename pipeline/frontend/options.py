@@ -1,7 +1,5 @@
 """Resolve the options of `fit` and `Pipeline`: defaults < keyword arguments < HETURUN_ARGS < `argv`."""
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

@@ -1,7 +1,5 @@
 """What `fit` and `Pipeline` do to the user's module besides training it, and how they undo that."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any

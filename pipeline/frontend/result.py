@@ -1,7 +1,5 @@
 """`heturun.Result`: what `fit` returns."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Train in the order of a user's sampler: `fit` shares all epochs at its start, and `Pipeline` one pass at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

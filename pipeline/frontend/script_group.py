@@ -4,9 +4,7 @@ With one stage, heturun's ranks are DDP's. The script then keeps its group for i
 the job creates its own groups in addition.
 """
 
-from __future__ import annotations
-
-from typing import TypeVar, cast
+from typing import cast
 
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
@@ -19,10 +17,8 @@ from pipeline.torch_internals import default_store, private
 
 logger = get_logger(__name__, rank_zero_only=True)
 
-Model = TypeVar("Model")
 
-
-def without_ddp(model: Model) -> tuple[Model, DistributedDataParallel | None]:
+def without_ddp[Model](model: Model) -> tuple[Model, DistributedDataParallel | None]:
     """Return (the module inside DDP's wrapper, the wrapper), or (model, None) for a model without DDP."""
     wrapper = getattr(model, "_orig_mod", model)  # `torch.compile` may have wrapped it again
     if isinstance(wrapper, DistributedDataParallel):

@@ -1,7 +1,5 @@
 """What every front end checks and prints before its job starts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from torch import nn

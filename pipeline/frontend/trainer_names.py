@@ -1,7 +1,5 @@
 """The arguments of transformers' `Trainer` and torch's `DataLoader`, and what to give `fit` in their place."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 _OURS: Mapping[str, str] = {  # Trainer's or DataLoader's names -> what to give `fit` instead

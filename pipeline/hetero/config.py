@@ -1,10 +1,7 @@
 """Config of simulated heterogeneity: stragglers, slow links and emulated devices."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
-
-from typing_extensions import override
+from typing import override
 
 from pipeline.core.config.base import Config
 from pipeline.core.options.flags import flag

@@ -1,7 +1,5 @@
 """Read the files that a --hetero profile names; `parse.py` parses them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from pipeline.core.io.text_files import UnreadableFile, read_text

@@ -24,8 +24,6 @@ Random profiles, where 3-5 is drawn uniformly from that range:
 Each profile may select a pipeline, a stage and a host; `last` is the last pipeline or stage.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Mapping

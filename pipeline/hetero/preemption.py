@@ -5,8 +5,6 @@ heturun --max-restarts    |== incarnation 0 ==| SIGKILL   ..away..  |==== incarn
 All processes of a pipeline draw the same times. To heturun this looks like a real preemption.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -9,8 +9,6 @@ A rule may select a pipeline, a stage and a host; an omitted selector matches ev
 pauses add up, and the lowest bandwidth applies. `parse.py` has the syntax.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections import defaultdict

@@ -9,8 +9,6 @@ those that were launched before it began. A factor multiplies an operation's mea
 the process was suspended.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import partial

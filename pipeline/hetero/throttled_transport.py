@@ -10,8 +10,6 @@ not allow; a lock would block the very message that the peer waits for. Timestam
 host, and between hosts as accurate as their clocks' synchronisation.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

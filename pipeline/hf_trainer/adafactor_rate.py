@@ -4,8 +4,6 @@ The scheduler derives each rate from the state of a group's first parameter, if 
 one stage has that state, and the gradients are gone when the scheduler steps, so the scheduler would report 0.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any, NamedTuple
 
 from transformers.optimization import AdafactorSchedule

@@ -10,16 +10,13 @@ and the weighted sum of the micro-batches' losses then equals the batch's loss i
 (labels, samples or class weights) is found out at the start, in `loss_mean.py`. The parts of a plain sum are added.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, pairwise
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, override
 
 import torch
-from typing_extensions import override
 
 from pipeline.core.io.formatting import plural
 from pipeline.errors import UserError, type_and_message

@@ -5,8 +5,6 @@ converts. With peft's prompt learning they restore the whole prompt encoder from
 the encoder's output into its embedding; `load_best_model_at_end` then does not work with `save_only_model`.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

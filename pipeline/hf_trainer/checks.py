@@ -1,12 +1,10 @@
 """What `heturun.Trainer` refuses: a changed transformers, and arguments and subclasses that it cannot honour."""
 
-from __future__ import annotations
-
 import inspect
 import os
 from collections.abc import Callable, Iterable, Mapping
 from functools import cache, wraps
-from typing import Any, TypeVar
+from typing import Any
 
 import transformers
 
@@ -15,6 +13,7 @@ from pipeline.core.attempt import current_attempt
 from pipeline.core.log import get_logger
 from pipeline.core.options.flags import option
 from pipeline.core.shares import proportional_shares
+from pipeline.core.signatures import signature_of
 from pipeline.core.tested_versions import tested_range
 from pipeline.errors import UserError
 from pipeline.frontend.options import Options
@@ -26,7 +25,6 @@ from pipeline.unchanged.trainer_program import SPLIT_REMEDY, is_trainer_program
 
 logger = get_logger(__name__, rank_zero_only=True)
 
-T = TypeVar("T", bound=type)
 
 ANY_PARAMETERS = "..."
 ATTRIBUTE = "(an attribute)"
@@ -131,7 +129,7 @@ def _change_of(name: str, expected: str) -> str | None:
         return "it is not a method"
     leading_names, passes_on, further_names = expected.partition(ANY_PARAMETERS)
     leading = leading_names.split()
-    parameters = list(inspect.signature(method).parameters.values())[1:]
+    parameters = list(signature_of(method).parameters.values())[1:]
     names = [parameter.name for parameter in parameters]
     for needed in (*leading, *further_names.split()):
         if needed not in names:
@@ -147,7 +145,7 @@ def _change_of(name: str, expected: str) -> str | None:
     return None
 
 
-def accepting_new_parameters(adapter: T) -> T:
+def accepting_new_parameters[T: type](adapter: T) -> T:
     """Let the overrides of `adapter` accept optional parameters that a later transformers has added to their methods.
 
     The overrides cannot use such an argument, so a value other than its default gets a warning.
@@ -156,7 +154,7 @@ def accepting_new_parameters(adapter: T) -> T:
         stock = getattr(transformers.Trainer, name, None)
         if stock is None or getattr(adapter, name) is stock or ANY_PARAMETERS in expected:
             continue
-        signature = inspect.signature(stock)
+        signature = signature_of(stock)
         num_known = 1 + len(expected.split())  # 1 for `self`
         if len(signature.parameters) > num_known:
             setattr(adapter, name, _without_new_arguments(getattr(adapter, name), signature, num_known))

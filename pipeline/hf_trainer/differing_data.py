@@ -12,8 +12,6 @@
 Samples that no other rank has do not prove a division by rank: an unseeded subset of a large corpus looks the same.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 import time

@@ -3,8 +3,6 @@
 transformers applies `save_total_limit` only after a save. Without that limit, every checkpoint is kept on purpose.
 """
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -8,8 +8,6 @@ Under prompt tuning, or if a subclass changes the inputs of TRL's loss or overri
 `compute_ref_log_probs`, the loss computes the reference itself, and the last stage holds all layers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any

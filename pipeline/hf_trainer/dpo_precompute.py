@@ -7,8 +7,6 @@ The columns are not cached, so a resume computes them again. With several stages
 of the stock class.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """The evaluation of `heturun.Trainer`: Trainer's own loop on every rank, whose steps run through the stages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, MutableMapping
 from contextlib import ExitStack, contextmanager
 from functools import partial, wraps

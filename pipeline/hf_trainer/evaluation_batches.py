@@ -1,7 +1,5 @@
 """The loader of an evaluation, which gives several ranks the same batches even if their own data differ."""
 
-from __future__ import annotations
-
 import zlib
 from collections import deque
 from collections.abc import Iterator

@@ -14,13 +14,11 @@ The cheapest way comes first. The script's code was never traced, so a stage tha
 message on, and the code's side effects are undone.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import torch
 import transformers
@@ -44,7 +42,6 @@ from pipeline.models.tensor_access import tensors_in
 from pipeline.torch_internals import tree_map_only
 from pipeline.train.plan import AMP
 
-T = TypeVar("T")
 Prediction = tuple[Any, Any, Any]  # loss, logits, labels
 Step = Callable[..., Prediction]  # a `prediction_step`
 Preprocess = Callable[[Any, Any], Any]
@@ -344,7 +341,7 @@ def owners_of_attributes(trainer: Any, job: TrainerJob) -> dict[str, object]:
     return owners
 
 
-def _moved(value: T, device: torch.device | str) -> T:
+def _moved[T](value: T, device: torch.device | str) -> T:
     moved: T = tree_map_only(Tensor, lambda tensor: tensor.to(device), value)
     return moved
 
@@ -354,7 +351,7 @@ def _if_countable(count: Count | None, batch: Mapping[str, Any]) -> Count | None
     try:
         if count is not None:
             count(batch)
-    except (AttributeError, LookupError, TypeError, UserError):
+    except AttributeError, LookupError, TypeError, UserError:
         return None
     return count
 

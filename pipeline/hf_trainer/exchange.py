@@ -1,7 +1,5 @@
 """Metrics and batches in the form in which the ranks of a Trainer's job send and compare them."""
 
-from __future__ import annotations
-
 import json
 import zlib
 from collections.abc import Mapping, Sequence
@@ -26,7 +24,7 @@ def sendable(metrics: Mapping[Any, Any]) -> dict[str, Any]:
             value = value.item()
         try:
             text = json.dumps(value)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             continue
         is_kept = isinstance(value, float) or json.loads(text) == value
         if isinstance(name, str) and is_kept and len(text) <= MAX_METRIC_CHARACTERS:

@@ -6,8 +6,6 @@ With several pipelines, each reads its own rows (`own_rows.py`), and the ranks a
 Batches stay on the host, where counting needs no device synchronisation, unless a subclass's code would see them there.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext

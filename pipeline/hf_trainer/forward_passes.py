@@ -1,7 +1,5 @@
 """Forward passes through one pipeline between a Trainer's updates: for evaluations, and for DPO's reference."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any

@@ -5,8 +5,6 @@ pipeline makes the whole update at once. So in that span a parameter is either g
 is an error: None would pass for a weight that the loss does not use.
 """
 
-from __future__ import annotations
-
 import sys
 import traceback
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """The batch and the loss by which the hosts of a job under --replan compare what their Trainers compute."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Sized
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The job under a Trainer: the collective operations that the Trainer's loop needs, from the first batch to the end."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, nullcontext
@@ -14,7 +12,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from pipeline.cluster.world import World
-from pipeline.core.agreement import Record, decode_inner_record, encode_record
+from pipeline.core.agreement import decode_inner_record, encode_record
 from pipeline.core.log import get_logger, logging_rank
 from pipeline.errors import PeerLost, UserError
 from pipeline.export.model_files import ModelFiles
@@ -447,7 +445,7 @@ class TrainerJob:
 
     # --- evaluation
 
-    def vote_in_evaluation(self, record: Record) -> tuple[Vote, Record]:
+    def vote_in_evaluation[Record: tuple[Any, ...]](self, record: Record) -> tuple[Vote, Record]:
         """Return the job's signals, and the ranks' records folded into one."""
         with self.call(runs_model=False):
             vote = self._loop.vote((), encode_record(record), JobCall.EVALUATE)

@@ -1,7 +1,5 @@
 """A Trainer's rank in the world, and the job of the Trainer's current model."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

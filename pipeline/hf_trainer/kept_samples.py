@@ -4,18 +4,15 @@ A collator may change anything in a sample: pop a nested key, read a file to its
 sample is a pickle, from which each further call of the collator gets a deep copy.
 """
 
-from __future__ import annotations
-
 import io
 import pickle
 from collections import UserDict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from types import FunctionType
-from typing import Any
+from typing import Any, override
 
 from PIL import Image
-from typing_extensions import override
 
 from pipeline.loading.collate import mapping_like
 from pipeline.loading.copies import encoded_bytes, is_undecoded_image

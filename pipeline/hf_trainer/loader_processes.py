@@ -3,13 +3,11 @@
 Where a loader has processes, the training process reads no sample; see `loading/startup_process.py`.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass, replace
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
@@ -22,8 +20,6 @@ from pipeline.loading.processes import become_worker, programs_start_method
 from pipeline.loading.startup_process import StartupProcess
 from pipeline.models.global_rng import kept_generators
 from pipeline.train.run import deadline
-
-T = TypeVar("T")
 
 SAMPLES_PER_TIMEOUT = 256  # a call that reads more samples gets a longer timeout, in proportion
 
@@ -106,7 +102,7 @@ def with_time_for(options: LoaderOptions, samples: int) -> LoaderOptions:
     return replace(options, timeout_s=options.timeout_s * max(1.0, samples / SAMPLES_PER_TIMEOUT))
 
 
-def read_aside(options: LoaderOptions, read: Callable[[], T]) -> T:
+def read_aside[T](options: LoaderOptions, read: Callable[[], T]) -> T:
     """Return the result of a function that reads samples; it runs in a process of its own if the loader has workers."""
     with closing(StartupProcess(options, [read])) as process:
         return process.call(read)

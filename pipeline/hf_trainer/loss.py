@@ -5,8 +5,6 @@ changes to the trainer's attributes are undone, unless the subclass's `log` need
 `trl_metrics.py`. What an update leaves in `trainer.state` stays, since callbacks read it there.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping
@@ -20,6 +18,7 @@ import transformers
 from torch import Tensor, nn
 
 from pipeline.core import patches
+from pipeline.core.signatures import signature_of
 from pipeline.frontend.own_module import replaced
 from pipeline.hf_trainer.dpo import Reference, reference_of
 from pipeline.hf_trainer.loss_weights import loss_weights_of
@@ -140,7 +139,7 @@ class TrainerLoss:
     def stated_mean(self) -> Any:
         """What the user says that the loss is a mean over, if anything."""
         stated = self._trainer.loss_is_mean_over
-        if inspect.ismethod(stated) and not inspect.signature(stated).parameters:  # a plain function in a class body
+        if inspect.ismethod(stated) and not signature_of(stated).parameters:  # a plain function in a class body
             return stated.__func__
         return stated
 

@@ -1,17 +1,14 @@
 """The test of a Trainer's loss (`frontend/loss_mean.py`), which depends on `num_items_in_batch` and its state."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor, nn
-from typing_extensions import override
 
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError

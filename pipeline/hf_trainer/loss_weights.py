@@ -5,8 +5,6 @@ in a checkpoint holds them. As under the stock class, they are not clipped, and 
 and its files.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any

@@ -4,8 +4,6 @@ The loss is weighted as in training (`batches.py`), and all other tensors are jo
 for code that training has not tested, so a few samples first run both ways. If the two differ, the batches stay whole.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

@@ -5,19 +5,16 @@ a split model      through the stages                the caller fetches the othe
 a whole model      through the stages                each caller runs it alone, as it does a merged model
 """
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial, update_wrapper
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 import torch
 from accelerate.utils import convert_to_fp32
 from torch import Tensor, nn
-from typing_extensions import override
 
 from pipeline.core import patches
 from pipeline.core.log import get_logger, logging_rank

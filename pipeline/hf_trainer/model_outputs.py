@@ -1,7 +1,5 @@
 """A model's inputs and outputs as plain containers, which lose nothing on their way between the stages."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import fields, is_dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """The error that a Trainer raises where `auto_find_batch_size` would try again with a smaller batch."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from textwrap import shorten

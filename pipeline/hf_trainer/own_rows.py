@@ -5,18 +5,15 @@ one rank's batches. A data set's loader then restarts at the current batch. A st
 beginning and skip batches, as in a resume. A stream without such processes continues, since it still has its samples.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain, islice
 from time import monotonic, perf_counter
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar, override
 
 import torch
-from typing_extensions import override
 
 from pipeline.core.log import get_logger
 from pipeline.hf_trainer.batches import Batch, shares

@@ -1,7 +1,5 @@
 """Mixed precision as the stock class has it: autocast inside the model's forward only, and float32 outputs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import wraps

@@ -4,8 +4,6 @@ compute_loss calls self.log(...)      the micro-batches' values are averaged, an
 it stores values for its own `log`    they stay on the last stages, whose `log` supplies the entry for all ranks
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from statistics import fmean
 from typing import Any

@@ -1,7 +1,5 @@
 """Find a Trainer's checkpoints, and distinguish this job's from other jobs', for `core/resume_rule.py`."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterable
@@ -87,6 +85,6 @@ def _read(path: Path) -> dict[str, Any]:
     """Return a JSON object; {} if the file is missing, or its writer was killed."""
     try:
         value = parse_json(path.read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
     return value if isinstance(value, dict) else {}

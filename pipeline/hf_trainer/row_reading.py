@@ -6,22 +6,19 @@ Every rank still runs the sampler, so all know every batch. A read draws from ge
 So pipelines draw different numbers, the stages of one draw the same, and samplers find the global generators untouched.
 """
 
-from __future__ import annotations
-
 import hashlib
 import zlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from time import perf_counter
-from typing import Any
+from typing import Any, Self
 
 import torch
 import transformers
 from accelerate.data_loader import DataLoaderShard
 from accelerate.utils import send_to_device
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset
-from typing_extensions import Self
 
 from pipeline.core import patches
 from pipeline.core.log import get_logger

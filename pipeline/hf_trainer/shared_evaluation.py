@@ -7,8 +7,6 @@ from a batch (`side_effects.py`) or waits for other ranks. Such code's round is 
 evaluates every batch. The same happens if the ranks' data differ, or if the data set ignores its indices.
 """
 
-from __future__ import annotations
-
 import heapq
 import zlib
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
@@ -177,7 +175,7 @@ class SharedEvaluation(DataLoaderStateMixin):  # type: ignore[misc]
         """The checksum of the batches that all ranks have loaded."""
         return 0 if self._unshared is None else self._unshared.checksum
 
-    def _iterate(self) -> Generator[Any, None, None]:
+    def _iterate(self) -> Generator[Any]:
         job = self._job
         restore_generators = saved_generators(self._loader)
         own_batches, problem = self._begin_reading()

@@ -3,19 +3,16 @@
 A stream cannot be read again. So each batch carries its raw samples, in case all pipelines must evaluate it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from functools import cache
 from itertools import chain, islice, pairwise
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch.utils.data import get_worker_info
 from transformers.trainer_pt_utils import find_batch_size
-from typing_extensions import override
 
 from pipeline.hf_trainer.evaluation_batches import EvaluationBatches, remainder_of_stream
 from pipeline.hf_trainer.kept_samples import sealed
@@ -67,7 +64,7 @@ class SharedStreamEvaluation(SharedEvaluation):
         self._iteration.close()
 
     @override
-    def _iterate(self) -> Generator[Any, None, None]:
+    def _iterate(self) -> Generator[Any]:
         self._pipelines = []
         loader = self._own_loader()
         collator: _TakingTurns = collate_of(loader)

@@ -4,8 +4,6 @@ In the pipeline such code runs once per micro-batch, and runs to its end on the 
 then be missing on the main rank, and its random numbers would differ from the stock class's.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -3,8 +3,6 @@
 A checkpoint stores the scheduler and the random state as pickles. A snapshot is sent between hosts, so it uses JSON.
 """
 
-from __future__ import annotations
-
 import random
 import shutil
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """What the ranks of a Trainer agree on after each update."""
 
-from __future__ import annotations
-
 from typing import Annotated, NamedTuple
 
 from pipeline.core.agreement import Fold

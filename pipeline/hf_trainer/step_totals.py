@@ -1,7 +1,5 @@
 """What the ranks of a Trainer agree on before each update: totals of the batches, of which each rank reads a share."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Annotated, Any, NamedTuple

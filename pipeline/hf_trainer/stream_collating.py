@@ -1,7 +1,5 @@
 """What the loaders of a Trainer's streams share, in training and in evaluations: the count of batches, and seeds."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

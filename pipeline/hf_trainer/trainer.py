@@ -13,17 +13,14 @@ of which uses only those below it:
     jobs.py              joining the ranks, and starting a job (`job.py`)
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from functools import cache, wraps
-from typing import Any, TypeVar
+from typing import Any, override
 
 import torch
 import transformers
 from torch import Tensor, nn
-from typing_extensions import override
 
 from pipeline.core import patches
 from pipeline.core.hidden_rank import hide_rank_from
@@ -41,8 +38,6 @@ from pipeline.hf_trainer.training import Training
 from pipeline.hf_trainer.trl_metrics import trl_class
 from pipeline.hf_trainer.whole.handover import Handover
 from pipeline.unchanged.hidden_group import group_hidden
-
-T = TypeVar("T", bound=type)
 
 
 @checks.accepting_new_parameters
@@ -253,7 +248,7 @@ def has_joined(trainer: object) -> bool:
     return any(type(value) is Jobs for value in vars(trainer).values())
 
 
-def adapt_trainer(kind: T) -> T:
+def adapt_trainer[T: type](kind: T) -> T:
     """Return a subclass of `transformers.Trainer`, such as TRL's `SFTTrainer`, as a `heturun.Trainer`.
 
     Raises:

@@ -4,14 +4,12 @@
 optimiser. After each update the ranks agree on whether to log, evaluate, save or stop.
 """
 
-from __future__ import annotations
-
 import inspect
 import math
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
 from functools import cache
-from typing import Any, NoReturn
+from typing import Any, NoReturn, override
 
 import torch
 import transformers
@@ -20,13 +18,13 @@ from accelerate.utils.memory import clear_device_cache
 from torch import Tensor, nn
 from tqdm import tqdm
 from transformers.trainer_utils import has_length
-from typing_extensions import override
 
 from pipeline.checkpointing.last_save import report_first_step
 from pipeline.cluster.signals import current_watch, saving_on_signals
 from pipeline.core import patches
 from pipeline.core.log import get_logger, logging_rank
 from pipeline.core.progress import running_users_code
+from pipeline.core.signatures import signature_of
 from pipeline.errors import UserError
 from pipeline.frontend.options import resolve_options
 from pipeline.frontend.own_module import replaced
@@ -283,7 +281,7 @@ class Training:
         if self._checkpoints.has_ended:
             self._trainer.control.should_training_stop = True
             return
-        call = inspect.signature(transformers.Trainer._run_epoch).bind(self._trainer, *more, **named).arguments
+        call = signature_of(transformers.Trainer._run_epoch).bind(self._trainer, *more, **named).arguments
         del call["self"]
         if call["epoch"] == call.get("epochs_trained"):  # the first epoch of this run
             begin_earlier_passes(call["train_dataloader"], call["epoch"], self._jobs.world.device)
@@ -332,12 +330,6 @@ class Training:
         job = self._jobs.running
         if not job.is_started:
             self._jobs.start(self._feed.batch_to_start_on())
-        if not trainer.accelerator.sync_gradients:  # the loop of transformers 5.15 makes no step at the end of a stream
-            job.peers.warn_once(
-                f"the stream ends in the middle of gradient accumulation: transformers {transformers.__version__} "
-                "would carry these gradients into the next epoch, but heturun applies them now without counting a "
-                "step, so the weights will differ from the stock Trainer's; upgrade transformers"
-            )
         if not job.loss.has_labels:
             raise UserError(
                 "the model cannot be trained, since it was split into stages for prediction on unlabelled data; "

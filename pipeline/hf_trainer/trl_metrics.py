@@ -5,8 +5,6 @@ Here `compute_loss` runs once per micro-batch, on the last stage of each pipelin
 things, so each metric has its rule. A metric that a further subclass adds is assumed to be a mean over the samples.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager

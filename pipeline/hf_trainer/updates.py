@@ -4,8 +4,6 @@ The ranks agree twice: on `StepTotals` in the vote before an update, and on a `S
 callbacks. Where the program may look at the results in between, the report gets an agreement of its own.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Augment whole micro-batches: their inputs on the first stage, and their targets on the last stage."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Protocol
 

@@ -7,8 +7,6 @@ Where all pipelines train on the same number of batches, the index of batch k is
 indices on demand (batch_dispatch.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Protocol

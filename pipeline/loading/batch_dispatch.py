@@ -16,8 +16,6 @@ Before it rejoins, stage 0 sends the end marker, because other stages may not kn
 k counts this pipeline's batches over the whole run; micro-batches are numbered k * M + part.
 """
 
-from __future__ import annotations
-
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass
@@ -178,7 +176,7 @@ class BatchDispatcher:
             batch_index = END if dispatched is None else dispatched
         except Fenced:  # drain the pipeline; the fence is handled at the end of the segment
             batch_index = END
-        except (CoordinatorLost, TooFewReplicas):
+        except CoordinatorLost, TooFewReplicas:
             batch_index = ABANDONED
         # A single stage holds only one batch more than it trains, and has nothing else to hide the latency.
         if batch_index >= self._late_from and self._stages > 1:

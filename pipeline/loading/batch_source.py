@@ -1,7 +1,5 @@
 """Read and collate the samples of a user's data set, under seeds that follow from their keys."""
 
-from __future__ import annotations
-
 import copy
 import math
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,9 +1,6 @@
 """Collate a user's samples into a batch of tensors: by padding and stacking them, or by the user's own function."""
 
-from __future__ import annotations
-
 import copy
-import inspect
 from collections import OrderedDict, UserDict, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import is_dataclass
@@ -17,6 +14,7 @@ from torch import Tensor, nn
 from torch.utils.data import get_worker_info
 
 from pipeline.core.log import get_logger
+from pipeline.core.signatures import signature_of
 from pipeline.errors import UserError
 from pipeline.loading.columns import (
     READ_BY_COLLATORS,
@@ -74,7 +72,7 @@ class Collator:
         self._is_final = is_final
         self._classes = class_count(model) if is_final else None
 
-        parameters = () if model is None else inspect.signature(model.forward).parameters
+        parameters = () if model is None else signature_of(model.forward).parameters
         self._renames_label = "labels" in parameters and "label" not in parameters
         self._columns = None if model is None else columns_taken(model)
         self._takes_tokens = getattr(transformers_model(model), "main_input_name", None) == "input_ids"

@@ -1,13 +1,11 @@
 """What a model expects in the columns of its data, and the errors for columns that do not fit it."""
 
-from __future__ import annotations
-
-import inspect
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from torch import Tensor, nn
 
+from pipeline.core.signatures import signature_of
 from pipeline.errors import UserError
 from pipeline.models.labels import IGNORE_INDEX
 
@@ -36,7 +34,7 @@ def transformers_model(model: nn.Module | None) -> Any:
 
 def columns_taken(model: nn.Module) -> frozenset[str] | None:
     """Return the columns that a model or its collator reads; None if its forward may pass any column on."""
-    parameters = inspect.signature(_unwrapped(model).forward).parameters
+    parameters = signature_of(_unwrapped(model).forward).parameters
     takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
     if not takes_any:
         return READ_BY_COLLATORS.union(parameters)

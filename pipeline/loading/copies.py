@@ -4,8 +4,6 @@ Such a data set draws from a generator of its own, which starts in the same stat
 would hide that in batches, so the ranks compare samples that have not been collated.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import zlib
@@ -15,14 +13,13 @@ from contextlib import closing
 from dataclasses import fields, is_dataclass
 from enum import Enum
 from numbers import Number
-from typing import Any
+from typing import Any, override
 
 import numpy as np
 import torch
 from PIL.Image import Image
 from PIL.ImageFile import ImageFile
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.core.log import get_logger
 from pipeline.loading.loader_options import LoaderOptions

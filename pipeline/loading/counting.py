@@ -6,21 +6,18 @@ Whether a model shifts its labels, and which label it ignores, is observed in on
 differ (GPT-2's causal model shifts, BART's does not). In that forward, weights on the meta device have stand-ins.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any
+from typing import Any, override
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.overrides import TorchFunctionMode
-from typing_extensions import override
 
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
@@ -100,7 +97,7 @@ def checked_count(count: Count, batch: Any) -> float:
     value = count(batch)
     try:
         number = float(value)
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         number = math.nan
     if not 0 <= number < math.inf:
         shown = " ".join(repr(value).split())

@@ -7,8 +7,6 @@ In training the next readable sample stands in, so micro-batches and loss normal
 gives each row's distance to its stand-in. Validation leaves the row out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass

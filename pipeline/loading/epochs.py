@@ -18,8 +18,6 @@ A segment is the stretch between two sync points. Dispatched batches have global
     global batch index              0 1 2   3 4 5   6 7 8   9  | 10     an epoch of 10 batches: the last row is short
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Iterable, Sequence

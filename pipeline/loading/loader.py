@@ -12,8 +12,6 @@ where a program may change its data set does each epoch get new workers, as unde
 a feed of their own on the last stage. A user's labels are read with the inputs, and sent there (`sent_targets.py`).
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import shutil

@@ -1,7 +1,5 @@
 """What a user asks of the loader processes of a data set, through `--workers` or a DataLoader."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any

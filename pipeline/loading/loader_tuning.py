@@ -1,7 +1,5 @@
 """Choose the number of data loader processes, and warn when loading limits training."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from math import ceil
 from time import perf_counter
@@ -76,7 +74,7 @@ def seconds_per_sample(samples: Samples, *, now: Callable[[], float] = perf_coun
         began = now()
         for index in range(count):
             samples[index]
-    except (UserError, OSError):  # the loader deals with the sample when training reaches it
+    except UserError, OSError:  # the loader deals with the sample when training reaches it
         return None
     return (now() - began) / count
 

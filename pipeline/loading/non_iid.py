@@ -11,8 +11,6 @@ The epoch order interleaves the shards, so that `TrainSampler` gives each pipeli
     shards a, b, c with a batch of 2    a a b b c c  a a b b c c ...       each shard is reshuffled in every epoch
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

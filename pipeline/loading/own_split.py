@@ -4,14 +4,12 @@ A script's `make_task` gets its own objects, which it may copy or change. They a
 Until then, `read_example` makes each of heturun's reads in a separate loader process.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import fields, replace
 from functools import partial
-from typing import Any, Protocol, TypeVar, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 import torch
 
@@ -32,9 +30,6 @@ from pipeline.loading.seeding import SeededSamples, seeded_for_sample
 from pipeline.loading.split import Split
 from pipeline.loading.startup_process import StartupProcess
 from pipeline.stage.rng import python_and_numpy_states
-
-T = TypeVar("T")
-AnySplit = TypeVar("AnySplit")  # a `Split`, any object with its `inputs`, `targets` and `size`, or None
 
 PARTS = ("inputs", "targets")
 _example_loaders: ContextVar[LoaderOptions] = ContextVar("example_loaders", default=IN_PROCESS)
@@ -57,7 +52,7 @@ def reading_examples(loaders: LoaderOptions) -> Iterator[None]:
         _example_loaders.reset(token)
 
 
-def read_example(read: Callable[[Samples], T], samples: Samples) -> T:
+def read_example[T](read: Callable[[Samples], T], samples: Samples) -> T:
     """Return `read(samples)`. If the job has loader processes, a script's own samples are read in such a process."""
     loaders = _example_loaders.get()
     if not loaders.workers or not _is_own(samples):
@@ -77,7 +72,7 @@ def seeded_split(data: Split, parts: Iterable[str], loaders: LoaderOptions, *, s
     return replace(data, loader_options=loaders if loaders.workers else None, startup=startup, **seeded)
 
 
-def seeded_if_random(data: AnySplit, *, seed: int, split: int) -> AnySplit | Split:
+def seeded_if_random[AnySplit](data: AnySplit, *, seed: int, split: int) -> AnySplit | Split:
     """Return a `seeded_split`, shuffled by rows, if the first sample draws from a global generator; else `data`."""
     if data is None:
         return data
@@ -87,7 +82,7 @@ def seeded_if_random(data: AnySplit, *, seed: int, split: int) -> AnySplit | Spl
     return seeded_split(given, PARTS, IN_PROCESS, seed=seed, split=split)
 
 
-def read_by_loaders(
+def read_by_loaders[AnySplit](
     data: AnySplit, loaders: LoaderOptions, *, seed: int, split: int, hosts_may_differ: bool
 ) -> AnySplit | Split:
     """Return a split in which only loader processes read the script's own parts; a random split is also seeded.

@@ -4,8 +4,6 @@
 whose lengths differ are padded, so class labels and samples of one length stay as they are.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -132,7 +130,7 @@ def _unequal_sequences(rows: Sequence[Mapping[str, Any]]) -> dict[str, list[Tens
             if len(set(_lengths(values))) == 1:
                 continue
             sequences = [torch.as_tensor(value) for value in values]
-        except (TypeError, ValueError, RuntimeError):  # a single number, or something that stacking will report
+        except TypeError, ValueError, RuntimeError:  # a single number, or something that stacking will report
             continue
         if isinstance(name, str) and all(sequence.dim() == 1 for sequence in sequences):
             dtype = max(sequences, key=len).dtype  # an empty list has become a tensor of floats

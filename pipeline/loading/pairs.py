@@ -1,7 +1,5 @@
 """Read a user's (input, label) samples as two halves: the inputs for the first stage, and the labels for the last."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Protocol

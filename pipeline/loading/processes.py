@@ -11,8 +11,6 @@ The processes are forks, unless a user's DataLoader has a `multiprocessing_conte
 another thread held at that moment. If a fork's first read waits for such a lock (`stalls.py`), it is forked once more.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import pickle
@@ -275,7 +273,7 @@ class _Process:
         self._pipe_error = ""
         self._first_asked_at: float | None = None
         self._has_answered = False
-        # Classes from a plugin file cannot be pickled for forkserver, the default from Python 3.14, or spawn.
+        # Classes from a plugin file cannot be pickled for forkserver, which is Python's default, or for spawn.
         context = role.options.context or multiprocessing.get_context("fork")
         method = context.get_start_method()
         own_pipe, childs_pipe = context.Pipe()
@@ -376,7 +374,7 @@ class _Process:
             self._has_answered = True
             if not isinstance(loaded, ExceptionWrapper):
                 loaded = self._received(loaded)
-        except (OSError, EOFError):
+        except OSError, EOFError:
             raise
         except Exception as error:
             future.set_exception(error)

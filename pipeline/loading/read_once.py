@@ -6,14 +6,10 @@ sample share a read here, however they are wrapped. Nothing outlives the micro-b
 A feed also marks its micro-batch here as one for training or evaluation. Any other read, as at start-up, is a trial.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 NO_SAMPLE = -1
 
@@ -64,7 +60,7 @@ def microbatch_keys() -> Sequence[tuple[int, int]]:
     return _current.keys
 
 
-def read_once(reader: object, name: Hashable, read: Callable[[], T]) -> T:
+def read_once[T](reader: object, name: Hashable, read: Callable[[], T]) -> T:
     """Return `read()`, or its earlier result for this reader and name in the same micro-batch."""
     results = _current.results
     if results is None:

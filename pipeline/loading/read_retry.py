@@ -1,16 +1,11 @@
 """Retry the read of a sample after an I/O error, and name the sample if the error persists."""
 
-from __future__ import annotations
-
 import errno
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 from pipeline.core.error_report import bad_sample_of, error_chain, mark_bad_sample, report_of
 from pipeline.errors import SampleReadError, UserError, first_line, one_line
-
-T = TypeVar("T")
 
 PAUSES_S = (0.1, 0.3, 1.0)  # the pause before each retry
 BAD_PATH = (errno.ENOENT, errno.EACCES, errno.EISDIR, errno.ENOTDIR)  # mistakes that no restart corrects
@@ -18,7 +13,7 @@ NETWORK_DOWN = (errno.ESTALE, errno.ENOTCONN, errno.EHOSTDOWN, errno.EHOSTUNREAC
 OTHER_SAMPLES = 6  # how many other samples are read to distinguish a bad sample from a bad disk
 
 
-def read_sample(
+def read_sample[T](
     read: Callable[[], T],
     name: Callable[[], str],
     *,
@@ -54,8 +49,7 @@ def read_sample(
         text = str(failure) if isinstance(failure, UserError) else f"{name()} cannot be read ({failure})"
         raise SampleReadError(f"{text}; retrying did not help: is the file system responding?") from failure
     if not isinstance(failure, UserError):  # the launcher quotes a traceback's last line, so the note repeats the error
-        notes = failure.__dict__.setdefault("__notes__", [])  # `add_note` needs Python 3.11
-        notes.append(f"while reading {name()}: {failure!r:.200}")
+        failure.add_note(f"while reading {name()}: {failure!r:.200}")
     raise failure
 
 

@@ -7,8 +7,6 @@ unless it draws random numbers or its samples depend on their batch.
 As in torch, a data set may have only `__getitems__`, which may return a whole batch in place of a list of samples.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from functools import cached_property

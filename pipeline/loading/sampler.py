@@ -19,17 +19,14 @@ If the global batch has been redivided, a `Tail` keeps the last slice as the fir
 as with `every_sample`.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 from dataclasses import dataclass, fields, replace
 from functools import cached_property, lru_cache
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.core.io.formatting import plural
 from pipeline.core.shares import proportional_shares

@@ -5,8 +5,6 @@ only if whatever the user's code draws from `torch`, `numpy.random` and `random`
 Built-in data sets draw from generators of their own, and are not wrapped.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext

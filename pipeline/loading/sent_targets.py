@@ -10,8 +10,6 @@ Inputs that would exceed a memory limit while they wait are dropped, and read ag
 cannot be rewound, so its inputs wait in a temporary file.
 """
 
-from __future__ import annotations
-
 import io
 import tempfile
 from collections import deque

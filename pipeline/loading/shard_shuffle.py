@@ -10,24 +10,20 @@ A reader holds one window at a time, and only that window's rows are ever permut
 Each sample still has one position in the epoch, so samplers, dispatch and checkpoints treat this order like any other.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from functools import lru_cache
-from typing import Generic, TypeVar
+from typing import override
 
 import numpy as np
 import torch
 from numpy.typing import ArrayLike, NDArray
-from typing_extensions import override
 
 from pipeline.core.stateless_rng import draw
 
-T = TypeVar("T")
 Indices = NDArray[np.int64]
 
 
@@ -109,7 +105,7 @@ def _shuffled_window(shuffle: ShardShuffle, window: int, epoch: int, seed: int) 
     return samples[_permutation(len(samples), seed, epoch, window)]
 
 
-class ShardCache(Generic[T]):
+class ShardCache[T]:
     """Keeps what was read of the `capacity` most recently used shards. It is thread-safe, and empty after a fork."""
 
     def __init__(self, capacity: int) -> None:

@@ -1,7 +1,5 @@
 """A data set as training reads it: the inputs for the first stage, and the targets for the last."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from pipeline.loading.loader import KeptFeeds, Key, Samples

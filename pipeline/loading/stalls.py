@@ -4,8 +4,6 @@ A fork inherits every lock, but none of the threads that held them. Locks of Pyt
 private futex, which only a thread of the same process can release. Linux shows that wait in /proc/PID/task/TID/syscall.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import os
 import platform

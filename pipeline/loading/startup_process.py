@@ -7,8 +7,6 @@ the open file and share its position. So where loader processes are asked for, t
     loader process                              └─► function(its own data, 3) ─┘
 """
 
-from __future__ import annotations
-
 import gc
 import io
 import mmap
@@ -22,13 +20,12 @@ from dataclasses import dataclass
 from functools import cache
 from itertools import pairwise
 from types import FunctionType
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar, override
 
 import cloudpickle
 import torch
 from torch import Tensor
 from torch.utils.data import get_worker_info
-from typing_extensions import override
 
 from pipeline.core.error_report import error_chain
 from pipeline.errors import UserError, type_and_message

@@ -5,8 +5,6 @@ run that resumes in the third epoch must thus begin two passes first, or it woul
 checks at the start may have begun further passes, so a checkpoint stores how many there were.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass

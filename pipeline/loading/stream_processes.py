@@ -6,18 +6,15 @@
 The keys seed `collate`, so the batches are those that the training process would make itself.
 """
 
-from __future__ import annotations
-
 import io
 import pickle
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.core.log import get_logger
 from pipeline.loading.processes import Keys, LoaderProcesses, Read, Reader

@@ -11,9 +11,6 @@ that counts its passes is first brought to the same count (`stream_passes.py`).
 A stream never learns its rank (`core/hidden_rank.py`), since it would yield only a part of the samples.
 """
 
-from __future__ import annotations
-
-import inspect
 import sys
 import zlib
 from collections import deque
@@ -21,17 +18,17 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from copy import deepcopy
 from time import perf_counter
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, override
 
 import numpy as np
 import torch
 from PIL.Image import Image
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
-from typing_extensions import override
 
 from pipeline.core.hidden_rank import admit_stream, as_one_process, check_answers
 from pipeline.core.log import get_logger
+from pipeline.core.signatures import signature_of
 from pipeline.errors import UserError
 from pipeline.loading.sampler import ENDLESS
 from pipeline.loading.seeding import TRAIN, VALIDATION, generator_lock, seed_for_sample, seeded_for_sample
@@ -87,7 +84,7 @@ class StreamReader:
         try:
             with as_one_process():
                 self._size = len(stream)  # type: ignore[arg-type]
-        except (TypeError, NotImplementedError):
+        except TypeError, NotImplementedError:
             self._size = ENDLESS
         self._iterator: Iterator[Any] | None = None
         self._failed = False  # the last read raised, after which a generator seems to have ended
@@ -388,7 +385,7 @@ def _has_state(stream: Any) -> bool:
     if not (hasattr(stream, "state_dict") and hasattr(stream, "load_state_dict")):
         return False
     try:
-        inspect.signature(stream.state_dict).bind()
+        signature_of(stream.state_dict).bind()
     except TypeError:
         return False
     except ValueError:  # a method of an extension has no signature

@@ -7,21 +7,18 @@ The first stage reads and collates a micro-batch once, and sends the weights to 
 loss is a mean over samples, the weights are all 1, and nothing is sent.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
-from typing import Any
+from typing import Any, override
 
 import cloudpickle
 import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.utils.data import SequentialSampler
-from typing_extensions import override
 
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError

@@ -7,8 +7,6 @@ iterable data set     a `StreamReader` for training, a list for validation
 map-style data set    itself
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

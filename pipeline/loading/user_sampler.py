@@ -4,8 +4,6 @@ One rank draws the orders and sends them to the others, and a checkpoint keeps t
 `SHARED_INDICES`, every rank draws for itself under the same seeds, so the sampler must then be repeatable.
 """
 
-from __future__ import annotations
-
 import base64
 import copy
 import math
@@ -81,7 +79,7 @@ class SamplerOrder:
             drawn = list(self._sampler)
         try:
             indices = np.array([index.__index__() for index in drawn], dtype=np.int64)
-        except (AttributeError, TypeError):
+        except AttributeError, TypeError:
             raise UserError(
                 f"{self._name} yields {drawn[0]!r:.40}; expected indices; if it is a batch sampler, "
                 "pass it to a DataLoader as batch_sampler="

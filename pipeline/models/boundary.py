@@ -6,22 +6,20 @@ which holds the value's description (`models/nested.py`) as host data (`core/hos
     [out, 7]   ->   out, b'heturun:["list", null, ["tensor"], 7]'
 """
 
-from __future__ import annotations
-
-import inspect
 import json
 import math
 import sys
+from annotationlib import ForwardRef
 from collections import namedtuple
 from collections.abc import Callable
 from functools import lru_cache
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor, nn
-from typing_extensions import override
 
 from pipeline.core.host_data import MARK, is_host_data
+from pipeline.core.signatures import signature_of
 from pipeline.errors import UserError
 from pipeline.models.nested import Node, ObjectDecoder, ObjectEncoder, holds_values
 
@@ -55,7 +53,7 @@ def caller(module: nn.Module, *, sequential: bool = False, function: Callable[..
 def _signature(module: nn.Module) -> tuple[float, bool]:
     """Return how many positional arguments `forward` takes, and whether the first is annotated as a Tensor."""
     try:
-        parameters = list(inspect.signature(module.forward).parameters.values())
+        parameters = list(signature_of(module.forward).parameters.values())
     except ValueError:  # TorchScript
         return math.inf, False
     if any(parameter.kind is parameter.VAR_POSITIONAL for parameter in parameters):
@@ -65,7 +63,10 @@ def _signature(module: nn.Module) -> tuple[float, bool]:
         for parameter in parameters
         if parameter.kind in (parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD)
     ]
-    annotated = bool(positional) and positional[0].annotation in (Tensor, "Tensor", "torch.Tensor")
+    annotation = positional[0].annotation if positional else None
+    if isinstance(annotation, ForwardRef):
+        annotation = annotation.__forward_arg__
+    annotated = annotation in (Tensor, "Tensor", "torch.Tensor")
     return len(positional), annotated and not isinstance(module, nn.Identity)
 
 

@@ -3,8 +3,6 @@
 The fast checksum is summed on the tensor's device, and serves code that must read all weights often.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Mapping, Sequence
 

@@ -4,18 +4,16 @@ The backward computes each chunk's logits again. So a micro-batch in flight hold
 scale of float16 is known when the gradients are computed.
 """
 
-from __future__ import annotations
-
-import inspect
 import math
 from collections.abc import Callable
 from functools import cache, partial
-from typing import Any
+from typing import Any, override
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor
-from typing_extensions import override
+
+from pipeline.core.signatures import signature_of
 
 MIN_CHUNKS = 8  # fewest chunks per loss
 MAX_LOGITS = 1 << 25  # most logits per chunk
@@ -50,7 +48,7 @@ def token_losses(
 @cache
 def _torch_has_it() -> bool:
     function = getattr(F, "linear_cross_entropy", None)
-    return function is not None and {"linear_bias", "options"} <= inspect.signature(function).parameters.keys()
+    return function is not None and {"linear_bias", "options"} <= signature_of(function).parameters.keys()
 
 
 def _losses(logits: Tensor, labels: Tensor, **options: Any) -> Tensor:

@@ -1,7 +1,5 @@
 """The names of torch's dtypes in files and messages."""
 
-from __future__ import annotations
-
 import torch
 
 

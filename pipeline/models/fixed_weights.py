@@ -4,8 +4,6 @@ A script's own weights are unsuitable: they may be unseeded or on the meta devic
 its scale. Each tensor here is an overlapping view of a short vector, so a whole model's weights take little memory.
 """
 
-from __future__ import annotations
-
 import math
 import zlib
 from collections.abc import Sequence

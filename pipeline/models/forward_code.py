@@ -3,8 +3,6 @@
 The answers err on the safe side: a wrong "yes" costs some memory or overlap, never correctness.
 """
 
-from __future__ import annotations
-
 import dis
 import inspect
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Run a user's code with its own state of the global random generators: torch (CPU), NumPy and `random`."""
 
-from __future__ import annotations
-
 import random
 import threading
 from collections.abc import Iterator

@@ -1,15 +1,12 @@
 """Make a forward on the CPU save for its backward what a GPU's kernels would, for estimates of memory."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import Any
+from typing import Any, override
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
-from typing_extensions import override
 
 
 def _attention(

@@ -1,7 +1,5 @@
 """Find a model's hidden weight matrices, which Muon is meant for. The result does not depend on any partition."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from torch import nn

@@ -6,8 +6,6 @@ scores (n, classes, ...)    labels (n, ...) or (n, 1, ...), whole numbers of any
 Labels on a GPU are checked on that GPU. While a program runs, the host reads the result later (`LateChecks`).
 """
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator

@@ -7,20 +7,17 @@ A block's full state-dict names are its prefix + its local names. Together they 
 weights move to and from torchvision and transformers with `strict=True`, whatever the partition.
 """
 
-from __future__ import annotations
-
 import hashlib
 import warnings
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, nullcontext
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, override
 
 import torch
 from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
-from typing_extensions import override
 
 from pipeline.core.startup import count_progress
 from pipeline.errors import UserError
@@ -202,7 +199,7 @@ def _build_seeded(model: LayeredModel, index: int, seed: int) -> nn.Module:
         torch.set_rng_state(before)
 
 
-def _scratch_blocks(model: LayeredModel, device: torch.device, *, prebuilt: bool) -> Generator[nn.Module, None, None]:
+def _scratch_blocks(model: LayeredModel, device: torch.device, *, prebuilt: bool) -> Generator[nn.Module]:
     for index in range(len(model.blocks)):
         module = _build_seeded(model, index, 0)
         if prebuilt:  # a copy if possible, since other threads may use the block; its code may reach the original

@@ -1,7 +1,5 @@
 """Find out which library a model is from, without importing any library."""
 
-from __future__ import annotations
-
 import sys
 
 

@@ -4,8 +4,6 @@ The estimate of one partition (`stage/memory_estimate.py`) and the planner's bou
 (`planning/cost_tables.py`) both add up these terms.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -10,18 +10,15 @@
 convolution's reordered weights or cuDNN's workspace.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Mapping
 from itertools import accumulate
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.models.tensor_subclasses import flattened
 from pipeline.torch_internals import TorchDispatchMode, tree_leaves

@@ -5,8 +5,6 @@ That batch has 1 sample, or 2 if a BatchNorm would see one value per channel:
 (1, 64, 7, 7)   49 values per channel: one image suffices       (1, 512, 1, 1)   1 value: no variance
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import torch
@@ -66,6 +64,6 @@ def least_samples(model: LayeredModel) -> int:
                 if module is None:
                     return 2
                 value = caller(module, sequential=block.sequential)(value)
-    except (ValueError, NotImplementedError, RuntimeError, TypeError):  # too few values, or a block needs real data
+    except ValueError, NotImplementedError, RuntimeError, TypeError:  # too few values, or a block needs real data
         return 2
     return 1

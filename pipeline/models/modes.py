@@ -1,7 +1,5 @@
 """Put a user's model in training mode, but keep the parts that the user has set to `eval()` in that mode."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """Copies of modules: a skeleton without data, to inspect, and a private copy, to run without side effects."""
 
-from __future__ import annotations
-
 import copy
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, MutableMapping
@@ -75,7 +73,7 @@ def private_copy(module: nn.Module) -> nn.Module | None:
         memo: dict[int, Any] = {id(tensor): _cloned(tensor) for tensor in tensors_of(module)}
         try:
             return copy.deepcopy(module, memo)
-        except (TypeError, RuntimeError, copy.Error):  # the module holds a lock, a file or the like
+        except TypeError, RuntimeError, copy.Error:  # the module holds a lock, a file or the like
             return None
 
 

@@ -11,8 +11,6 @@ Batches and stage boundaries share this codec, so any plain value in a batch can
 store the state of optimisers and modules in a form of their own (`stage/json_state.py`).
 """
 
-from __future__ import annotations
-
 import copyreg
 import weakref
 from collections import OrderedDict, defaultdict

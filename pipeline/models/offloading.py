@@ -3,8 +3,6 @@
 Accelerate's `cpu_offload` would leave the parameters on the meta device, where a script cannot merge or edit them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 from typing import Any

@@ -3,8 +3,6 @@
 A frozen parameter whose bits have not changed since the read need not be stored or sent: its `Origin` stands for it.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field, replace

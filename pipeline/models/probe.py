@@ -7,20 +7,17 @@ a time. Buffers and other tensors are copies, and attributes, closures and gradi
 On the CPU, a weight in a mapped file needs no copy: the trial borrows its memory, and the kernel undoes any writes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from threading import RLock
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.overrides import TorchFunctionMode
-from typing_extensions import override
 
 from pipeline.errors import UserError
 from pipeline.models import stand_ins

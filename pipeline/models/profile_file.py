@@ -15,8 +15,6 @@
 Unknown keys and negative numbers are refused. Without "gpus", a host's kinds of device are taken in the file's order.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Mapping, Sequence
@@ -25,7 +23,7 @@ from functools import partial
 from itertools import pairwise
 from math import isfinite, prod
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 
@@ -264,9 +262,6 @@ class Profile:
         return by_hosts.get((source, target)) or by_hosts.get((target, source))
 
 
-Device = TypeVar("Device", DeviceCosts, Profile)
-
-
 def profile_of(devices: Sequence[DeviceCosts], links: Sequence[LinkCost] = ()) -> Profile:
     """Combine one or more devices and their links into a profile."""
     first, *others = devices
@@ -378,7 +373,7 @@ def _read_each(key: str, read: Callable[[Any, str], Any], raw: Any) -> tuple[Any
     return tuple(read(element, f"{key}[{index}]") for index, element in enumerate(convert(key, raw, list)))
 
 
-def _read_device(kind: type[Device], raw: Any, where: str, **readers: Any) -> Device:
+def _read_device[Device: (DeviceCosts, Profile)](kind: type[Device], raw: Any, where: str, **readers: Any) -> Device:
     tied = partial(_read_each, "tied", partial(read_record, TiedSize))
     device = read_record(
         kind,

@@ -7,8 +7,6 @@ On a shared machine a core's speed can halve for seconds, which would distort so
 `measure_passes` therefore goes through the model several times.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
@@ -17,11 +15,11 @@ from math import sqrt
 from operator import attrgetter
 from pathlib import Path
 from statistics import fmean, median, variance
+from typing import override
 
 import torch
 from torch import Tensor, nn
 from torch.autograd.graph import get_gradient_edge
-from typing_extensions import override
 
 from pipeline.core.activation_compression import MIN_VALUES
 from pipeline.core.host_data import is_host_data
@@ -248,7 +246,7 @@ def block_sizes(
             FakeTensorMode(allow_non_fake_inputs=True),  # the targets are real tensors
         ):  # unlike meta tensors, fake ones select the real kernels
             return _sizes_of_blocks(model, blocks, model.sample(batch), autocast, loss)
-    except (AssertionError, NotImplementedError, RuntimeError, ValueError, TypeError):
+    except AssertionError, NotImplementedError, RuntimeError, ValueError, TypeError:
         return None
 
 

@@ -5,8 +5,6 @@ libraries are inspected only where they are a layer's data, such as the scales o
 objects, such as a log writer, may have threads of their own.
 """
 
-from __future__ import annotations
-
 import random
 import sys
 from collections import OrderedDict, deque

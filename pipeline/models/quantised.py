@@ -8,8 +8,6 @@ The scales are neither parameters nor buffers, so whatever copies, moves, frees 
 bitsandbytes is imported only to quantise.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 import sys

@@ -6,8 +6,6 @@
 [False, False, False, False, False]
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Parameters that several blocks use, either declared in `LayeredModel.ties` or shared as the same object."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple

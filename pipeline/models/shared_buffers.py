@@ -1,7 +1,5 @@
 """Refuse to divide a buffer among stages if training changes it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 

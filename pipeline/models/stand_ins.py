@@ -5,8 +5,6 @@ the product of two thin random factors, and is never formed. So tracing a model 
 Large matrices in mapped files are sketched too, since every trial would read them from disk, or copy them to the GPU.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager

@@ -1,7 +1,5 @@
 """Classify what a torch function does with its tensors, walk their autograd graph, and replace a tensor's memory."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any

@@ -8,8 +8,6 @@ An export keeps torchao's weights quantised only if `from_pretrained` quantised 
 After `quantize_`, or in a single file, the export holds their values as floats.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Mapping
 from typing import Any

@@ -14,8 +14,6 @@ A ring or a tree uses all its links at once, so the slowest link limits it. Unde
 Gradients are taken to be float32, since a profile does not record their type.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace

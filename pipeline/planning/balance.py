@@ -7,8 +7,6 @@ other's transfers, so another partition is chosen if it makes the time of the wh
 `LayoutCosts.balanced` makes that choice for start-up, `heturun simulate`, `heturun plan`, --replan and --split.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cached_property

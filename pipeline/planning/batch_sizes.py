@@ -6,8 +6,6 @@
 The speeds of such pipelines add up, as they do under an asynchronous synchroniser, so the same search finds layouts.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from pipeline.models.partition import stage_ranges

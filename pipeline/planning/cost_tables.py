@@ -12,8 +12,6 @@ Every term of the time model is defined here: work, messages, tied weights and t
 dynamic programming, which finds partitions; `layout_time.py` combines the same terms into the speed of a whole layout.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace

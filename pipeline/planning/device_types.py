@@ -1,7 +1,5 @@
 """Match devices with a profile's measurements, group them into kinds, and scale block costs to each kind."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from math import inf, log

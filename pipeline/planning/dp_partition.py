@@ -8,8 +8,6 @@ It is optimal to put the slowest devices of all stages into the same pipeline: a
 pipeline no faster, for every n. So times are kept sorted, and pairings are not enumerated.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Format plans: the ranking, why the best one wins, a device list, and the options of a run."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -9,8 +9,6 @@
 A synchroniser that allows no shares may miss the global batch. Its plan is then dropped, unless it comes very close.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from math import ceil, inf, log

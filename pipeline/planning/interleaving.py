@@ -7,8 +7,6 @@ The search bounds memory as for one stage per worker, which holds fewer activati
 resulting plans' memory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from math import inf

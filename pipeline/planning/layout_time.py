@@ -7,8 +7,6 @@ Both `heturun plan` and --replan rank layouts by this speed, times their sample 
 `cost_tables.py`, and all micro-batches have the same size.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterator, Sequence

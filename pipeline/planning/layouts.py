@@ -10,8 +10,6 @@ four identical devices each:
     pipeline 3      D D D D         A B C D         B B C C
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from math import ceil, comb

@@ -1,7 +1,5 @@
 """The speed of the link between two hosts: as profiled, as given by --bandwidth, or a default."""
 
-from __future__ import annotations
-
 from functools import cache, partial
 
 from pipeline.models.profile_file import Profile

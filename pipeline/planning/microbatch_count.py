@@ -3,8 +3,6 @@
 Nothing here is timed, so equal runs choose the same number, on which dropout masks and BatchNorm depend.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import ceil
 

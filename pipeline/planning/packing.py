@@ -9,8 +9,6 @@ Devices of one kind on one host are interchangeable. If there are too many multi
 separately, and only rectangles span them.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace

@@ -3,8 +3,6 @@
 All partitions are tried. If there are too many, the search hill-climbs from a first guess.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import combinations, permutations
 from math import comb

@@ -1,7 +1,5 @@
 """The input and the result of the planner's search."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property

@@ -4,8 +4,6 @@ search ─► partitions, shares, V placements ─┐
 packing, as under --replan ─────────────────┴─► batches that keep the global batch ─► ranking
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace

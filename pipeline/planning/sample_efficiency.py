@@ -13,8 +13,6 @@ rows of its own algorithm, or between them and an exact setting. Any other estim
 but is never shown. `simulate`, `plan`, --replan and the warning at start-up all use this module.
 """
 
-from __future__ import annotations
-
 import csv
 from collections.abc import Mapping, Sequence
 from functools import cache, lru_cache

@@ -12,8 +12,6 @@ Speeds here follow from each pipeline's slowest stage, and only select the candi
 leave out tied weights, which cost nothing if a candidate is later given the V placement.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from functools import cache, partial

@@ -1,7 +1,5 @@
 """Divide a global batch among pipelines of unequal speed, so that the last of them finishes soonest."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Sequence
 from typing import NamedTuple

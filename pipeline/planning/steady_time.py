@@ -13,17 +13,12 @@ wait outlasts the micro-batches in flight, and holds up every trip through its s
 Over NCCL, a transfer also waits for what both ends have launched before it (`paces_over_nccl`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
-from typing import TypeVar
 
 import numpy as np
 
 from pipeline.planning.cost_tables import CostTables, Floats, Indices
 from pipeline.planning.problem import Assignment, Strategy
-
-Seconds = TypeVar("Seconds", float, Floats)
 
 
 def sharing_a_trip(first_in_flight: int, last_in_flight: int) -> int:
@@ -31,7 +26,7 @@ def sharing_a_trip(first_in_flight: int, last_in_flight: int) -> int:
     return max(1, first_in_flight - last_in_flight + 1)
 
 
-def paces_over_nccl(
+def paces_over_nccl[Seconds: (float, Floats)](
     in_flight: Sequence[int],
     passes_s: Sequence[Seconds],
     forwards_s: Sequence[Seconds],

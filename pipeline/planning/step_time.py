@@ -5,8 +5,6 @@ need equal work: worker 0 may hold a cheap embedding and an expensive head. So t
 the terms of `cost_tables.py`. That compares the partitions and schedules of one layout; it does not rank layouts.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -200,5 +198,5 @@ class StepTimes:
         source_hosts = map(self._problem.host_of, self._rows[source])
         target_hosts = map(self._problem.host_of, self._rows[to])
         links = set(zip(source_hosts, target_hosts, strict=True))
-        times: Floats = np.max([self._tables.message_seconds(link, users=1) for link in links], axis=0)
+        times: Floats = np.stack([self._tables.message_seconds(link, users=1) for link in links]).max(axis=0)
         return times

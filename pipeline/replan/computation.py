@@ -10,8 +10,6 @@ sets that value's tolerance. Stopped jobs store the fingerprint, so any change t
 The weights are derived from their names, so none is sent, and unseeded scripts and models on the meta device agree.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress

@@ -3,8 +3,6 @@
 The hosts that want the weights fetch them from that directory; see `heturun/replan/host/exports.py`.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import suppress

@@ -9,12 +9,10 @@ What an installed library reads during a forward is not part of the digest.
 Nothing has to be invalidated, since a different program has a different digest.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable
-from typing import Any, Protocol, TypeVar, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 from torch import nn
 
@@ -32,8 +30,6 @@ from pipeline.replan.program_digest import NoDigest, program_digest, users_sourc
 
 logger = get_logger(__name__, rank_zero_only=True)
 
-T = TypeVar("T")
-
 
 @runtime_checkable
 class StatefulLoss(Protocol):
@@ -49,7 +45,7 @@ class StatefulLoss(Protocol):
         """Restore the state that `learned` has returned in another process."""
 
 
-def reuse(
+def reuse[T](
     what: str,
     find: Callable[[], T],
     *,

@@ -1,7 +1,5 @@
 """A record of a host's program when it last agreed with its job, stored in the host's state directory."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

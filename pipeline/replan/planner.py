@@ -11,8 +11,6 @@ Memory is judged by a bound per block, which is looser than the estimate that st
 accepted if its bound is no higher than the bound of the job's first layout, which has already run.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace

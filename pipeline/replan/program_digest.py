@@ -6,8 +6,6 @@
 Errors are one-sided: equal programs may get different digests, and a program that cannot be described gets no digest.
 """
 
-from __future__ import annotations
-
 import hashlib
 import inspect
 import logging

@@ -5,8 +5,6 @@ parts may be on other hosts, so each part is converted separately, and to the sa
 A part's old files stay until its new record has replaced the old record, so an interrupted conversion loses nothing.
 """
 
-from __future__ import annotations
-
 import sys
 from base64 import b64decode
 from collections.abc import Mapping

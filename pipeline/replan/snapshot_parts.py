@@ -6,8 +6,6 @@ is needed. A checkpoint's files hold pickles and a snapshot's must not, so both 
 one tensor in memory at a time.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable, Collection, Mapping
@@ -143,7 +141,7 @@ def assemble(store: SnapshotStore, snapshot: SnapshotId, peers: Peers, *, tensor
 def _is_merged(store: SnapshotStore, snapshot: SnapshotId) -> bool:
     try:
         return from_text((store.folder(snapshot) / VALUES_FILE).read_bytes()).files == store.files(snapshot)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

@@ -116,7 +116,7 @@ def frozen_to_be_restored() -> set[str]:
         return set()
     try:
         left_out = left_out_of(store.folder(begun.resumes))
-    except (OSError, ValueError):  # the snapshot is not assembled yet, or has been deleted since
+    except OSError, ValueError:  # the snapshot is not assembled yet, or has been deleted since
         return set()
     return {name.removeprefix("model.") for name in left_out or ()}
 

@@ -1,7 +1,5 @@
 """Estimate how long a relaunch under --replan waits for state to reach the hosts of its new layout."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 from itertools import accumulate, pairwise

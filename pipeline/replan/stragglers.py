@@ -1,7 +1,5 @@
 """Find the lasting stragglers of a job without --replan, and predict what --replan would gain. It needs no torch."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import replace

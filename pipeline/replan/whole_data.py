@@ -7,8 +7,6 @@ The fingerprint reads stored values, and never calls `__getitem__`. Paths differ
 Stopped jobs store the fingerprint, so a change to any of its sums needs a new `FORMAT`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import sys
@@ -16,13 +14,12 @@ from collections.abc import Iterator, Mapping, Sequence, Sized
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache
-from typing import Any
+from typing import Any, override
 
 import numpy as np
 import torch
 from torch import Tensor
 from torch.utils.data import ConcatDataset, Dataset, IterableDataset, Subset, TensorDataset
-from typing_extensions import override
 
 from pipeline.loading.loader import HasSource
 from pipeline.loading.startup_process import CannotSend, StartupProcess

@@ -3,8 +3,6 @@
 Both reports come from other hosts as JSON, and are checked when they are read.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict, dataclass, fields, replace
 from functools import partial

@@ -4,8 +4,6 @@ A static job ends when it loses a member. Unlike a `Carrier` of elastic rounds, 
 its input, and owns the memory of the buckets.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

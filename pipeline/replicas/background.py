@@ -4,14 +4,10 @@ caller   start(work) ─► Future ....... result()
 thread                  work ─────────┘
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import Future
 from queue import SimpleQueue
-from typing import Protocol
-
-from typing_extensions import override
+from typing import Protocol, override
 
 from pipeline.coordination.rpc.future import DeadlineFuture
 from pipeline.core.device_thread import DeviceThread

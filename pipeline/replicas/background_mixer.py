@@ -11,18 +11,15 @@ After a round that is longer than an update (`sync/model_averaging/round_parts.p
 at once. A slow pipeline, which would otherwise come late for that round, thus attends rounds between its updates.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import AbstractContextManager
 from statistics import median
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.core.peers import Group
 from pipeline.errors import GroupBroken

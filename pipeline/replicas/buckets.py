@@ -6,8 +6,6 @@
 Under int8, each matrix is padded to whole blocks, and the usage flags follow a bucket that travels exactly.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from math import ceil

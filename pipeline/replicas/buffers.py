@@ -4,8 +4,6 @@ Only the statistics of norm layers have a meaningful mean: the entries of a code
 replica. Replicas first compare descriptions of their values, and then send only the values that differ.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import zlib

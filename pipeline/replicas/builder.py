@@ -9,8 +9,6 @@ Each section of the stage gets its own synchroniser, vector, mixer and endpoint.
 section.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace

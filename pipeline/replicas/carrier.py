@@ -5,8 +5,6 @@ replicas of one host. NCCL (`nccl/`) is optional. Control messages, requests and
 through a carrier.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Protocol
 

@@ -8,8 +8,6 @@ Values travel as JSON, so tuples come back as lists. A static job uses torch.dis
 (`elastic_collectives.py`).
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -19,7 +17,7 @@ import torch.distributed as dist
 
 from pipeline.cluster.json_collectives import broadcast_value, reduce_values
 from pipeline.cluster.world import World
-from pipeline.core.agreement import Fold, Record, decode_record, encode_record, fold_records
+from pipeline.core.agreement import Fold, decode_record, encode_record, fold_records
 from pipeline.errors import Fenced, UserError
 from pipeline.report.training_log import MetricsExchange, SynchronousExchange
 from pipeline.transport.gloo_wait import GlooWait
@@ -75,7 +73,7 @@ class Collectives(Protocol):
     def connect(self) -> None:
         """Connect to the other ranks; a second call does nothing. Raises as `World.connect`."""
 
-    def agree(
+    def agree[Record: tuple[Any, ...]](
         self, record: Record, *, last_stages: bool = False, patient: bool = False, if_cut_off: Record | None = None
     ) -> Record:
         """Return the fold of all live ranks' records, which are of one class; see `pipeline.core.agreement`.
@@ -193,7 +191,7 @@ class StaticCollectives:
         assert isinstance(group, dist.ProcessGroup)
         return group
 
-    def agree(
+    def agree[Record: tuple[Any, ...]](
         self, record: Record, *, last_stages: bool = False, patient: bool = False, if_cut_off: Record | None = None
     ) -> Record:
         world = self.world

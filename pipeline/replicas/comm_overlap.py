@@ -11,8 +11,6 @@ The next forward needs the first parameters first, so `IncomingVector` is filled
                            ^ wait(n) has returned for all n up to here
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial

@@ -5,8 +5,6 @@
 Each stage samples m of its n coordinates, the same on all its replicas, and scales their squares by n / m.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future

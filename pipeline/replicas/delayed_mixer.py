@@ -6,18 +6,15 @@
 So results do not depend on timing. A round that breaks changes nothing, and the fragment's next round makes up for it.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 from torch import Size, Tensor
-from typing_extensions import override
 
 from pipeline.replicas.background import BackgroundRunner
 from pipeline.replicas.flat_params import StageVector

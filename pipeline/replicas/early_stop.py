@@ -9,8 +9,6 @@ The threads use a process group of their own, and so agree even while a training
 If the grace period runs short, the ranks agree on the last update that any of them has begun, and hand back the rest.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

@@ -11,8 +11,6 @@ If a lost pipeline has left batches untrained, the replicas reopen the segment f
 Replicas that all apply the same update also drain after every fault, and heal (`healing.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace

@@ -33,7 +33,7 @@ from pipeline.cluster.world import World
 from pipeline.coordination.rpc.client import Client
 from pipeline.coordination.rpc.errors import Welcome
 from pipeline.coordination.rpc.messages import FRAME_BYTES, JobRules
-from pipeline.core.agreement import Record, decode_record, encode_record, fold_records
+from pipeline.core.agreement import decode_record, encode_record, fold_records
 from pipeline.core.deadlines import DEADLINES
 from pipeline.core.device_thread import DeviceThread
 from pipeline.core.log import STDOUT, get_logger
@@ -347,7 +347,7 @@ class ElasticCollectives:
         try:
             address, text = stored
             return str(address), world.job_key or bytes.fromhex(text)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise UntrustedMessage(
                 f"the rendezvous store contains an invalid coordinator entry: {stored!r:.60}"
             ) from None
@@ -445,7 +445,7 @@ class ElasticCollectives:
         """Return the values that were sent to this rank since the last call."""
         return self.elastic_group.client.received_values()
 
-    def agree(
+    def agree[Record: tuple[Any, ...]](
         self, record: Record, *, last_stages: bool = False, patient: bool = False, if_cut_off: Record | None = None
     ) -> Record:
         try:

@@ -7,8 +7,6 @@ Each section that the worker holds has its own peer-to-peer endpoint, whose peer
 Calls are numbered within a segment, so that a worker that joins later uses the same keys.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
@@ -18,7 +16,7 @@ from functools import reduce
 from typing import Any, TypeVar
 
 from pipeline.coordination.rpc.client_api import ClientApi
-from pipeline.core.agreement import Record, decode_record, encode_record
+from pipeline.core.agreement import decode_record, encode_record
 from pipeline.core.peers import Group, Peer, endpoint_in, returning_server, server
 from pipeline.core.sections import Sections
 from pipeline.replicas.p2p.frames import SentBytes
@@ -254,7 +252,7 @@ class ElasticGroup:
         """
         return self.client.gather(self._key(f"{what}/{scope}"), value, scope, fold).result()
 
-    def agree(self, record: Record, *, scope: str = "all", key: str | None = None) -> Record:
+    def agree[Record: tuple[Any, ...]](self, record: Record, *, scope: str = "all", key: str | None = None) -> Record:
         """Return the fold of the records of the live members of `scope`, as `Collectives.agree` does.
 
         Args:

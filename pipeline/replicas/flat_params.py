@@ -3,8 +3,6 @@
 | weights, in the order of their flat buffer | momentum of each parameter | running means and variances |
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property, reduce

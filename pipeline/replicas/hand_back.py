@@ -8,8 +8,6 @@ static job goes back to its last update. Elastic pipelines have trained batches 
 lists the samples that are missing (`DataPosition.handed_back`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf

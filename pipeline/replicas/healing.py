@@ -10,8 +10,6 @@ After a fault, the batches of an update no longer follow from its number. So all
 one position in the data, which the coordinator gives them (`DataPace`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from itertools import count
 from typing import Annotated, Any, NamedTuple

@@ -7,8 +7,6 @@ The other members of the round see a lost pipeline, and keep their own weights. 
 part before the part is sent, and looks for a jump when the round ends.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress

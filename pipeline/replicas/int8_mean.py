@@ -11,8 +11,6 @@ The phases are blocking collectives. Under NCCL these only occupy a side stream,
 that gives one order on all ranks, with no thread and no wait on the host. Under Gloo a thread runs the collectives.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Sequence
 from contextlib import ExitStack
@@ -162,15 +160,13 @@ class Int8Exchange:
 
 
 def _reduce_scatter(shards: Tensor, own: int, group: dist.ProcessGroup | None) -> None:
-    """Reduce-scatter in place. torch 2.14 deprecates the function's older name."""
-    reduce_scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
-    reduce_scatter(shards[own].view(-1), shards.view(-1), group=group)
+    """Reduce-scatter in place."""
+    dist.reduce_scatter_single(shards[own].view(-1), shards.view(-1), group=group)
 
 
 def _all_gather(shards: Tensor, own: int, group: dist.ProcessGroup | None) -> None:
-    """All-gather in place. torch 2.14 deprecates the function's older name."""
-    all_gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
-    all_gather(shards.view(-1), shards[own].view(-1), group=group)
+    """All-gather in place."""
+    dist.all_gather_single(shards.view(-1), shards[own].view(-1), group=group)
 
 
 class NcclInt8Mean:

@@ -13,8 +13,6 @@ training waits.
 Corrections are added only at updates. Adding them between the batches of a slow pipeline gains nothing.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from contextlib import AbstractContextManager

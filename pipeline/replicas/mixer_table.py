@@ -1,7 +1,5 @@
 """The table that gives a synchroniser its mixer, by its timing and its promises. DESIGN.md lists the results."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from pipeline.replicas.background_mixer import BackgroundMixer

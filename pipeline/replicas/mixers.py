@@ -7,8 +7,6 @@ preserved. A round that fails because a group broke or this pipeline was declare
 `mixer_table.py` chooses among the mixers, and `round_devices.py` has what depends on the device.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
@@ -17,10 +15,9 @@ from dataclasses import replace
 from functools import partial
 from math import inf
 from time import perf_counter
-from typing import Any, Protocol
+from typing import Any, Protocol, override
 
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.core.peers import Group, Peer
 from pipeline.replicas.background import BackgroundRunner

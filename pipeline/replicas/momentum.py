@@ -11,14 +11,11 @@ mixing, b is the optimiser's momentum. It costs no message. (`average` appends t
 `DecayFirstReducer` serves synchronisers that apply the momentum themselves, before they compress.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-from typing import Any, Protocol
+from typing import Any, Protocol, override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.replicas.flat_params import StageVector
 from pipeline.replicas.synchroniser_reducer import SynchroniserReducer

@@ -8,8 +8,6 @@ Gloo's collective follows the wait, so all replicas get a bucket when the slowes
 bucket takes the link only when the previous bucket is decoded, as it does between real hosts.
 """
 
-from __future__ import annotations
-
 import time
 from functools import partial
 

@@ -7,8 +7,6 @@
 `static.py` implements it for jobs that need all their ranks, `elastic.py` for jobs whose pipelines may come and go.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, NamedTuple, Protocol

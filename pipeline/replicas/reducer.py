@@ -12,8 +12,6 @@ A gradient moves into its bucket as soon as it exists, and later backwards accum
 `gradient_as_bucket_view`. So the buckets take the place of the gradients, and cost no further copy of the weights.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

@@ -4,17 +4,14 @@ The host runs ahead of a GPU. The members of a first-come group wait for each ot
 a group only when the GPU has caught up.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.core.peers import Peer
 from pipeline.replicas.health import Measures, ReplicaHealth

@@ -9,8 +9,6 @@ and after the exchange. Over a window of updates, a sampled weight is
 A bucket costs two kernels per update. On a GPU the counts are read once they have arrived, so the host never waits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

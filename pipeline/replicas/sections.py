@@ -9,8 +9,6 @@ waiting for the same worker at another section. NCCL needs one order of launches
 sections take turns, last first, and each asks for its group only when its turn has come.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, TypeVar

@@ -1,7 +1,5 @@
 """Fetch the state of another pipeline's replicas, and compare states without sending them."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, NamedTuple

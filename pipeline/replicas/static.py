@@ -4,8 +4,6 @@ The running statistics of norm layers are averaged at every sync point. All othe
 between any two updates. Everything is done by section, and all workers take their sections in the same order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace

@@ -7,8 +7,6 @@ A large vector is averaged in slices (`p2p/slices.py`), so that the buffers of e
 sending and summing can overlap. A mean does not depend on how its vector is sliced.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
@@ -16,7 +14,7 @@ from concurrent.futures import Future
 from contextlib import AbstractContextManager, closing, nullcontext
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 import torch
 from torch import Tensor
@@ -47,7 +45,6 @@ from pipeline.sync.comm_ops import (
 from pipeline.sync.compression.rounded_weights import WeightRounding
 from pipeline.sync.parameter_server.client import fan_out
 
-T = TypeVar("T")
 # Errors ignored in the middle of a step: the training loop meets them again where all stages can act together.
 DEFERRED_ERRORS = (Fenced, CoordinatorLost, TooFewReplicas)
 
@@ -310,7 +307,7 @@ class CommContext:
         return group
 
 
-def drive_generator(
+def drive_generator[T](
     generator: CommGenerator[T],
     comm_context: CommContext,
     arriving: IncomingVector | None = None,

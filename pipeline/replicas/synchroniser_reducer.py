@@ -1,7 +1,5 @@
 """Gradient reduction over the elastic replicas of a stage, by a synchroniser."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import replace
 from math import inf

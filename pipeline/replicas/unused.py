@@ -4,8 +4,6 @@ The optimiser skips them: no weight decay, no momentum step. Which parameters a 
 messages that its synchroniser sends anyway, so finding out costs no round trip.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from itertools import product
 from typing import Any, TypeVar

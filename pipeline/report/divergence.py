@@ -4,8 +4,6 @@ update   11    12    13    14    15    16
 loss     2.1   nan   2.0   inf   nan   nan      three in a row: --nan stop ends the run, --nan warn warns once
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

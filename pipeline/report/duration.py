@@ -1,7 +1,5 @@
 """Estimate how long a run will take, and warn if a failure of the job would lose hours of training."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from time import perf_counter
 

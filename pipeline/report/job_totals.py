@@ -8,8 +8,6 @@ Every last stage counts for itself, since any of them may become the logging ran
 totals in its checkpoint, and a pipeline that joins continues from the totals of the replica whose weights it copies.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress

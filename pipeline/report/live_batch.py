@@ -8,8 +8,6 @@ others, a step takes two updates:
     pipeline 1      u     u     lost
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from pipeline.loading.epochs import StepSchedule

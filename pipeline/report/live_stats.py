@@ -5,8 +5,6 @@ mark    ▼   ▼   ▼   ▼   ▼  point ▼   ▼   ▼        counters, samp
         └──────── the last MARKS of them ┘        rates are computed between the oldest and the newest mark
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from itertools import pairwise

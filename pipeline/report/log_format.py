@@ -1,7 +1,5 @@
 """The log lines of SDPipe and MXNet, verbatim, and the metric sums behind them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 Sums = Mapping[str, float]

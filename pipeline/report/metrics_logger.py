@@ -7,8 +7,6 @@
 Sums, not means, are added over replicas, so unequal shards and short last batches are weighted correctly.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping
 from datetime import datetime

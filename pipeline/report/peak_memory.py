@@ -5,8 +5,6 @@ It leaves out start-up, in which only the first trial measures the blocks. It al
 trial is a fork of the standby, and has touched fewer pages of the same libraries.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import re

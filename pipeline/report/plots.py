@@ -1,7 +1,5 @@
 """Plots: timelines, loss and accuracy curves, gossip convergence, and scaling."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path

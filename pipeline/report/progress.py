@@ -1,15 +1,11 @@
 """The live progress bar: drawn by the launcher if there is one, else on a terminal or in a notebook."""
 
-from __future__ import annotations
-
 import builtins
 import os
 import sys
 import time
 from contextlib import ExitStack, redirect_stderr, redirect_stdout
-from typing import Any, Protocol, TextIO
-
-from typing_extensions import override
+from typing import Any, Protocol, TextIO, override
 
 
 class ProgressSink(Protocol):

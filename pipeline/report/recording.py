@@ -3,8 +3,6 @@
 DIR/pipeline-0-stage-1.json     the rank, its spans, and its host's clock offset from the launcher
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence

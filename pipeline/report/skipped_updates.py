@@ -3,8 +3,6 @@
 Their sums are stored under other keys, so they are exchanged, added and saved like any other sums.
 """
 
-from __future__ import annotations
-
 from pipeline.report.log_format import Sums
 
 OVERFLOWS = "float16 overflows"  # key of an extra sum: the number of updates that any stage has skipped

@@ -4,8 +4,6 @@ step 40/320, epoch 1/8: loss 1.2345, acc 0.51, lr 0.05, 1,234 samples/s, 2m 10s 
 step 40/320, epoch 1/8: eval_loss 0.91234, eval_acc 0.72
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Mapping

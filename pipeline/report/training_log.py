@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, Protocol
 
 from torch import Tensor
 
-from pipeline.core.agreement import Fold, Record
+from pipeline.core.agreement import Fold
 from pipeline.core.config.base import FIT
 from pipeline.core.io.encoding import finite, nan_if_null
 from pipeline.core.io.file_format import METRICS_FILE
@@ -83,7 +83,7 @@ class MetricsExchange(Protocol):
 class LastStages(Protocol):
     """The part of `Collectives` that `SynchronousExchange` needs."""
 
-    def agree(self, record: Record, *, last_stages: bool, if_cut_off: Record) -> Record: ...
+    def agree[Record: tuple[Any, ...]](self, record: Record, *, last_stages: bool, if_cut_off: Record) -> Record: ...
     def sum_over_pipelines(self, sums: dict[str, float]) -> dict[str, float]: ...
 
 

@@ -1,7 +1,5 @@
 """Metric writers: JSON lines, TensorBoard, and a wrapper that keeps their records while a disk is full."""
 
-from __future__ import annotations
-
 import os
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping

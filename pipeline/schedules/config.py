@@ -1,13 +1,9 @@
 """Config of the pipeline schedule."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from math import ceil
-from typing import Any
-
-from typing_extensions import Self, override
+from typing import Any, Self, override
 
 from pipeline.core.config.base import FIT
 from pipeline.core.config.training import TrainingConfig

@@ -21,8 +21,6 @@ exchange and its use. Where further batches are in flight, messages therefore ge
 The programs are read one action at a time, in the same sequence on every worker, so a feed may end unannounced.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
 from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass, field

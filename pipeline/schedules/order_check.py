@@ -1,7 +1,5 @@
 """Check the passes of a user's schedule, and describe a mistake in the terms in which the schedule was written."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Sequence
 

@@ -25,8 +25,6 @@ Under accumulation, these orders run over the micro-batches of a whole update, s
 GPipe drains after every batch, since it stores all that it runs between two flushes.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace

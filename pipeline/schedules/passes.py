@@ -16,8 +16,6 @@ The functions test an operation's traits rather than its identity, so they also 
 sent after `BI`, while reductions, tied gradients and updates follow the last `BW`.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import count, repeat

@@ -8,8 +8,6 @@ from the micro-batches' numbers, the actions in between repeat as long as the fe
 equals that of `with_exchanges`, and the feed is read at the same points, where its waits cannot deadlock.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, Sequence
 from itertools import count, islice

@@ -15,8 +15,6 @@ Under 2BW every stage computes w(t + 1) = w(t) - lr g(w(t - 1)), so forwards see
 later. After a sync point, the first two batches both use the newest weights.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Iterator
 

@@ -13,8 +13,6 @@ In the V placement (Qi et al., 2024) the second pass runs backwards, so worker 0
     2 stages each      5 ◄─ 4 ◄─ 3 ◄╯                     worker 2: stages 2, 3
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Which of the rules in `stage/weight_prediction.py` a PipeDream worker can use, and what that rule costs."""
 
-from __future__ import annotations
-
 from pipeline.schedules.pipedream import pipedream_window
 from pipeline.schedules.pipeline_spec import PipelineSpec
 

@@ -6,8 +6,6 @@
 This module also derives facts from programs: who sends to whom, micro-batches in flight, and weight versions.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace

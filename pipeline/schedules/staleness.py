@@ -1,7 +1,5 @@
 """How old a schedule's gradients are: the updates that a stage makes between a batch's forward and its own update."""
 
-from __future__ import annotations
-
 from math import ceil
 
 from pipeline.core.config.optimizer import OptimizerConfig

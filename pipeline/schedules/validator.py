@@ -10,13 +10,10 @@ workers until both reach it, and a backward that starts an all-reduce blocks unt
 Where pipelines are unequal, a worker meets the replicas of each of its sections in turn, the last section first.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-
-from typing_extensions import override
+from typing import override
 
 from pipeline.core.actions import Action, Op
 from pipeline.core.sections import Sections

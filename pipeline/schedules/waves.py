@@ -1,7 +1,5 @@
 """The length of HetPipe's waves and their staleness bounds, in the symbols of `sync/parameter_server/hetpipe.py`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import ceil
 

@@ -1,7 +1,5 @@
 """PipeDream, alone, with predicted weights and with rounds of averaging, against its recurrence in plain PyTorch."""
 
-from __future__ import annotations
-
 import copy
 import os
 import time
@@ -10,12 +8,11 @@ from functools import partial
 from math import ceil
 from pathlib import Path
 from statistics import median
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
-from typing_extensions import override
 
 from pipeline.api.fit import fit
 from pipeline.core.all_reduce_codecs import PRETEND_HOSTS

@@ -1,7 +1,5 @@
 """`Experiment`: one training run, written with heturun and without it; and the distance between the two outcomes."""
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence

@@ -1,16 +1,13 @@
 """Two shallow ResNets against plain PyTorch loops: one with loader processes, one with large images in float16."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import cycle, islice
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.data import DataLoader
-from typing_extensions import override
 
 from pipeline.selfcheck.experiment import (
     BATCH_SIZE,

@@ -1,7 +1,5 @@
 """Print the GPUs that torch can use on this host, why it cannot use others, and the versions of the libraries."""
 
-from __future__ import annotations
-
 import json
 import os
 import platform

@@ -6,16 +6,13 @@ both           ####  ####  ####    100 %
                ==####==####==####    0 %
 """
 
-from __future__ import annotations
-
 from itertools import pairwise
 from math import ceil
 from statistics import median
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor, nn
-from typing_extensions import override
 
 from pipeline.schedules.config import MAX_IN_FLIGHT
 from pipeline.selfcheck.asynchronous import PipeDream

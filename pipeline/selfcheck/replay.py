@@ -10,8 +10,6 @@ these decisions and no values. For one stage of one pipeline:
 That covers partial reduce with and without overlap, AD-PSGD and local SGD, for one segment without faults.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from functools import cache

@@ -1,7 +1,5 @@
 """The scenarios of `heturun doctor --train`, and their layouts on a list of devices."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import cycle, islice

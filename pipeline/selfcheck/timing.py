@@ -1,7 +1,5 @@
 """Time a stage's forwards on its device's own clock, without making the host wait."""
 
-from __future__ import annotations
-
 from collections import deque
 from time import perf_counter
 from typing import Any

@@ -1,7 +1,5 @@
 """A language model of two small layers per stage, and random texts. They are the same on every rank."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

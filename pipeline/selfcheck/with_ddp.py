@@ -1,18 +1,16 @@
 """Stock DDP with heturun's sampler, and the hook as `--ddp --compressor int8` registers it, against a plain loop."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
+from typing import override
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 from torch.utils.data import DataLoader, TensorDataset
-from typing_extensions import override
 
 from pipeline.api.ddp_automatic import AutomaticHooks
 from pipeline.api.ddp_sampler import ShareSampler

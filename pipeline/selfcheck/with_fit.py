@@ -1,16 +1,13 @@
 """`heturun.fit` on a language model, against a plain PyTorch loop."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any, ClassVar, override
 
 import torch
 from torch import Tensor
 from torch.utils.data import default_collate
-from typing_extensions import override
 
 from pipeline.api.quantize import quantize
 from pipeline.core.all_reduce_codecs import BF16, INT8, PRETEND_HOSTS

@@ -1,13 +1,10 @@
 """heturun's Trainer and `--trainer`, against the stock classes of transformers and TRL on the global batch."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
-from typing import Any, ClassVar
+from typing import Any, ClassVar, override
 
 import torch
 from tokenizers import Tokenizer, models
-from typing_extensions import override
 
 from pipeline.api.unchanged import adapting_trainers
 from pipeline.core.python_command import TRAINER_ENTRY

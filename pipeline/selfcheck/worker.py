@@ -4,8 +4,6 @@ heturun starts a job for one layout and one synchroniser, but the scenarios need
 torchrun, where each run chooses both. They keep the launcher's channel to wait for each other and to report errors.
 """
 
-from __future__ import annotations
-
 import argparse
 import faulthandler
 import json
@@ -157,7 +155,7 @@ def _other_contexts(device: torch.device) -> list[int] | None:
     others = [index for index in range(torch.cuda.device_count()) if index != device.index]
     try:
         return [index for index in others if has_cuda_context(index)]
-    except (AttributeError, RuntimeError):  # the function is private
+    except AttributeError, RuntimeError:  # the function is private
         return None
 
 

@@ -3,15 +3,12 @@
 Each such weight belongs to the layers whose calls use it. It is registered there only while the model is being cut.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, override
 
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
-from typing_extensions import override
 
 from pipeline.models.python_state import Reachable
 from pipeline.models.replay.batch import BatchFormat

@@ -12,8 +12,6 @@ sent by value. A function that all stages have had from the start is sent by nam
 Refusing the change itself would refuse most programs, which keep changing objects that no forward pass reads.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import weakref
@@ -22,13 +20,12 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from types import FunctionType, ModuleType
-from typing import Any
+from typing import Any, override
 
 import numpy as np
 from torch import Tensor, nn
 from torch.nn.modules import module as torch_module
 from torch.utils.checkpoint import checkpoint
-from typing_extensions import override
 
 from pipeline.core.program_code import is_users_file
 from pipeline.models.nested import SCALARS, Node, decode, is_small_array
@@ -324,7 +321,7 @@ def _described(
         if isinstance(value, list) and sum(issubclass(type(element), Tensor) for element in value) > MAX_TENSORS:
             raise NotSendable
         return encode(value, tensor_without_graph, on_object)
-    except (NotSendable, RecursionError):
+    except NotSendable, RecursionError:
         unavailable = ["unavailable", reason]
         return unavailable if is_entry else ["list", None, *[unavailable] * len(value)]
 

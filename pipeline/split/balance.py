@@ -1,7 +1,5 @@
 """Choose the cut: the fastest one that fits the devices' memory."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from itertools import pairwise

@@ -4,8 +4,6 @@ A stage imports those modules afresh, and so lacks whatever the program has chan
 each binding. The program sends the bindings that differ, and the digests must agree afterwards.
 """
 
-from __future__ import annotations
-
 import dis
 import hashlib
 import inspect
@@ -17,13 +15,12 @@ from functools import cache, partial, reduce
 from importlib import import_module
 from pathlib import PurePath
 from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, override
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn.modules import module as torch_module
-from typing_extensions import override
 
 from pipeline.core.program_code import is_loose_file
 from pipeline.models.nested import SCALARS

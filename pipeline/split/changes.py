@@ -1,7 +1,5 @@
 """What the program has changed in its model since the last call, and how that reaches the serving stages."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import Any, NamedTuple

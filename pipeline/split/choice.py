@@ -8,8 +8,6 @@ take turns. It stays whole under --partition or a repeated start, if it has the 
 attributes, or if a file of the program uses `autograd.grad` or `create_graph=True`.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Collection, Iterable, Sequence

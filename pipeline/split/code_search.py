@@ -4,8 +4,6 @@
 which refers to everything. This search opens only what the bytecode names, like `self.trainer.global_step` or `F.gelu`.
 """
 
-from __future__ import annotations
-
 import dis
 import sys
 from collections import deque

@@ -4,8 +4,6 @@ Usually it is enough to compare the stage's outputs. But between different kerne
 So if the outputs differ, each layer is compared on equal inputs (`guide.py`), allowing for how it amplifies rounding.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import zip_longest
 from math import inf

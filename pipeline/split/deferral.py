@@ -8,15 +8,12 @@ This turns gradient accumulation into 1F1B. One lock serves all threads. A backw
 could be observed, and the first backward reveals whether backwards change state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
-from typing import Any, ClassVar, NoReturn
+from typing import Any, ClassVar, NoReturn, override
 
 import torch
 from torch import Tensor, nn
 from torch.autograd.graph import GradientEdge, get_gradient_edge
-from typing_extensions import override
 
 from pipeline.core import patches
 from pipeline.core.program_code import is_users_file

@@ -1,12 +1,10 @@
 """A model that has been cut, and which stages have each of its tensors. Every stage derives the same division."""
 
-from __future__ import annotations
-
 import gc
 import zlib
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -30,10 +28,8 @@ from pipeline.split.forward import Call, loss_of_all_outputs
 from pipeline.split.link import has_own_class
 from pipeline.split.modes import Modes
 
-T = TypeVar("T")
 
-
-def live_objects(kind: type[T]) -> list[T]:
+def live_objects[T](kind: type[T]) -> list[T]:
     """Return all objects of a class in this process."""
     return [candidate for candidate in gc.get_objects() if type.__subclasscheck__(kind, type(candidate))]
 

@@ -1,7 +1,5 @@
 """A forward that fails on one stage: its error reaches the program, or all stages undo it."""
 
-from __future__ import annotations
-
 import random
 import traceback
 from contextlib import suppress

@@ -1,13 +1,10 @@
 """One stage's part of a program's call of its model. The last stage ends with the model's outputs, not a loss."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor, nn
-from typing_extensions import override
 
 from pipeline.errors import UserError
 from pipeline.models.boundary import Tensors

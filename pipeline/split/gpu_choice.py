@@ -1,7 +1,5 @@
 """Give each stage one GPU, from the GPUs that the script names, if it names any. Does not import torch."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ torch's own nodes follow from the forward. So it is enough to count the tensors 
 backward of each `autograd.Function`, whose code the program may have changed in a way that no search finds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any

@@ -4,17 +4,14 @@ program    layer 0 ──► a ──────► layer 1 ──► b        
 stage      layer 0 ──► a', a ──► layer 1 ──► b', b          a `Follower` compares each result, and overwrites it
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Iterable
 from contextlib import ExitStack
 from math import inf
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.models.boundary import Tensors
 from pipeline.models.nested import Node

@@ -3,8 +3,6 @@
 An interrupted exchange leaves its reply unread, and the next exchange would mistake that reply for its own.
 """
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

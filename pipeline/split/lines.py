@@ -3,8 +3,6 @@
 A `Line` exists only after both ends have proved that they hold their launcher's key. Nothing else may carry a pickle.
 """
 
-from __future__ import annotations
-
 import hmac
 import socket
 import threading

@@ -4,18 +4,15 @@ The transport needs a round trip for each tensor of a message, and more if their
 tensors share one frame, which is padded to a size that seldom changes.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Callable, Sequence
 from enum import Enum
 from threading import RLock
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor, nn
-from typing_extensions import override
 
 from pipeline.errors import PeerLost, PeerOverdue
 from pipeline.models.dtypes import dtype_name

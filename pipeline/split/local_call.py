@@ -1,7 +1,5 @@
 """Run a call in the program if the stages cannot follow it. The program fetches one layer's weights at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Torch's own state during a call: the grad mode, autocast, the global switches, and the random generators."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable, Iterator

@@ -5,13 +5,10 @@ muted thread is affected, so other threads continue to save and log. Files that 
 real call overwrites them, and a compiler must find the sources that Python writes for it.
 """
 
-from __future__ import annotations
-
 import builtins
 import gc
 import io
 import logging
-import pathlib
 import sys
 import threading
 import warnings
@@ -71,9 +68,6 @@ class Outputs:
                 gate(file.buffer, "write", _drop_bytes)
             gate(builtins, "open", _open_without_appending)
             gate(io, "open", _open_without_appending)
-            accessor = getattr(pathlib, "_normal_accessor", None)  # Python 3.10 keeps its own `io.open` here
-            if accessor is not None:
-                gate(accessor, "open", _open_without_appending)
             gate(logging.Logger, "callHandlers", self._handle_record)
             if self._keeps_warnings:
                 gate(warnings, "showwarning", _pass_on)

@@ -12,8 +12,6 @@ Operands travel to that place as copies, and what is written to a copy travels b
 stage, except for values, and for the layout of a result the first time that an operator meets such operands.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

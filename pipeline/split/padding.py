@@ -4,8 +4,6 @@ Without gradients, torch drops the padding from a batch, and fills its positions
 anything overrides torch's functions, as replay and remote tensors do. Its nested tensors could not be sent anyway.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import wraps

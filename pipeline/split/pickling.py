@@ -6,8 +6,6 @@ a tensor                                       a placeholder; its values go to t
 what is neither named by a forward nor watched an `Unavailable`, as for a trainer, a log or a data set
 """
 
-from __future__ import annotations
-
 import builtins
 import copyreg
 import io

@@ -4,13 +4,10 @@ Python's file functions write to copies in a private directory, and read the cop
 programs bypass these functions, so in a repeated start the kernel refuses their writes, if it has Landlock.
 """
 
-from __future__ import annotations
-
 import builtins
 import ctypes
 import io
 import os
-import pathlib
 import shutil
 import struct
 import tempfile
@@ -299,10 +296,6 @@ def _patch_kept_functions() -> None:
     """Patch the references that Python's own modules have taken when they were imported."""
     when_imported("tarfile", lambda module: _redirect(module, "bltn_open", _open))
     when_imported("bz2", lambda module: _redirect(module, "_builtin_open", _open))
-    accessor = getattr(pathlib, "_NormalAccessor", None)  # only Python 3.10 has it
-    if accessor is not None:
-        names = vars(accessor).keys() & set(patches.PRIVATE_FILES.attributes) - {"open"}
-        patches.PRIVATE_FILES.set(accessor, open=io.open, **{name: getattr(os, name) for name in names})
 
 
 @cache

@@ -1,7 +1,5 @@
 """The patches that find a program's model, and hand its calls and backwards to the stages."""
 
-from __future__ import annotations
-
 import gc
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """How a serving stage gets a model: from the program (`sender.py`), or from its own run of the program's start."""
 
-from __future__ import annotations
-
 import sys
 import traceback
 from dataclasses import replace

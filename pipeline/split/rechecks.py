@@ -4,8 +4,6 @@ One comparison of results judges the first call, a repeated start, and later cal
 a difference; sending what the stages need is the job of the searches.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 

@@ -1,20 +1,15 @@
 """Refusals, which a program cannot catch and ignore, and the stand-ins for values that a stage cannot have."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn, override
 
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.errors import UserError, first_line, problem_of
 from pipeline.models.replay.errors import CannotCut
 from pipeline.models.tensor_access import METADATA, function_name, tensors_in
 from pipeline.torch_internals import DisableTorchFunctionSubclass
-
-E = TypeVar("E", bound=Exception)
 
 _failures: list[Exception] = []
 
@@ -39,7 +34,7 @@ class Refusal(UserError):
         return f"{self.problem}; {self.remedy}" if self.remedy else self.problem
 
 
-def lasting(error: E) -> E:
+def lasting[E: Exception](error: E) -> E:
     """Return an error that `raise_failure` raises again, since a loop may skip a batch on any exception."""
     _failures.append(error)
     return error

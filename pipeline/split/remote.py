@@ -7,18 +7,15 @@ pass through torch's dispatcher, such as `numpy` and pickling, is served or refu
 Tensors are guarded, not functions, because libraries clip, step and average in too many ways to intercept by name.
 """
 
-from __future__ import annotations
-
 import copy
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache
-from typing import Any, ClassVar
+from typing import Any, ClassVar, override
 
 import torch
 from torch import Tensor, nn
-from typing_extensions import override
 
 from pipeline.core import patches
 from pipeline.models.checksums import fast_checksum

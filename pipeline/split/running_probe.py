@@ -1,14 +1,11 @@
 """Trial calls of a model that is being trained, on a serving stage or in the program."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor, nn
-from typing_extensions import override
 
 from pipeline.models.global_rng import kept_torch_generators
 from pipeline.models.probe import LARGE_BUFFER, Probe, _Original

@@ -3,8 +3,6 @@
 The model is sent, since a program that started on every stage would write its files more than once.
 """
 
-from __future__ import annotations
-
 import random
 import sys
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """A serving stage's share of one model."""
 
-from __future__ import annotations
-
 import gc
 import random
 import traceback
@@ -9,13 +7,12 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from itertools import count
-from typing import Any
+from typing import Any, override
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.autograd.graph import increment_version
-from typing_extensions import override
 
 from pipeline.core.program_code import installed_package, program_packages
 from pipeline.errors import UserError

@@ -1,7 +1,5 @@
 """A serving stage: it computes its layers, and the program's operations on their tensors."""
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Callable, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The program's end of the serving stages: a queue of commands for each, and handles of what they keep."""
 
-from __future__ import annotations
-
 import mmap
 import os
 from collections import deque

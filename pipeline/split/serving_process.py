@@ -7,8 +7,6 @@ A repeated start has its output hidden and its trackers off, and `input()` gets 
 program's ports are taken by then.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import logging

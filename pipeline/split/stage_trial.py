@@ -1,17 +1,14 @@
 """One stage's part of a trial call. The program and that stage both run it, for `comparison.py`."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, override
 
 import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
-from typing_extensions import override
 
 from pipeline.models.boundary import Tensors
 from pipeline.models.global_rng import seeded

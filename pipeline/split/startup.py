@@ -1,7 +1,5 @@
 """The program's side of the model's first call: cut the model, check the cut, and leave each stage its share."""
 
-from __future__ import annotations
-
 import gc
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -200,7 +198,7 @@ class Startup:
             )
         try:
             sender.send_structure(traced, call)
-        except (NotSent, PeerLost):
+        except NotSent, PeerLost:
             raise
         except Exception as error:  # the search meets arbitrary objects
             raise NotSent(f"inspecting it fails with {error!r:.200}") from error

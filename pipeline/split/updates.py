@@ -3,8 +3,6 @@
 Sending every operator works for any optimiser, but costs the program's host several times the stock run's time.
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections import Counter, defaultdict

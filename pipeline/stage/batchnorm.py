@@ -9,15 +9,12 @@ sums of squares loses all precision when the mean is large.
     n = n1 + n2;  d = mean2 - mean1;  mean = mean1 + d n2 / n;  M = M1 + M2 + d^2 n1 n2 / n
 """
 
-from __future__ import annotations
-
 from functools import cache
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
-from typing_extensions import override
 
 from pipeline.core import patches
 from pipeline.errors import UserError

@@ -1,7 +1,5 @@
 """A stage's compute options, and the changes that they make to its blocks before training."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass

@@ -6,8 +6,6 @@
 Adjacent stages on one worker share a buffer, so nothing is sent between them.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Build one worker's `Stage` from a model and a partition: only its own blocks, with tied parameters resolved."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import accumulate
 from weakref import WeakSet

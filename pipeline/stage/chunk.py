@@ -1,7 +1,5 @@
 """A model chunk: one of the stages that a worker holds, with its micro-batches in flight."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field

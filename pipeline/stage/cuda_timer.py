@@ -15,8 +15,6 @@ A backward that overlaps an all-reduce counts as computation only up to the usua
 every backward overlaps an all-reduce, an occasional update runs without the overlap, to renew that reference multiple.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Callable
 from functools import partial

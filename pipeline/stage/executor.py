@@ -10,8 +10,6 @@ tensors. The program is read a few actions ahead, so that receives can be posted
                     Op.MIX       -> WeightMixer.mix       weights of the replicas
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext

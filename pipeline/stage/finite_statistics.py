@@ -4,8 +4,6 @@ The update is skipped, so the weights stay sound. But an infinite running mean n
 would pass it on to every replica.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -1,7 +1,5 @@
 """A record of a worker's current and recent actions, for diagnosing hangs."""
 
-from __future__ import annotations
-
 from collections import deque
 
 from pipeline.core.actions import Action

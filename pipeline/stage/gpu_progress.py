@@ -7,8 +7,6 @@ Hosts run ahead, so all have queued the same operations when one GPU hangs, and 
     the one that hangs       ● ───── x        ○                ○         has begun 1
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Any
 

@@ -7,8 +7,6 @@ the same script, keeps its own.
 {'betas': (0.9, 0.99), 3: inf, 'f': <built-in function round>}
 """
 
-from __future__ import annotations
-
 import copy
 import math
 from base64 import b64decode, b64encode

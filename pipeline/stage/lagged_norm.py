@@ -13,8 +13,6 @@ A spike is thus clipped where it occurs, and also shortens the other workers' st
 at its owner. Replicas that combine gradients clip and skip alike; otherwise each pipeline goes by its own norms.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterable, Sequence

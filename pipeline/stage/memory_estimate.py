@@ -10,8 +10,6 @@ communication   ┘ messages in transit, and the synchroniser's state and buffer
 Validation runs the same micro-batches without gradients or saved activations, so it is never the peak.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence

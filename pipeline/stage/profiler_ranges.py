@@ -1,7 +1,5 @@
 """Named ranges for `torch.profiler`, and for Nsight under `torch.autograd.profiler.emit_nvtx`."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager, nullcontext
 
 from torch.profiler import record_function

@@ -1,7 +1,5 @@
 """What the executor calls besides its stage and transport: the loop's hooks, the reducer and the mixer."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Protocol

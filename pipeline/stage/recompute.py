@@ -7,8 +7,6 @@ If a layer's own code may write its weights (`may_write_weights`), each micro-ba
 weights. The memory estimate does not count those copies.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext

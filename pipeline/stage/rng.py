@@ -3,8 +3,6 @@
 The dropout mask of micro-batch 5 in block 3 is the same in one process, across four stages, and when it is recomputed.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from threading import Lock, get_ident

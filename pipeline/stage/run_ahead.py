@@ -4,8 +4,6 @@ Kernel launches return at once. A host that never waits keeps queueing micro-bat
 activations in transit cannot be freed until the GPU reaches them, so memory grows beyond the estimate.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The parameters and buffers of a worker, divided into its sections (`core/sections.py`)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 

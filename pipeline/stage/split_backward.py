@@ -20,8 +20,6 @@ which the uses of a shared weight are added.
 Since only the graph is used, zero-bubble schedules need no change to the model's modules.
 """
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping, Sequence

@@ -7,8 +7,6 @@
 If a worker holds several stages of the model, each is a `Chunk`; they share the weights, optimiser and updates.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence

@@ -8,8 +8,6 @@ model.quantiser._extra_state        likewise; what `get_extra_state` returns, as
 A forward may assign a buffer anew, with any shape, or set it to None. So no buffer is kept here, only its `Home`.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from functools import cache

@@ -11,8 +11,6 @@ only the stages of one worker share, as in the V placement (`LocalTies`).
 Since the copies follow the owner's versions, the split model equals the unsplit model under every schedule.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

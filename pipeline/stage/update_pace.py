@@ -16,8 +16,6 @@ If that time counted as launching, every lead would lengthen the next. So the ho
 GPU has reached the mark meanwhile.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass

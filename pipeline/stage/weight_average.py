@@ -10,8 +10,6 @@ and their mean is the average of the mean weights.
 So no round of the replicas has to carry the average; it is combined only at sync points.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any

@@ -16,8 +16,6 @@ Nothing is predicted while the optimiser has its own hook after the step, since 
 Weights that two workers share are not predicted, so that they equal their copies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from math import inf

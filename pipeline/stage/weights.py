@@ -17,8 +17,6 @@ private leaf tensors over the same memory, through which the newest version can 
 An update whose gradients are still arriving is applied to each leaf when a forward reaches it (`DeferredUpdate`).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext

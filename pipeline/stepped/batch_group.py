@@ -1,7 +1,5 @@
 """The ranks of a stepped job that use one rank's batches."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from dataclasses import dataclass

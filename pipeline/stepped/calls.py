@@ -1,7 +1,5 @@
 """The calls that all ranks of a stepped job must make together. Each front end has its own words for them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import Enum, auto
 from typing import NamedTuple

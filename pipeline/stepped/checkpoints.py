@@ -4,8 +4,6 @@ The model may not be cut yet when a checkpoint is loaded. So what the user's cod
 and the optimiser's groups) is restored at once, and the tensors follow when the stage exists.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The passes of a stepped job over data sets: for training, for an evaluation, and for one batch."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from typing import Any

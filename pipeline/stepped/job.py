@@ -5,8 +5,6 @@
 The model can be cut only when the first data arrive. A checkpoint that is loaded earlier waits until then.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import sys

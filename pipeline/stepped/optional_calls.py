@@ -15,8 +15,6 @@ PERIOD counts the points that all ranks pass together, and ROUND counts the vote
     PERIOD/CALL/NUMBER/begun, .../done      `done` holds the call's result
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

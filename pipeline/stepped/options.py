@@ -1,7 +1,5 @@
 """The options that `heturun.Pipeline` refuses, since the loop is the user's."""
 
-from __future__ import annotations
-
 from pipeline.cluster.world import World
 from pipeline.core.options.flags import option
 from pipeline.errors import UserError

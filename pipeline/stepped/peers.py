@@ -1,7 +1,5 @@
 """The other ranks of a stepped job, with which this rank compares and shares values."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -12,7 +10,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from pipeline.checkpointing.sharing import check_shared
-from pipeline.core.agreement import Fold, Record
+from pipeline.core.agreement import Fold
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.log import get_logger, logging_rank
 from pipeline.errors import PeerLost
@@ -95,12 +93,12 @@ class Peers:
             with logging_rank(0 if self._is_main() else -1):
                 logger.info(text)
 
-    def agree(self, record: Record) -> Record:
+    def agree[Record: tuple[Any, ...]](self, record: Record) -> Record:
         """Return the live ranks' records, folded into one."""
         with self._failing_if_cut_off():
             return self._collectives.agree(record)
 
-    def agree_patiently(self, record: Record) -> Record:
+    def agree_patiently[Record: tuple[Any, ...]](self, record: Record) -> Record:
         """Like `agree`, but wait for as long as any rank makes progress, as a rank does while it reads weights."""
         return self._collectives.agree(record, patient=True)
 

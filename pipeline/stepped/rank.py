@@ -4,17 +4,14 @@ All ranks run the user's loop, and would wait for each other until the timeout i
 So they tell each other what they are about to do (`SteppedRank.agree`), wherever all of them have to do the same.
 """
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from time import perf_counter
-from typing import Any
+from typing import Any, override
 
 from torch import nn
-from typing_extensions import override
 
 from pipeline.cluster.world import World
 from pipeline.errors import PeerLost, UserError, attempt

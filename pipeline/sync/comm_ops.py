@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Mapping, Sequence
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from pipeline.core.peers import Group, Peer
 from pipeline.errors import GroupBroken
@@ -21,8 +21,7 @@ from pipeline.errors import GroupBroken
 if TYPE_CHECKING:
     from torch import Tensor
 
-T = TypeVar("T")
-Payload: TypeAlias = "tuple[Tensor, ...]"  # dense tensors of any shapes and types
+type Payload = tuple[Tensor, ...]  # dense tensors of any shapes and types
 
 
 class ReplicaContext(NamedTuple):
@@ -118,8 +117,8 @@ class WaveDone(NamedTuple):
     wave: int
 
 
-Request: TypeAlias = Locate | Average | Broadcast | Exchange | AskServers | Join | ReadClock | WaveDone
-CommGenerator: TypeAlias = Generator[Request, Any, T]
+type Request = Locate | Average | Broadcast | Exchange | AskServers | Join | ReadClock | WaveDone
+type CommGenerator[T] = Generator[Request, Any, T]
 
 
 def locate() -> CommGenerator[ReplicaContext]:
@@ -249,7 +248,7 @@ def swap(peer: Peer, x: Tensor) -> CommGenerator[Tensor | None]:
 SWAP = "swap"  # the stream of `swap`
 
 
-def run_all(operations: Sequence[CommGenerator[T]]) -> CommGenerator[list[T]]:
+def run_all[T](operations: Sequence[CommGenerator[T]]) -> CommGenerator[list[T]]:
     """Run the operations in order and return their results; a lost peer in one does not skip the later ones.
 
     A peer that has not noticed the loss continues to the later operations, and would wait there until its deadline.
@@ -269,7 +268,7 @@ def run_all(operations: Sequence[CommGenerator[T]]) -> CommGenerator[list[T]]:
     return results
 
 
-def unless_broken(generator: CommGenerator[T], otherwise: T) -> CommGenerator[T]:
+def unless_broken[T](generator: CommGenerator[T], otherwise: T) -> CommGenerator[T]:
     """Return the generator's result, or `otherwise` if a member of its group was lost meanwhile."""
     try:
         return (yield from generator)

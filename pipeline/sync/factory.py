@@ -1,7 +1,5 @@
 """Factory functions that build synchronisers from a `SyncConfig`; other factories are in their algorithms' files."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from math import inf
 from types import MappingProxyType

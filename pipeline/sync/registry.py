@@ -6,8 +6,6 @@ The planner and the checks of options ask an entry for a property, such as `asyn
 name appears only for what is particular to that algorithm.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path

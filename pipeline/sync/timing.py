@@ -12,8 +12,6 @@
 The reply to J arrives during the update, or during the preceding backward if J is placed there (`with_mixing`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from enum import Enum
 from types import MappingProxyType

@@ -5,12 +5,8 @@
 A function that makes a choice returns the chosen value, and start-up records it here. Nothing changes what was asked.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
-from typing import Any, TypedDict
-
-from typing_extensions import Unpack
+from typing import Any, TypedDict, Unpack
 
 from pipeline.settings import Settings
 

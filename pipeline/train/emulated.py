@@ -1,7 +1,5 @@
 """The task of --emulate: a model that only waits, on synthetic samples, so that no data set is needed."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """--evaluate: validate given weights without training."""
 
-from __future__ import annotations
-
 from pipeline.cluster.world import World
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError

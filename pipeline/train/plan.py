@@ -3,8 +3,6 @@
 decisions, task ─► partition, ties ─► sampler ─► step schedule ─► pipeline spec ─► deadlock check ─► RunPlan
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

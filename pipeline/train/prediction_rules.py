@@ -1,7 +1,5 @@
 """Which of the rules in `stage/weight_prediction.py` a run's built-in optimiser and its synchroniser allow."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import torch

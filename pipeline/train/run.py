@@ -1,7 +1,5 @@
 """Entry point of a training script: `train` takes one rank from its settings to the final summary."""
 
-from __future__ import annotations
-
 import gc
 import math
 import os

@@ -1,7 +1,5 @@
 """Hooks that let the caller of `train` act on every rank at fixed points of a run."""
 
-from __future__ import annotations
-
 from pipeline.replicas.collectives import Collectives
 from pipeline.train.loop.fit_loop import FitLoop
 

@@ -1,7 +1,5 @@
 """Describe what start-up has decided beyond the options. The metrics record the description for `heturun compare`."""
 
-from __future__ import annotations
-
 from typing import Annotated, NamedTuple
 
 from pipeline.core.agreement import Fold

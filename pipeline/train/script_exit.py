@@ -4,8 +4,6 @@ Python never frees what a daemon thread holds. heturun's threads refer to the wo
 callbacks, the model, the model's class and thus the script's globals.
 """
 
-from __future__ import annotations
-
 import atexit
 import gc
 import io

@@ -4,8 +4,6 @@ Dry runs, and scripts that log in SDPipe's format, print the tables behind a bal
 per stage, and write the tables to a file. Nothing is measured for these lines, since that would delay the first step.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress

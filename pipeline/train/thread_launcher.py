@@ -3,8 +3,6 @@
 This allows many replicas on a small machine. Stages communicate through queues, replicas through sockets.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import threading
 from collections.abc import Callable, Sequence

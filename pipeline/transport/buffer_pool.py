@@ -9,8 +9,6 @@ layout and hands out aliases of it:
     recv    alias        --+               views, saved tensors and detached copies all count as references
 """
 
-from __future__ import annotations
-
 import threading
 from collections import OrderedDict, deque
 from collections.abc import Callable

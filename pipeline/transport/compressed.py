@@ -3,8 +3,6 @@
 `CompressedTransport` wraps another transport, so schedules, stages and backends do not know of the compression.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from typing import Protocol

@@ -4,8 +4,6 @@
 waits poll instead, and raise an error that says who waited for what.
 """
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 from math import inf

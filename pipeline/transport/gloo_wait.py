@@ -4,8 +4,6 @@ Gloo fixes an operation's timeout when it begins. So the operation gets no timeo
 deadline. When the deadline passes, that thread closes the group's connections, as Gloo's own timeout would.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any

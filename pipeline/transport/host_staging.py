@@ -5,17 +5,14 @@ the stage does meanwhile. A receive first waits for that thread, so the inner tr
 once, and no message is held back while the stage waits for its peer.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from concurrent.futures import Future
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 import torch
-from typing_extensions import override
 
 from pipeline.transport.device_wait import DEFAULT_WAITER, DeviceWaiter
 from pipeline.transport.protocol import (

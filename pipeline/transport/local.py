@@ -1,7 +1,5 @@
 """Transport between workers that are threads of one process: one queue per directed edge and channel."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from queue import Empty, Queue
 

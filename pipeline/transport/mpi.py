@@ -11,8 +11,6 @@ MPI keeps messages between two ranks of a communicator in order, and every chann
 only mark announcements and check the micro-batch.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 import threading

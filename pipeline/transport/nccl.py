@@ -18,8 +18,6 @@ work. The launch order is the same either way. That order allows for a host that
 users need not set CUDA_MODULE_LOADING.
 """
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
@@ -28,13 +26,12 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import islice
 from types import MappingProxyType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, override
 
 import numpy as np
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.core.nccl_kernels import DUPLEX_REMEDY
 from pipeline.errors import PeerOverdue

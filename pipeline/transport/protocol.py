@@ -1,15 +1,12 @@
 """The `Transport` protocol, and what all transports share: channel names, tensor layouts and error messages."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.core.host_data import is_host_data
 from pipeline.errors import PeerLost, PeerOverdue

@@ -9,8 +9,6 @@ fit, NCCL carries zeros in their place, and the tensors travel with their header
 much longer before it reserves again.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from pipeline.transport.protocol import Layout

@@ -1,7 +1,5 @@
 """A daemon thread that runs sends in order, so that the caller need not wait for them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import Future
 from queue import SimpleQueue

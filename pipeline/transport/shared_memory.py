@@ -17,8 +17,6 @@ Whatever prevents sharing raises `SharedMemoryUnavailable`; callers then use the
 A peer maps a segment only if its owner, inode, size and random token match the announced values.
 """
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import os

@@ -15,19 +15,16 @@ Gloo reports a completed send only to a blocking wait. So headers acknowledge ho
 each channel of their lap (see `NEIGHBOUR_CHANNELS`), and the sender releases the buffers of those messages.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 import time
 from collections import deque
 from math import inf
-from typing import Any
+from typing import Any, override
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.errors import PeerLost, first_line
 from pipeline.transport.buffer_pool import ReceiveSlot, SlotRing

@@ -5,8 +5,6 @@ parallelism over all workers. A script builds its arguments before it calls hetu
 itself. So in a worker, and nowhere else, the state is changed to describe a single process that knows its rank.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from contextlib import AbstractContextManager

@@ -8,8 +8,6 @@ accelerate launch --mixed_precision bf16 -m tuning.sft    python3    | -m tuning
 A command is left alone if it runs another Python or `python3 -c`, or if its environment lacks RANK.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

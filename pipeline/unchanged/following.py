@@ -9,10 +9,7 @@ child that begins to train creates the directory MARKER, whose parents are the m
 then forward signals to that child, and exit with its status. Does not import torch.
 """
 
-from __future__ import annotations
-
 import atexit
-import inspect
 import os
 import shlex
 import shutil
@@ -34,6 +31,7 @@ from pipeline.core import patches
 from pipeline.core.import_hooks import when_imported
 from pipeline.core.log import get_logger
 from pipeline.core.python_command import launcher_in, own_launcher
+from pipeline.core.signatures import signature_of
 from pipeline.errors import UserError
 from pipeline.unchanged.child_command import ChildCommand, child_command, split_shell_line
 
@@ -135,7 +133,7 @@ class Follower:
         when_imported("torch.distributed.launcher.api", self._patch_torchrun)
         try:
             yield
-        except (SystemExit, subprocess.CalledProcessError):
+        except SystemExit, subprocess.CalledProcessError:
             self._exit_if_child_failed()
             raise
         self._exit_if_child_failed()
@@ -150,7 +148,7 @@ class Follower:
 
     def _patch_subprocess(self) -> None:
         start_stock = patches.FOLLOWED_COMMANDS.original(subprocess.Popen, "__init__")
-        signature = inspect.signature(start_stock)
+        signature = signature_of(start_stock)
 
         @wraps(start_stock)
         def start(process: subprocess.Popen[Any], *more: Any, **named: Any) -> None:

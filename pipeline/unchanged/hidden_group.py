@@ -11,8 +11,6 @@ At other times the group is torch's default group, so that the script's barriers
 instead (`core/hidden_rank.py`).
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -7,8 +7,6 @@ a job with local SGD has started, the default group holds only the rank's own pi
 waits for all ranks; after `ELASTIC_WAIT_S` or a longer --timeout, it warns and continues.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import time

@@ -1,7 +1,5 @@
 """Whether this process runs its program under `heturun --trainer`. Processes that the program starts do not."""
 
-from __future__ import annotations
-
 import threading
 
 SPLIT_REMEDY = "run the stock Trainer with heturun --split"  # the remedy for what needs a loop of its own

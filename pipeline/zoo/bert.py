@@ -13,18 +13,15 @@ With `predictions`, the head scores only that many positions of a sample. input_
 Names are transformers': the gathered weights load `strict=True` into BertForPreTraining, and back.
 """
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor, nn
 from transformers import BertConfig
 from transformers.activations import ACT2FN
 from transformers.models.bert import modeling_bert
-from typing_extensions import override
 
 from pipeline.errors import UserError
 from pipeline.models.labels import PREDICTED, first_positions

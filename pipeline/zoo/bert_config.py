@@ -1,9 +1,8 @@
 """The shape of a BERT: bert-base, bert-large, or a JSON config in transformers' form, checked key by key."""
 
-from __future__ import annotations
-
 import json
 import sys
+from annotationlib import type_repr
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields
 from pathlib import Path
@@ -180,7 +179,7 @@ def config_beside_weights(init: str, model: str) -> str | None:
     stored = attempt(lambda: read_shape(path))
     if model not in NAMED or isinstance(stored, UserError):  # loading the weights reports what is wrong
         return None
-    sizes = [field.name for field in fields(BertShape) if field.type == "int"]
+    sizes = [field.name for field in fields(BertShape) if field.type is int]
     if all(getattr(stored, name) == getattr(NAMED[model], name) for name in sizes):
         return None
     return path
@@ -197,7 +196,7 @@ _CHOICES = f"{', '.join(NAMED)}, the path of a JSON file, or JSON in braces"
 
 
 def _shape_of(config: Mapping[str, Any], where: str) -> BertShape:
-    kinds = {field.name: str(field.type) for field in fields(BertShape)}
+    kinds = {field.name: type_repr(field.type) for field in fields(BertShape)}
     for key, value in FIXED.items():
         is_off_in_both = not value and not config.get(key)
         if config.get(key, value) != value and not is_off_in_both:

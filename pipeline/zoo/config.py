@@ -1,12 +1,8 @@
 """Config of the model: architecture, its options and initial weights."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from pipeline.core.config.base import Config
 from pipeline.core.limits import MAX_NUMBER_IN_MODEL_NAME, shorten

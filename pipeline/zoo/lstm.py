@@ -13,14 +13,12 @@ Each layer stores its hidden state per stream, so the state stays on the layer's
 Parameter names match a model with `nn.Embedding`, `nn.LSTM` and `nn.Linear` modules called encoder, rnn and decoder.
 """
 
-from __future__ import annotations
-
 import math
 from functools import partial
+from typing import override
 
 import torch
 from torch import Tensor, nn
-from typing_extensions import override
 
 from pipeline.models.layered import Block, LayeredModel, Tensors
 from pipeline.zoo.registry import numbers_of

@@ -1,12 +1,10 @@
 """A plain multi-layer perceptron: equal layers that are cheap to build, for benches and tests."""
 
-from __future__ import annotations
-
 from functools import partial
+from typing import override
 
 import torch
 from torch import Tensor, nn
-from typing_extensions import override
 
 from pipeline.models.layered import Block, LayeredModel, Tensors
 

@@ -4,13 +4,10 @@ The settings read this module, so it does not import torch; `pipeline.zoo.make_m
 lists only its common members, and the others are recognised by their numbers: `resnet56` is built like `resnet20`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from dataclasses import dataclass
-
-from typing_extensions import override
+from typing import override
 
 from pipeline.core.registry import FilteredNames, RegistryEntry
 

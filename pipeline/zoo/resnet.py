@@ -8,8 +8,6 @@ The in-place ReLUs of torchvision's blocks write to outputs of their own batch n
 input, which may be a tensor still on its way to another stage or one kept for recomputation.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

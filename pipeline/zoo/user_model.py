@@ -12,8 +12,6 @@ Either way no weight depends on the partition. A list of modules or a `LayeredMo
 Any other `nn.Module` is raised in an `UncutModel`, for the caller to cut.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """ChocoSGD's command line on heturun: flag translation, log format and real jobs."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

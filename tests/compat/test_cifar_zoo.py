@@ -1,7 +1,5 @@
 """The CIFAR zoo's command lines on heturun: flag translation, logs, checkpoints and real runs."""
 
-from __future__ import annotations
-
 import importlib
 import re
 import subprocess

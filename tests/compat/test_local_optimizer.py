@@ -4,8 +4,6 @@ Every scenario runs on all ranks. As a script this file is one rank: `python tes
 FOLDER`.
 """
 
-from __future__ import annotations
-
 import copy
 import inspect
 import io

@@ -1,7 +1,5 @@
 """MXNet's command lines on heturun: flag translation, log format, networks, .params files and real runs."""
 
-from __future__ import annotations
-
 import hashlib
 import importlib
 import json

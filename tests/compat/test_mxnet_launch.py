@@ -1,7 +1,5 @@
 """MXNet's launch.py on heturun: host assignment, batch scheduler scripts and real jobs."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

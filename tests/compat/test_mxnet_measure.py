@@ -1,7 +1,5 @@
 """MXNet's measure.py on heturun: array sizes, log format, and correct sums with every kvstore."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Files written by MXNet: symbol files are kept, GoogLeNet's outputs match, and unloadable weights are rejected."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The settings that the README commands of other systems translate to. `make references` runs the commands."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

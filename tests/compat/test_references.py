@@ -1,7 +1,5 @@
 """The README commands of other systems (examples/references): their runner, and the commands themselves."""
 
-from __future__ import annotations
-
 import re
 import sys
 from pathlib import Path

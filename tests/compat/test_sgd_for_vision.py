@@ -1,7 +1,5 @@
 """The local SGD vision scripts on heturun: flag translation, process launch, log format and real runs."""
 
-from __future__ import annotations
-
 import importlib
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Let a model's blocks and its optimiser take the times of a profile on the stand-in."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Compile the stand-in for the installed torch, once for each version of its sources."""
 
-from __future__ import annotations
-
 import fcntl
 import functools
 import hashlib

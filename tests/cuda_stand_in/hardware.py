@@ -1,7 +1,5 @@
 """The properties of the stand-in's devices, and how processes are started on it."""
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Callable, Mapping

@@ -4,8 +4,6 @@ To an ideal host, a transfer is complete as soon as its end is known, however fa
 `wait` does nothing for a complete transfer, so a computation would start before its input has arrived.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 from unittest import mock

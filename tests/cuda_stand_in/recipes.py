@@ -4,8 +4,6 @@ The data have the shapes of ImageNet and of Wikipedia's shards. Unless a job has
 to read.
 """
 
-from __future__ import annotations
-
 import importlib
 import os
 import sys

@@ -1,7 +1,5 @@
 """What a process on the stand-in can ask of it."""
 
-from __future__ import annotations
-
 import ctypes
 import functools
 from typing import NamedTuple

@@ -4,8 +4,6 @@ A sleeping CPU computes when its host says so, whereas a GPU has a queue. The mo
 so no result depends on heturun's clocks.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,13 +1,11 @@
 """Check every average of a simulated job against the vectors that its members have put in."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.errors import GroupBroken
 from pipeline.replicas.background_mixer import LiveParts

@@ -1,15 +1,11 @@
 """A group scheduler that checks its invariants, a replaceable coordinator, and an observed client."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
 from math import ceil
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from pipeline.coordination.groups.events import Command, Entered, Event, Final, Form, Left, Ready
 from pipeline.coordination.groups.policy import Rules

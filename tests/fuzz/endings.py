@@ -1,7 +1,5 @@
 """The fuzzer's jobs that are ended from outside, and the invariant that a whole replica then saves its work."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from pipeline.core.stateless_rng import draw

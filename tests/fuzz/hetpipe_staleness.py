@@ -9,8 +9,6 @@ covers many more interleavings than the job fuzzer (`tests.fuzz.jobs`).
     python -m tests.fuzz.hetpipe_staleness --orders 100000
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections import Counter
@@ -19,10 +17,10 @@ from dataclasses import dataclass
 from functools import lru_cache
 from math import ceil
 from random import Random
+from typing import override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.coordination.state.wave_clock import WaveClock
 from pipeline.core.actions import Action, Op

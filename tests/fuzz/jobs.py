@@ -28,8 +28,6 @@ quarter have unequal pipelines, whose replicas are checked by section. Most have
 before they send.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -3,8 +3,6 @@
 As with NCCL, a transfer hangs while its peer is absent, dead or has aborted, and an aborted transfer leaves garbage.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

@@ -5,14 +5,10 @@ Where replicas mix over NCCL too, no transfer may be in flight when a worker ask
 launched until that round has ended.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from pipeline.coordination.rpc.client_api import ClientApi
 from pipeline.core.actions import Action

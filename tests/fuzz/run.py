@@ -1,7 +1,5 @@
 """Run a `CheckedJob`: inject its faults, which are scheduled in advance, and record what the checks need."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from functools import partial
 from math import inf

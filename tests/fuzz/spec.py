@@ -1,7 +1,5 @@
 """The description of a checked job, and of the faults that it meets."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple

@@ -1,7 +1,5 @@
 """The worker of a `CheckedJob`: it meets faults, votes on checkpoints, and records what the checks need."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace

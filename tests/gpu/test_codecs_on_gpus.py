@@ -1,7 +1,5 @@
 """All-reduce's codecs on GPUs: values and races on the simulated one, and counts at full size on the stand-in."""
 
-from __future__ import annotations
-
 import math
 import os
 import threading

@@ -1,7 +1,5 @@
 """The hook for DDP on GPUs: values and races on the simulated one, and torch's own DDP and futures on the stand-in."""
 
-from __future__ import annotations
-
 import math
 import os
 import re

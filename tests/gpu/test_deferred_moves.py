@@ -15,7 +15,6 @@ from pipeline.unchanged.mapped_loading import install_hooks
 from tests import simulated_gpu
 from tests.conftest import thorough
 
-pytest.importorskip("transformers", minversion="5.15")
 peft = pytest.importorskip("peft")
 pytest.importorskip("bitsandbytes")
 

@@ -1,7 +1,5 @@
 """No schedule deadlocks over NCCL, even if a device runs one transfer at a time and any kernel waits for them all."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """A job under the default launcher on the CUDA stand-in, where torch's own NCCL process group uses the signed store."""
 
-from __future__ import annotations
-
 import re
 import sys
 

@@ -4,8 +4,6 @@ The GPU idles while the host launches small kernels, so these counts decide what
 The jobs run at full size on the CUDA stand-in, as 2 stages x 2 pipelines with the accumulation of the README's cluster.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from statistics import median
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The presets at full size on the CUDA stand-in: they run to a checkpoint, fit 16 GB, and their estimate holds."""
 
-from __future__ import annotations
-
 import multiprocessing
 import runpy
 from typing import NamedTuple

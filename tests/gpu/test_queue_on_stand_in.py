@@ -1,7 +1,5 @@
 """`doctor --train` and --grace on GPUs whose host runs ahead."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import signal

@@ -1,7 +1,5 @@
 """The README's cluster commands at full size on the CUDA stand-in, as 2 stages x 2 pipelines in both 16-bit formats."""
 
-from __future__ import annotations
-
 import runpy
 
 import pytest

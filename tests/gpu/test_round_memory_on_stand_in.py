@@ -1,7 +1,5 @@
 """The GPU memory of partial reduce under --overlap-sync, beside all-reduce's, in torch's own allocator."""
 
-from __future__ import annotations
-
 from functools import partial
 from threading import RLock
 

@@ -1,7 +1,5 @@
 """How often a program under --split waits for its GPU."""
 
-from __future__ import annotations
-
 import re
 import sys
 

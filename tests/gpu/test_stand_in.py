@@ -1,7 +1,5 @@
 """Pipelines on the CUDA stand-in, with torch's own NCCL process group: overlap, order, SMs, devices and timeouts."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections import Counter

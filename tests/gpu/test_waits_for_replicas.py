@@ -1,7 +1,5 @@
 """A GPU's compute time leaves out its wait for a slow replica, although cuDNN's BatchNorm waits inside the backward."""
 
-from __future__ import annotations
-
 import os
 from statistics import median
 from unittest import mock

@@ -1,7 +1,5 @@
 """A rank's work in an update and in an evaluation does not grow with the replicas; counted on the simulated GPU."""
 
-from __future__ import annotations
-
 import functools
 import importlib
 import json

@@ -1,7 +1,5 @@
 """Read and load the blocks of a `LayeredModel` under the names of the unsplit model."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 
 from torch import Tensor, nn

@@ -3,8 +3,6 @@
 Only for the tests' own processes: files that are still open then lose their buffered data.
 """
 
-from __future__ import annotations
-
 import atexit
 import gc
 import os

@@ -1,7 +1,5 @@
 """Jobs of the tiny task under heturun, slowed to a step per `STEP_S`, for tests that kill and freeze their workers."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

@@ -3,8 +3,6 @@
 test_gpu_jobs.py runs them on the simulated GPU.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

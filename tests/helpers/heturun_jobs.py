@@ -1,7 +1,5 @@
 """Start heturun jobs of small Python programs from tests, and find the processes that they leave behind."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import signal

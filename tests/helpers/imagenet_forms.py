@@ -1,7 +1,5 @@
 """Write one small set of images in each of the forms in which ImageNet is shipped."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

@@ -6,8 +6,6 @@ image is run: a pod's command and environment run on this machine, as process 1 
     micromamba create -p DIR -c conda-forge kubernetes-server kubernetes-client etcd    # then put DIR/bin on PATH
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -1,7 +1,5 @@
 """Delay the frames between emulated hosts in user space, since a kernel may lack netem."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Launchers and joining hosts of a --replan job on this machine, each with the disk that a test gives it."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """A hub and the gateways of some hosts, in threads of the test and on the loopback interface."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Iterator

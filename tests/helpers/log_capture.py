@@ -1,7 +1,5 @@
 """Collect what the library logs."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Tiny models of many families with random weights, and batches for them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple

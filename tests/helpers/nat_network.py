@@ -8,8 +8,6 @@ The routers are the hosts of `netns.two_hosts`. They pass only connections to th
 whatever else their host sends.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

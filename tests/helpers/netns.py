@@ -14,8 +14,6 @@ Names and addresses are random, so test runs never collide. Everything is remove
 process if the test process is killed. Leftovers of a machine crash are removed after an hour.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil
@@ -393,7 +391,7 @@ def command_line(pid: int) -> str:
     """The command line of a process; "" when it has just ended or is a zombie."""
     try:
         return Path(f"/proc/{pid}/cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace").strip()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return ""
 
 

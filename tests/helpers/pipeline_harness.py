@@ -1,7 +1,5 @@
 """Run a pipeline over any transport, and the unsplit training that it must equal."""
 
-from __future__ import annotations
-
 import copy
 import threading
 from collections.abc import Callable, Sequence

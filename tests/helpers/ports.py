@@ -3,8 +3,6 @@
 A port from `bind(0)` does not: once it is released, the kernel may give it to any socket of another test.
 """
 
-from __future__ import annotations
-
 import random
 import socket
 from collections import deque

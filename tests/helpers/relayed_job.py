@@ -1,7 +1,5 @@
 """A --replan job on three hosts without a shared disk. It has --invite, and so --relay, if they are behind NAT."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Train a small model in a scenario, and replay its recorded batches and averages with `examples/algorithms.py`."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

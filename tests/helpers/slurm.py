@@ -5,8 +5,6 @@ reaches a Slurm of this machine. The node names are not host names and do not re
 claims 8 CPUs and 4 GPUs; the GPUs are copies of /dev/null, which is enough for Slurm to set CUDA_VISIBLE_DEVICES.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

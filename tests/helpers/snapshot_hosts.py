@@ -1,7 +1,5 @@
 """Hosts that answer snapshot requests on loopback ports, in threads of the test, as a `SnapshotKeeper` sees them."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import closing, suppress
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ Each generator runs until it yields a request that needs other replicas. Once al
     pipeline 2   scope(1) ----'                  Average ----'
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Train jobs in this process, with workers, coordinator and one parameter server as threads."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast

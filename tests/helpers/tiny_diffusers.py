@@ -1,7 +1,5 @@
 """Tiny models of diffusers with random weights, and batches for them."""
 
-from __future__ import annotations
-
 import diffusers
 import torch
 import transformers as hf

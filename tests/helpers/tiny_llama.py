@@ -1,7 +1,5 @@
 """A tiny Llama and its data, trained by a plain loop or by workers that are threads."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import torch

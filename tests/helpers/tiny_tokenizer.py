@@ -1,7 +1,5 @@
 """A tokenizer that needs no download."""
 
-from __future__ import annotations
-
 from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import PreTrainedTokenizerFast
 

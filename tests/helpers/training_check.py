@@ -1,7 +1,5 @@
 """Run `heturun doctor --train` with changes to its workers, and read its report."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Compares what unchanged_program.py writes under heturun with what it writes in one process."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Merged models and diffusers' LoRAs from jobs with two stages."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -1,7 +1,5 @@
 """Schedules, synchronisers and front ends in real processes, against plain PyTorch. See `algorithms_script.py`."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

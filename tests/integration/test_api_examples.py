@@ -3,8 +3,6 @@
 Pretrained models are replaced by tiny random ones, except in the tests that download them from the hub.
 """
 
-from __future__ import annotations
-
 import random
 import re
 import runpy

@@ -1,7 +1,5 @@
 """Jobs of several processes under 2BW and the lagged norm rule equal the plain loop, and resume exactly."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Jobs that stop and continue on other layouts, given as the launcher of --replan gives them."""
 
-from __future__ import annotations
-
 import json
 import signal
 import sys
@@ -79,7 +77,7 @@ def test_the_best_weights_follow_their_layers_to_other_stages(tmp_path):
 
 
 def test_trainer_on_changing_layouts_equals_a_plain_loop(tmp_path):
-    transformers = pytest.importorskip("transformers", minversion="5.27")
+    transformers = pytest.importorskip("transformers")
     (tmp_path / "checkpoint-99").mkdir()  # of an earlier job
     transformers.TrainerState(global_step=99).save_to_json(tmp_path / "checkpoint-99" / "trainer_state.json")
     for steps, (placement, layout) in [(2, ("2x2", None)), (2, THREE_BY_ONE), (3, UNEQUAL), (3, TWO_BY_TWO)]:
@@ -93,7 +91,6 @@ def test_trainer_on_changing_layouts_equals_a_plain_loop(tmp_path):
 
 
 def test_a_killed_trainer_is_relaunched_and_resumes_its_last_checkpoint(tmp_path):
-    pytest.importorskip("transformers", minversion="5.27")
     command = ("-w", "2", "--replan", sys.executable, script.__file__, "trainer", "4", "--placement", "1x2")
     done = heturun(*command, cwd=tmp_path, KILLS="1", KEYWORDS='{"save_steps": 3}')
     assert done.returncode == 0 and "relaunch 1" in done.stdout + done.stderr, done.stdout + done.stderr
@@ -105,7 +102,6 @@ def test_a_killed_trainer_is_relaunched_and_resumes_its_last_checkpoint(tmp_path
 
 
 def test_a_trainer_under_local_sgd_is_drained_to_take_back_a_pipeline_and_repeats_no_step(tmp_path):
-    pytest.importorskip("transformers", minversion="5.27")
     command = ("-w", "2", "--replan", sys.executable, replan_trainer.__file__, "--local-sgd", "--local-steps", "1")
     done = heturun(*command, "--placement", "1x2", cwd=tmp_path)
     assert done.returncode == 0 and "relaunch 1" in done.stdout + done.stderr, done.stdout + done.stderr

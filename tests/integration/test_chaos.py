@@ -5,8 +5,6 @@ HETURUN_CHAOS_SEED seeds the faults (default 0). Partial reduce runs with two st
 one stage.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import time

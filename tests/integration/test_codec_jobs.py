@@ -1,7 +1,5 @@
 """`--compressor` under all-reduce in real jobs, against `examples/algorithms.py` and plain PyTorch."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

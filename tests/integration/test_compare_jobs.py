@@ -1,7 +1,5 @@
 """`heturun compare` and `heturun report` with real jobs: output files, resuming and termination."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

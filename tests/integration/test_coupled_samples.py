@@ -15,7 +15,6 @@ from pipeline.errors import UserError
 from tests.helpers.log_capture import logged_lines
 from tests.helpers.plugins.scenarios import is_first_rank, scenario
 
-pytest.importorskip("transformers", minversion="5.15")
 X = torch.randn(8, 6, generator=torch.Generator().manual_seed(1))
 Y = torch.arange(8) % 3
 ROWS = [{"x": x, "labels": y} for x, y in zip(X, Y, strict=True)]

@@ -1,7 +1,5 @@
 """The hook's warnings of diverging replicas, against the weights that the ranks really end with."""
 
-from __future__ import annotations
-
 import gc
 from functools import partial
 from unittest import mock

@@ -1,7 +1,5 @@
 """Stock DDP with heturun's hook and sampler under torchrun, against plain PyTorch."""
 
-from __future__ import annotations
-
 import copy
 import gc
 import math

@@ -1,7 +1,5 @@
 """Unchanged DDP programs under `--ddp --compressor int8`."""
 
-from __future__ import annotations
-
 import copy
 import gc
 import re

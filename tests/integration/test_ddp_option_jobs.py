@@ -1,7 +1,5 @@
 """Programs for torchrun under `heturun --ddp`, without it, and half converted to heturun's API."""
 
-from __future__ import annotations
-
 import signal
 import socket
 import subprocess
@@ -238,7 +236,6 @@ assert heturun.Trainer(Model(2, 1), arguments, train_dataset=rows).train().globa
 
 @thorough
 def test_under_torchrun_a_trainer_follows_a_pipeline_whose_group_accelerate_has_found(tmp_path):
-    pytest.importorskip("transformers", minversion="5.15")
     (tmp_path / "both.py").write_text(PIPELINE_THEN_TRAINER)
     words = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", "both.py"]
     options = {"cwd": tmp_path, "env": clean_environment(), "timeout": JOB_LIMIT_S}

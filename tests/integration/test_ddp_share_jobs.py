@@ -1,7 +1,5 @@
 """Unequal shares under stock DDP, whose losses the program weights, against one process."""
 
-from __future__ import annotations
-
 import copy
 import gc
 

@@ -1,7 +1,5 @@
 """End-to-end tests of the elastic synchronisers in multi-process jobs."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

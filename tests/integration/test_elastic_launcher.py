@@ -1,7 +1,5 @@
 """The launcher's handling of elastic jobs: the supervisor's policy, then real processes with a fake coordinator."""
 
-from __future__ import annotations
-
 import json
 import signal
 import socket

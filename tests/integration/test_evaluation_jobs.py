@@ -1,7 +1,5 @@
 """Metrics, predictions and callbacks on several stages and pipelines; see helpers/scripts/evaluation_script.py."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

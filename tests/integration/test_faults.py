@@ -1,7 +1,5 @@
 """Single faults injected into real jobs: what an elastic job survives, and how it ends otherwise."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

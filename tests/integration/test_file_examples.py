@@ -1,7 +1,5 @@
 """The commands and snippets of docs/getting-started/fine-tuning.md, on tiny models and on those of the hub."""
 
-from __future__ import annotations
-
 import csv
 import json
 import re

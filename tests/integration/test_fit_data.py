@@ -1,7 +1,5 @@
 """`fit` on several ranks: how often samples are read, and a stream with a batch size per pipeline."""
 
-from __future__ import annotations
-
 import logging
 import os
 import random

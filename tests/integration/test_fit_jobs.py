@@ -1,7 +1,5 @@
 """A script that calls `heturun.fit`, under the launcher and its subcommands."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

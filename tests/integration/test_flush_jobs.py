@@ -12,7 +12,7 @@ from pipeline.train.profiling import memory_model
 from tests.helpers.plugins.scenarios import is_first_rank, scenario
 
 pytest.importorskip("accelerate")
-transformers = pytest.importorskip("transformers", minversion="5.15")
+transformers = pytest.importorskip("transformers")
 PASSES = []
 
 

@@ -1,7 +1,5 @@
 """The habits of frameworks under `heturun --trainer`, against one process; see helpers/scripts/framework_program.py."""
 
-from __future__ import annotations
-
 import signal
 import sys
 from functools import cache
@@ -14,7 +12,6 @@ from tests.conftest import thorough
 from tests.helpers.heturun_jobs import heturun
 
 pytest.importorskip("accelerate")
-pytest.importorskip("transformers", minversion="5.15")
 pytestmark = [pytest.mark.forkable(transformers=True), pytest.mark.xdist_group("framework_programs")]
 
 from tests.helpers.scripts import framework_program  # noqa: E402

@@ -1,7 +1,5 @@
 """`pipe.generate` and `result.generate` in stages. The checks are in tests/helpers/scripts/generating_script.py."""
 
-from __future__ import annotations
-
 import sys
 from functools import cache
 from pathlib import Path

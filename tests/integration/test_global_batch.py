@@ -1,7 +1,5 @@
 """A run is defined by its global batch and its untrimmed data, however its pipelines divide them."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import replace
 

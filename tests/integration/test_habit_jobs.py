@@ -1,7 +1,5 @@
 """In several stages, what a script does to its model acts as in a plain loop, or is refused with the reason."""
 
-from __future__ import annotations
-
 import re
 import sys
 

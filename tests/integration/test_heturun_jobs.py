@@ -1,7 +1,5 @@
 """The launcher with real local processes: their environment, their output, and how jobs end."""
 
-from __future__ import annotations
-
 import os
 import pty
 import re

@@ -1,7 +1,5 @@
 """The member list and real host services on this machine, with a command that only reports how it was started."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import signal

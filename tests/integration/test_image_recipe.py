@@ -1,7 +1,5 @@
 """train_resnet.py with torchvision's recipe and with damaged images, against a plain loop."""
 
-from __future__ import annotations
-
 import copy
 import json
 import subprocess

@@ -3,8 +3,6 @@
 Nothing is downloaded. Each installation is a new virtual environment that sees the dependencies of the running one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

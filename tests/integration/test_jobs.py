@@ -1,7 +1,5 @@
 """Multi-process jobs: replicas equal one large batch, transports agree, and checkpoints can be repartitioned."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

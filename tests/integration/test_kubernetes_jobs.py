@@ -1,7 +1,5 @@
 """The manifest of --print k8s against a real API server and job controller: a lost pod restarts the job."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

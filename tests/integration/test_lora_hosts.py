@@ -22,7 +22,6 @@ pytestmark = [
 
 @pytest.fixture(scope="module", params=["fit", "trainer"])
 def job(request, tmp_path_factory):
-    pytest.importorskip("transformers", minversion="5.27")
     folder = tmp_path_factory.mktemp("lora_hosts")
     steps = folder / "steps.txt"
     steps.touch()

@@ -1,7 +1,5 @@
 """Jobs that lose a replicated parameter server, in simulation and with real processes."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

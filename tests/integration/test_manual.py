@@ -3,8 +3,6 @@
 HETURUN_ARGS shortens the jobs. `test_cluster_commands.py` runs the README's cluster commands.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

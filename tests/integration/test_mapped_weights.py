@@ -9,7 +9,6 @@ import torch
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import heturun
 
-pytest.importorskip("transformers", minversion="5.15")
 pytest.importorskip("trl")
 pytest.importorskip("bitsandbytes")
 

@@ -1,7 +1,5 @@
 """Buffers and extra state on several stages and pipelines, against replicas in plain PyTorch."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -16,7 +16,7 @@ from tests.helpers.trainer_rows import Net, build, collate, row
 from tests.unit.train import test_user_optimizer as small
 
 pytest.importorskip("accelerate")
-transformers = pytest.importorskip("transformers", minversion="5.15")
+transformers = pytest.importorskip("transformers")
 
 ROWS = [row(index) for index in range(24)]
 OPTIMIZERS = {

@@ -1,7 +1,5 @@
 """A loop's own loader that divides the data among a pipeline's stages is refused or warned of; a healthy one is not."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

@@ -1,7 +1,5 @@
 """`heturun.Pipeline` on 2 stages x 2 pipelines. The loops are in tests/helpers/scripts/own_loop.py."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

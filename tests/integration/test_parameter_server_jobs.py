@@ -1,7 +1,5 @@
 """Real jobs with parameter servers: equivalence to serverless training, staleness bounds and server failure."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

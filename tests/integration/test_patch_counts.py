@@ -1,7 +1,5 @@
 """The manual's table of patches says what real jobs apply."""
 
-from __future__ import annotations
-
 import re
 import sys
 
@@ -9,8 +7,6 @@ import pytest
 
 from tests.conftest import ROOT, thorough
 from tests.helpers.heturun_jobs import heturun
-
-pytest.importorskip("transformers", minversion="5.15")
 
 PAGE = (ROOT / "docs/reference/patches.md").read_text()
 PROGRAM = [sys.executable, str(ROOT / "tests/helpers/scripts/patched_programs.py")]

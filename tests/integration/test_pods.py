@@ -1,7 +1,5 @@
 """The main process of a pod, on this machine's loopback: pods start together, and succeed only together."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Real jobs that are pre-empted: they save, end with 128 + the signal's number, and resume where they stopped."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """QLoRA on several stages and pipelines, from a model on the meta device."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A few seeds of tests/random_jobs, chosen for what they cover; `make search` runs many."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal
@@ -16,7 +14,6 @@ import pytest
 from tests.helpers.heturun_jobs import ROOT, clean_environment
 from tests.random_jobs.drawing import draw
 
-pytest.importorskip("transformers", minversion="5.27")
 pytestmark = [pytest.mark.forkable(transformers=True), pytest.mark.xdist_group("random jobs")]
 
 CHOSEN = {  # name -> a seed, and the features that it was chosen for

@@ -1,7 +1,5 @@
 """Real jobs under the recovery policy: all pipelines lost, an edited script, and a broken GPU."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """One real --replan job: a host joins and is lost, the launcher's machine is replaced, and the job finishes."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import signal

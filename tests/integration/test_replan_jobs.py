@@ -1,7 +1,5 @@
 """Jobs with --replan under real faults: lost workers and hosts, a slow stage, and a script that fails by itself."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """Synchronisers in real processes, against `examples/algorithms.py`, which replays what timing decided."""
 
-from __future__ import annotations
-
 import fcntl
 import math
 import os

@@ -1,7 +1,5 @@
 """`--hetero link:between=replicas` in real jobs: the weights of separate hosts, and at least the time of the bytes."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

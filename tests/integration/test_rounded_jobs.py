@@ -1,7 +1,5 @@
 """`--compressor` under partial reduce, AD-PSGD and local SGD in real jobs, against plain PyTorch."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

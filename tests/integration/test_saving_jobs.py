@@ -1,7 +1,5 @@
 """Jobs whose checkpoint writer freezes or dies mid-write: no checkpoint is lost and the other pipelines continue."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

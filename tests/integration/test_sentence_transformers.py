@@ -14,7 +14,6 @@ from tests.conftest import ROOT, thorough
 from tests.helpers.heturun_jobs import HETURUN, clean_environment
 from tests.helpers.tiny_tokenizer import tiny_tokenizer
 
-pytest.importorskip("transformers", minversion="5.15")
 pytestmark = [
     pytest.mark.skipif(find_spec("sentence_transformers") is None, reason="could not import 'sentence_transformers'"),
     pytest.mark.xdist_group("sentence_transformers"),

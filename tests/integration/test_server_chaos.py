@@ -4,8 +4,6 @@ HETURUN_CHAOS_S is the training time of each job on an idle machine (default 20)
 HETURUN_CHAOS_SEED seeds the faults. `make search` does the same to thousands of short simulated jobs.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

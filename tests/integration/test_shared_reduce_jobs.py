@@ -1,7 +1,5 @@
 """Static jobs whose replicas all-reduce through shared memory, on one host and on two."""
 
-from __future__ import annotations
-
 import json
 import sys
 

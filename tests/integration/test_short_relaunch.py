@@ -1,7 +1,5 @@
 """A real job reuses its trials in a relaunch, until its script is edited."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

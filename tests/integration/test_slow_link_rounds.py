@@ -1,7 +1,5 @@
 """Partial reduce on a link on which a round takes several updates, replayed by `examples/algorithms.py`."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from unittest import mock

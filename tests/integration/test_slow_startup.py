@@ -1,7 +1,5 @@
 """Jobs in which a phase of one rank's start-up takes longer than --timeout."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

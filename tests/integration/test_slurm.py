@@ -1,7 +1,5 @@
 """Jobs on a real Slurm of two nodes. Only the test of mpirun gives heturun a key for ssh."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

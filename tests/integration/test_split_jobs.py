@@ -1,7 +1,5 @@
 """Unchanged programs with loops of their own, under `heturun --split`."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

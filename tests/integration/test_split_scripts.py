@@ -1,7 +1,5 @@
 """Users' scripts through the launcher, with nothing of heturun replaced, against the same scripts in one process."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Under --split, the program gets the launcher's signals and standard input."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

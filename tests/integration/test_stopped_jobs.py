@@ -1,7 +1,5 @@
 """Real jobs that stop and continue: after a closed terminal or pipe, an upgrade, or a launcher without their work."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os
@@ -367,7 +365,7 @@ def test_a_script_that_numbers_its_directory_runs_once_and_the_link_follows_its_
 ) -> None:
     script = hosts.folder / "numbers.d/train.py"
     script.parent.mkdir()
-    source = Path(replan_script.__file__).read_text().replace("from __future__ import annotations", NUMBERED_RUNS)
+    source = NUMBERED_RUNS + Path(replan_script.__file__).read_text()
     script.write_text(source.replace("epochs=1,", 'epochs=1, checkpoint=run, resume="RUN" in os.environ,'))
     hosts.script[1:2] = [str(script), "--snapshot-every", "1s"]
     first = hosts.start("home", "-w", "1", "--replan", *hosts.script)
@@ -430,7 +428,6 @@ trainer.train()
 def test_a_trainers_key_file_continues_only_in_its_output_dir_and_a_start_without_it_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    pytest.importorskip("transformers", minversion="5.27")
     (tmp_path / "train.py").write_text(SLOW_TRAINER)
     with local_hosts(tmp_path, ["train.py"]) as hosts:
         monkeypatch.setenv("RUN", "first")
@@ -456,7 +453,6 @@ def test_a_trainers_key_file_continues_only_in_its_output_dir_and_a_start_withou
 def test_a_trainers_empty_output_dir_stays_empty_and_only_the_same_script_continues_its_snapshots(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    pytest.importorskip("transformers", minversion="5.27")
     (tmp_path / "train.py").write_text(SLOW_TRAINER)
     # "out" is also heturun's default for the journal.
     with local_hosts(tmp_path, ["train.py"], RUN="out", HETURUN_ARGS="--snapshot-every 1s") as hosts:
@@ -544,7 +540,6 @@ def test_a_host_whose_disk_fills_up_stays_in_the_job(small_disk: Path, hosts: Lo
 @pytest.mark.forkable(transformers=True)
 @pytest.mark.parametrize("kind", ["fit", "trainer"])
 def test_a_job_that_release_7a7ab9a0_has_stopped_continues_at_its_step(kind: str, tmp_path: Path) -> None:
-    pytest.importorskip("transformers", minversion="5.27")
     from tests.releases import lora_script
 
     with stopped_job(kind, tmp_path) as job:
@@ -570,7 +565,6 @@ def test_a_job_that_release_7a7ab9a0_has_stopped_continues_at_its_step(kind: str
 def test_two_hosts_continue_a_release_s_job_from_their_parts_and_no_worker_unpickles(
     release: str, options: tuple[str, ...], kind: str, tmp_path: Path
 ) -> None:
-    pytest.importorskip("transformers", minversion="5.27")
     from tests.releases import lora_script
 
     script = [without_unpickling.__file__, lora_script.__file__, kind]
@@ -591,7 +585,6 @@ def test_two_hosts_continue_a_release_s_job_from_their_parts_and_no_worker_unpic
 @thorough
 @pytest.mark.forkable(transformers=True)
 def test_a_guest_s_old_invitation_continues_the_job_that_release_0_4_0_stopped(tmp_path: Path) -> None:
-    pytest.importorskip("transformers", minversion="5.27")
     from tests.releases import lora_script
 
     script = [str(shutil.copy(lora_script.__file__, tmp_path)), "fit"]

@@ -1,7 +1,5 @@
 """Streams in real jobs: those that divide themselves by rank, and the two ways to decode them fast."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -3,8 +3,6 @@
 Install the libraries with `pip install --no-deps`, and what they then miss: MosaicML's pins NumPy and transformers.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import re
 import sys

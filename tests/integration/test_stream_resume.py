@@ -1,7 +1,5 @@
 """A job of several processes resumes far into a slow stream."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

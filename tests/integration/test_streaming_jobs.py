@@ -1,7 +1,5 @@
 """Streaming DiLoCo and SparseLoCo in real jobs, against a plain loop. See tests/helpers/scripts/streaming_script.py."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys
@@ -93,7 +91,6 @@ def test_the_survivors_of_a_kill_go_on_to_the_same_anchor(tmp_path):
 @thorough
 def test_trainer_equals_the_plain_loop_also_after_a_resume(tmp_path):
     pytest.importorskip("accelerate")
-    pytest.importorskip("transformers", minversion="5.27")
     model = plain_training(12, (7,), (4, 4), **AS_STREAMING)
     (tmp_path / "train.py").write_text(TRAINER)
     printed = launch(tmp_path, 4, f"--placement 2x2 {STREAMING}", samples=8 * 12, script="train.py")

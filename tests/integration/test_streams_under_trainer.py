@@ -1,15 +1,11 @@
 """What a stream finds in an unchanged program under --trainer."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest
 
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import heturun
-
-pytest.importorskip("transformers", minversion="5.15")
 
 PROGRAM = """
 import os, torch, torch.distributed as dist, transformers

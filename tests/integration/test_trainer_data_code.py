@@ -41,7 +41,7 @@ from tests.helpers.trainer_rows import (
 )
 
 pytest.importorskip("accelerate")
-transformers = pytest.importorskip("transformers", minversion="5.15")
+transformers = pytest.importorskip("transformers")
 
 READS_ALL = "reads the whole global batch"
 EVALUATES_ALL = "evaluates the entire evaluation set"

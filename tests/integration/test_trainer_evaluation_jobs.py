@@ -1,7 +1,5 @@
 """A Trainer's evaluations and DPO's reference in jobs: their values against the stock classes, and what they cost."""
 
-from __future__ import annotations
-
 import re
 import sys
 from functools import cache
@@ -17,7 +15,6 @@ from tests.helpers.scripts import trainer_evaluations
 from tests.helpers.scripts.trainer_evaluations import EVAL_BATCH, EVAL_SAMPLES, VOCABULARY
 
 pytest.importorskip("accelerate")
-pytest.importorskip("transformers", minversion="5.27")
 pytest.importorskip("trl")
 pytestmark = pytest.mark.forkable(transformers=True)
 

@@ -20,7 +20,7 @@ from tests.helpers.plugins.scenarios import scenario
 from tests.helpers.trainer_rows import SAMPLES, Net, build, collate, in_layout, plain_loop, rank, row
 
 pytest.importorskip("accelerate")
-transformers = pytest.importorskip("transformers", minversion="5.15")
+transformers = pytest.importorskip("transformers")
 
 ROWS = [row(index) for index in range(SAMPLES)]
 

@@ -1,7 +1,5 @@
 """`heturun.Trainer` in jobs, against transformers' own classes in one process. See `trainer_scripts.py`."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex
@@ -25,7 +23,6 @@ from tests.helpers.heturun_jobs import heturun
 from tests.helpers.scripts import trainer_scripts
 
 pytest.importorskip("accelerate")
-pytest.importorskip("transformers", minversion="5.15")
 pytest.importorskip("trl")
 pytestmark = pytest.mark.forkable(transformers=True)
 

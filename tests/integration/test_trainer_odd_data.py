@@ -16,7 +16,7 @@ from tests.helpers.plugins.scenarios import scenario
 from tests.helpers.trainer_rows import SAMPLES, Net, build, collate, in_layout, row
 
 pytest.importorskip("accelerate")
-transformers = pytest.importorskip("transformers", minversion="5.15")
+transformers = pytest.importorskip("transformers")
 
 BATCH = 8
 LENGTHS = [33, 41, 25]  # right, too long and too short; each leaves a remainder of one

@@ -43,7 +43,6 @@ from tests.helpers.trainer_rows import (
 )
 
 pytest.importorskip("accelerate")
-pytest.importorskip("transformers", minversion="5.15")
 
 
 def by_length():

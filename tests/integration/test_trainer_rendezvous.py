@@ -1,7 +1,5 @@
 """`heturun.Trainer` with torchrun's variables but without its agent, as in pods: rank 0 serves Accelerate's store."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -12,7 +10,6 @@ from tests.helpers.heturun_jobs import clean_environment
 from tests.helpers.ports import free_port
 
 pytest.importorskip("accelerate")
-pytest.importorskip("transformers", minversion="5.27")
 
 SCRIPT = """
 import torch

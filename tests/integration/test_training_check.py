@@ -1,7 +1,5 @@
 """`heturun doctor --train` on CPUs, on two hosts and on the simulated GPU, and with planted faults."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 

@@ -1,7 +1,5 @@
 """TRL's installed scripts and its `trl` command under `heturun --trainer`, against the same scripts in one process."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess
@@ -19,7 +17,6 @@ from tests.helpers.heturun_jobs import HETURUN, clean_environment
 from tests.helpers.scripts import trl_programs
 from tests.helpers.scripts.trainer_scripts import llama, sequences, text, tokenizer
 
-pytest.importorskip("transformers", minversion="5.15")
 pytest.importorskip("trl")
 LIMIT_S = 900  # one launch runs every script
 pytestmark = [

@@ -1,7 +1,5 @@
 """Jobs of `heturun.fit` whose pipelines hang, diverge, cannot read their data, or restart too late."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Programs under `heturun --trainer`, against the same programs in one process; see `unchanged_program.py`."""
 
-from __future__ import annotations
-
 import shlex
 import subprocess
 import sys
@@ -19,7 +17,6 @@ from tests.helpers.ports import free_port
 from tests.helpers.unchanged_results import SCRIPT, assert_as_stock
 
 pytest.importorskip("accelerate")
-pytest.importorskip("transformers", minversion="5.15")
 pytestmark = [pytest.mark.forkable(transformers=True), pytest.mark.xdist_group("unchanged_programs")]
 
 PYTHON = sys.executable

@@ -1,7 +1,5 @@
 """Elastic jobs whose pipelines differ in depth: against a plain PyTorch loop, across checkpoints, and with kills."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

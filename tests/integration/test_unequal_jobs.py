@@ -1,7 +1,5 @@
 """Jobs whose pipelines differ in depth or partition, under all-reduce, against a plain PyTorch loop."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

@@ -54,7 +54,6 @@ def test_split_trains_a_deep_model_in_bfloat16_until_a_layer_really_differs(tmp_
 
 @thorough
 def test_fit_and_trainer_pass_their_checks_of_the_same_model(tmp_path):
-    pytest.importorskip("transformers", minversion="5.15")
     status, output = launch(tmp_path, *SCRIPT, "api", "--placement", "2x1")
     assert status == 0 and "steps: 1 and 1" in output, output
     assert output.count("checking the stages against the whole model") == 2, output

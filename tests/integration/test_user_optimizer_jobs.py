@@ -1,7 +1,5 @@
 """Jobs of several processes with a user's optimiser and scheduler."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -1,7 +1,5 @@
 """Jobs in the V placement, in which the first worker of a pipeline has the loss."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

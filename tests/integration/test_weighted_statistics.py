@@ -1,7 +1,5 @@
 """Running statistics of replicas with unequal shares."""
 
-from __future__ import annotations
-
 import torch
 from safetensors.torch import load_file
 from torch import nn

@@ -1,7 +1,5 @@
 """Jobs of several processes under a zero-bubble schedule."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.conftest import thorough

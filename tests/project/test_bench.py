@@ -1,7 +1,5 @@
 """Smoke tests of the benchmarks in bench/. The GPU benchmark runs small models on the CPU."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import re

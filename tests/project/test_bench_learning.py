@@ -1,7 +1,5 @@
 """The gossip algorithms on the two problems of bench/consensus.py, whose solutions are known."""
 
-from __future__ import annotations
-
 from bench.consensus import agree, regress
 from pipeline.cli import parse_resnet
 

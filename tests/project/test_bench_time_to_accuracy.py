@@ -1,7 +1,5 @@
 """The runs that bench/time_to_accuracy.py asks for."""
 
-from __future__ import annotations
-
 import shlex
 from argparse import Namespace
 from collections import Counter

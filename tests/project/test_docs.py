@@ -1,7 +1,5 @@
 """The manual: links resolve, generated tables are current, and the commands that it shows parse."""
 
-from __future__ import annotations
-
 import re
 import runpy
 import shlex

@@ -1,7 +1,5 @@
 """What was asked stays apart from what was decided: only start-up decides, and later code reads its plan."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Callable
 from functools import cache

@@ -1,7 +1,5 @@
 """A user's own module or package `pipeline` hides heturun's library, and gets one line that says so."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

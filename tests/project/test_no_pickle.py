@@ -1,7 +1,5 @@
 """A static check that the source never unpickles data from the network."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,10 +1,9 @@
 """Packaging: pip and conda get the same dependencies, and nothing installed shadows another package."""
 
-from __future__ import annotations
-
 import ast
 import re
 import sys
+import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -17,11 +16,6 @@ from pipeline.core.tested_versions import TESTED_VERSIONS
 from tests.floors import floors
 
 ROOT = Path(__file__).resolve().parents[2]
-
-try:
-    import tomllib
-except ModuleNotFoundError:  # Python 3.10
-    from pip._vendor import tomli as tomllib  # type: ignore[no-redef]
 
 
 def project() -> dict[str, Any]:
@@ -44,9 +38,8 @@ def extras() -> list[str]:
 
 
 def test_the_tests_install_every_extra() -> None:
-    installed = {entry.partition(";")[0] for entry in project()["project"]["optional-dependencies"]["dev"]}
-    missing = set(extras()) - installed
-    assert missing == {"transformers>=5.15", "peft>=0.22"}  # left out so that test-floor can install the lowest
+    declared = project()["project"]
+    assert set(extras()) <= {*declared["dependencies"], *declared["optional-dependencies"]["dev"]}
 
 
 @pytest.mark.parametrize(("extra", "included"), [("trl", "trainer"), ("finetune", "trl"), ("finetune", "peft")])

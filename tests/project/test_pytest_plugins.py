@@ -1,7 +1,5 @@
 """The suite's own machinery: the fork server, the tiers and their budgets, the costs, and shared launches."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """The drawing and the comparison of tests/random_jobs, whose faults would let every job pass."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import fields
 

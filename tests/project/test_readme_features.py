@@ -1,7 +1,5 @@
 """`make test-ci` runs a real job for every feature that the README names."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

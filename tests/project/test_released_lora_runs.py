@@ -17,8 +17,6 @@ from tests.helpers.snapshot_hosts import Hosts
 from tests.releases import lora_script
 from tests.releases.stopped_jobs import RELEASES, copy_part, stopped_job
 
-pytest.importorskip("transformers", minversion="5.27")
-
 
 @pytest.fixture(autouse=True)
 def in_two_microbatches(tmp_path, monkeypatch):

@@ -69,7 +69,7 @@ def released_ending(job, folder):
     release = job.parent.name
     try:
         check_out(release, folder)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         pytest.skip(f"needs the git history with release {release}")
     resume(job, folder, PYTHONPATH=str(folder))
     return exported(folder), folder / "metrics.jsonl"

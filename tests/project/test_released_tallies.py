@@ -64,7 +64,6 @@ def test_a_stream_with_loader_processes_and_a_random_collator_reaches_the_weight
 
 @scenario("2x1")
 def test_a_trainer_with_a_random_collator_trains_the_samples_of_its_release_in_each_update():
-    pytest.importorskip("transformers", minversion="5.27")
     weights, released = resume("trainer")
     if is_first_rank():
         torch.testing.assert_close(weights["tally"], released["tally"], rtol=0, atol=1e-6)

@@ -1,7 +1,5 @@
 """Only pipeline/torch_internals.py imports or names the private modules, classes and functions of torch."""
 
-from __future__ import annotations
-
 import ast
 import re
 import runpy

@@ -14,8 +14,6 @@ The exit status is 1 unless every job has one of the first two verdicts:
     not compared    the reference has failed, or the export cannot be loaded
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import json

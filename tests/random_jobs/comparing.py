@@ -1,7 +1,5 @@
 """Compare nested results with those of a reference. An error is a multiple of its tolerance, so up to 1 is equal."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """A job's samples, their order, and how they become batches."""
 
-from __future__ import annotations
-
 import random
 
 import torch

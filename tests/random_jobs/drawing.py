@@ -1,7 +1,5 @@
 """The features of a job, and how a seed draws them. Does not import torch."""
 
-from __future__ import annotations
-
 import math
 import random
 from dataclasses import dataclass, field, fields, replace

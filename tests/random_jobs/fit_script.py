@@ -1,7 +1,5 @@
 """What a user of `heturun.fit` or `heturun.Pipeline` would write for a job."""
 
-from __future__ import annotations
-
 import re
 import signal
 from functools import partial

@@ -1,7 +1,5 @@
 """How a job is spread over its ranks in each phase: "whole", or "stopped" and then "resumed"."""
 
-from __future__ import annotations
-
 import random
 from itertools import pairwise
 from unittest import mock

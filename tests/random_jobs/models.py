@@ -1,7 +1,5 @@
 """Tiny models without dropout, and the ways in which a job loads and tunes them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """A job's optimiser and scheduler: as objects, as options of `fit`, and as a Trainer's arguments."""
 
-from __future__ import annotations
-
 import transformers
 from torch import optim
 

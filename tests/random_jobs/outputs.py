@@ -1,7 +1,5 @@
 """What a script computes with its model: logits, the loss, a metric and generated tokens."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import torch

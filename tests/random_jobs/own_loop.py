@@ -1,7 +1,5 @@
 """A user's own training loop, which validates, stops early and keeps the best weights as the manual says of `fit`."""
 
-from __future__ import annotations
-
 from tests.random_jobs.data import validation_rows
 from tests.random_jobs.drawing import EPOCHS
 

@@ -1,7 +1,5 @@
 """Run a function on the ranks of a job: forks of this process, with torchrun's variables for the loopback address."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import faulthandler

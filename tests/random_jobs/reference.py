@@ -4,8 +4,6 @@ It takes two things from heturun, both random by design: the permutation of the 
 of a model on the meta device.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import torch

@@ -1,7 +1,5 @@
 """Try many jobs at once, print and store their outcomes, and shrink those that fail."""
 
-from __future__ import annotations
-
 import gc
 import importlib
 import json

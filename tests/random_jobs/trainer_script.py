@@ -3,8 +3,6 @@
 The stock class is stopped and resumed wherever the job is, since a resume shows in its log.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Run a job and its reference, and judge the results."""
 
-from __future__ import annotations
-
 import os
 from contextlib import contextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """Replacements for what exists only on CUDA: fused RNN cells, cuDNN's weight buffer and fused attention."""
 
-from __future__ import annotations
-
 import torch
 
 

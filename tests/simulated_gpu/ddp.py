@@ -1,7 +1,5 @@
 """What a communication hook needs of DDP, whose own C++ code would pass the simulated GPU by."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import TypeVar
 

@@ -1,7 +1,5 @@
 """The functions of `torch.distributed` for device tensors: NCCL groups go to `nccl.py`, Gloo groups via the host."""
 
-from __future__ import annotations
-
 import functools
 from datetime import timedelta
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """What the simulated GPU reports: faults, host waits and bytes over PCIe, each with the line that caused it."""
 
-from __future__ import annotations
-
 import sys
 import sysconfig
 from collections import Counter

@@ -1,7 +1,5 @@
 """A process that imports torch and the product once, and forks a fresh child for every rank that a test asks for."""
 
-from __future__ import annotations
-
 import contextlib
 import faulthandler
 import gc

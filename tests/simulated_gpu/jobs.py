@@ -1,7 +1,5 @@
 """Running train_resnet.py and train_bert.py, unchanged and with a tiny model, or gpu_fit.py on the simulated GPU."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import faulthandler

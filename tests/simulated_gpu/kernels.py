@@ -1,7 +1,5 @@
 """The dispatch mode that runs operations on device tensors with CPU kernels, under CUDA's rules."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 

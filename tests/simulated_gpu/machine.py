@@ -1,7 +1,5 @@
 """The properties of the simulated machine."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -1,7 +1,5 @@
 """Tensors whose device is cuda:N but whose bytes are in host memory, and the record of who used those bytes."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, UntypedStorage
 

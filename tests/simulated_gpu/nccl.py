@@ -10,8 +10,6 @@
   process.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

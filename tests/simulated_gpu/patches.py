@@ -1,7 +1,5 @@
 """Installing the simulated GPU into torch, for the rest of the process's life."""
 
-from __future__ import annotations
-
 import ctypes
 import threading
 from pathlib import Path

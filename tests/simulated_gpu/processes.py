@@ -1,7 +1,5 @@
 """Running a function in fresh processes that have the simulated GPU."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import pickle

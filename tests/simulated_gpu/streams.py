@@ -5,8 +5,6 @@ guaranteed at that point, so a missing wait is found whatever the timing. Only N
 behind them on a side stream, are really asynchronous: each is a `Task` with a thread of its own.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import threading

@@ -1,13 +1,11 @@
 """Whether the simulated GPU can run here. It relies on private functions and a C++ vtable of torch."""
 
-from __future__ import annotations
-
 import platform
 
 import pytest
 import torch
 
-TORCH_RELEASES = ("2.14", "2.16")  # that of .ci/constraints.txt, and the newest that `make test-latest` has passed on
+TORCH_RELEASES = ("2.16", "2.14")  # that of .ci/constraints.txt, and that of `make test-floor`
 
 
 def why_unsupported() -> str | None:

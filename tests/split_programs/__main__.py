@@ -1,7 +1,5 @@
 """Run the programs with these seeds (7, 0-199) or names, and print one line of JSON for each."""
 
-from __future__ import annotations
-
 import gc
 import json
 import sys

@@ -1,7 +1,5 @@
 """The registry of the programs with one habit each, and the loop that most of them use."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path

@@ -3,8 +3,6 @@
 One that leaves something behind in its processes, such as a changed class, must run `alone`.
 """
 
-from __future__ import annotations
-
 import argparse
 import collections
 import contextlib
@@ -1117,7 +1115,7 @@ def parametrised_and_recurrent_layers_are_sent(folder):
     return train(model)
 
 
-class Sign(str, enum.Enum):
+class Sign(str, enum.Enum):  # noqa: UP042
     PLUS = "plus"
     MINUS = "minus"
 

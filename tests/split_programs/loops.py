@@ -1,7 +1,5 @@
 """One training loop with many habits. It knows nothing of heturun, and sets no seed unless that is one of them."""
 
-from __future__ import annotations
-
 import copy
 import random
 from dataclasses import dataclass, replace

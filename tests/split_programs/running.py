@@ -4,8 +4,6 @@ A process runs its part of a whole batch of programs, one after another, since f
 Each program has connections and patches of its own, and starts from the same state of torch.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import gc
 import os

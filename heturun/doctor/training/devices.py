@@ -1,7 +1,5 @@
 """Choose the devices of the training check from the hosts' inventories, and say what cannot be tried on them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import chain, zip_longest
 

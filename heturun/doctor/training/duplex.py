@@ -1,7 +1,5 @@
 """The trial of --nccl-duplex: repeats one scenario with that option. Its outcome never fails the check."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 

@@ -3,8 +3,6 @@
 The trial of --nccl-duplex comes last, in processes of its own, since it may hang.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

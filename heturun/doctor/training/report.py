@@ -1,7 +1,5 @@
 """The report of the training check: a line for each scenario as it ends, then memory, warnings, errors and a total."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Mapping, Sequence

@@ -7,8 +7,6 @@ When mpirun ends for any reason, the ssh sessions end too, and each shell remove
 session files.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shlex

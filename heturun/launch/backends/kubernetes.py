@@ -8,8 +8,6 @@ Job                     indexed: pod i runs the workers of host i; if one pod is
 The objects are deleted by a common label: a printed object cannot name the Job as its owner, as the Job has no UID yet.
 """
 
-from __future__ import annotations
-
 import math
 import posixpath
 import re

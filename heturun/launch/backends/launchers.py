@@ -6,8 +6,6 @@
 Each helper gets its own agent, without mpirun, and so do the processes of a restarted pipeline.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex
@@ -20,9 +18,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
-from typing import NamedTuple
-
-from typing_extensions import override
+from typing import NamedTuple, override
 
 from heturun.agent.main import LOOPBACK, interface_address
 from heturun.launch import hosts
@@ -34,7 +30,7 @@ from pipeline.cluster.secure import channel
 from pipeline.errors import UserError
 
 PACKAGE_PARENT = str(Path(__file__).resolve().parents[3])
-AGENT_DEPENDENCIES = ("cryptography", "_cffi_backend", "typing_extensions")  # all that agents and services need
+AGENT_DEPENDENCIES = ("cryptography", "_cffi_backend")  # all that agents and services need
 PDEATHSIG_WRAPPER = (
     "import ctypes, os, sys; ctypes.CDLL(None).prctl(1, int(sys.argv[1]), 0, 0, 0); "
     "os.execvp(sys.argv[2], sys.argv[2:])"

@@ -6,8 +6,6 @@ mpirun starts agents, which start the user's command. Output, exit statuses and 
 other launchers, and an MPI program still finds its world in the environment.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import re
@@ -163,7 +161,7 @@ def _version(path: str) -> int | None:
         shown = subprocess.run(
             [path, "--version"], capture_output=True, text=True, timeout=VERSION_S, check=False
         ).stdout
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return None
     match = re.search(r"\(Open MPI\) (\d+)\.", shown)
     return int(match.group(1)) if match else None

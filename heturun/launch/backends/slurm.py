@@ -3,8 +3,6 @@
 The steps of a node overlap, and each has all of the job's CPUs, memory and GPUs there. That needs Slurm 20.11 or later.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import replace

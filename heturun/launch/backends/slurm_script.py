@@ -10,8 +10,6 @@ they save, and every signal has one exit status. So heturun reports a save by cr
 Other users can read a command line, so the script exports the variables of --env, and heturun forwards them by name.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import shlex

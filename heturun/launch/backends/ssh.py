@@ -3,8 +3,6 @@
 ~/.ssh/config and /etc/ssh/ssh_config still apply to everything that the cluster file and `-i` do not set.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

@@ -5,8 +5,6 @@ per host through a jump host. ssh has then neither read its input nor run the co
 `ConnectionAttempts` covers only the TCP connection. This file runs as a script, with only the standard library.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import random

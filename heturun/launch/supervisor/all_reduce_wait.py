@@ -6,8 +6,6 @@ replica 1   [ compute                        ][ link ]       If that is always t
 The exchange of a loss's counts, before the first forward, is part of the wait.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from enum import Enum

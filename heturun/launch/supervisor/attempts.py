@@ -8,8 +8,6 @@
 attempt has its own processes, ports and key, so nothing from an earlier attempt can reach it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import shutil
@@ -17,12 +15,12 @@ import signal
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
+from queue import SimpleQueue
 from typing import Protocol, TypeVar
 
 from heturun.launch.backends.launchers import (
     LaunchEnded,
 )
-from heturun.launch.event_queue import EventQueue
 from heturun.launch.events import (
     JobEvent,
     Signalled,
@@ -43,7 +41,7 @@ class AttemptSeries(Protocol[J]):
         """Return None for another attempt, or print the final message and return the exit status."""
 
 
-def run_attempts(series: AttemptSeries[J], signals: Signals) -> int:
+def run_attempts[J: Job](series: AttemptSeries[J], signals: Signals) -> int:
     """Run attempts until one is the last, and return the exit status. No process outlives its attempt."""
     while True:
         with series.prepare() as job:
@@ -67,9 +65,9 @@ class Signals:
 
     def __init__(self) -> None:
         self.has_arrived = False
-        self._events: EventQueue[JobEvent | LaunchEnded] | None = None
+        self._events: SimpleQueue[JobEvent | LaunchEnded] | None = None
 
-    def send_to(self, events: EventQueue[JobEvent | LaunchEnded] | None) -> None:
+    def send_to(self, events: SimpleQueue[JobEvent | LaunchEnded] | None) -> None:
         """Forward signals to `events` from now on, beginning with the unread signals of the previous queue."""
         previous = self._events
         self._events = events

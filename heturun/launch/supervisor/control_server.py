@@ -4,8 +4,6 @@ A job has about two connections per rank, each served by its own thread. Events 
 the order in which they arrived.
 """
 
-from __future__ import annotations
-
 import socket
 import sys
 import threading

@@ -7,8 +7,6 @@
 A worker's report alone proves nothing, since its own link may have been down.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

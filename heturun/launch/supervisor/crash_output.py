@@ -9,8 +9,6 @@ The cause is the first of these that the output contains:
 5. the last line that is not a stack frame, a rule, a warning or torch's standard advice.
 """
 
-from __future__ import annotations
-
 import builtins
 import re
 from collections.abc import Sequence

@@ -1,12 +1,9 @@
 """Under --ddp, pass Ctrl-C and the signals on which a job saves to every rank, whose program may have a handler."""
 
-from __future__ import annotations
-
 import signal
 import time
 from collections.abc import Callable
-
-from typing_extensions import override
+from typing import override
 
 from heturun.agent.main import PASS_SIGNAL
 from heturun.launch.events import JobEvent, Published

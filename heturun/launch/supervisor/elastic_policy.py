@@ -16,8 +16,6 @@ a pipeline finishes successfully         pipelines that have not finished traini
 the coordinator stops the job            the pipelines get --timeout to save and exit, for the same reason
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial

@@ -1,7 +1,5 @@
 """The kinds of failure that the recovery policy tells apart, and how a root cause is sorted into them."""
 
-from __future__ import annotations
-
 import re
 import signal
 from collections.abc import Sequence

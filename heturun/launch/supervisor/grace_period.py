@@ -7,8 +7,6 @@
 The request travels over the control connections, because mpirun kills its ranks a second after it passes on SIGTERM.
 """
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable
 

@@ -8,8 +8,6 @@ The launcher also polls by itself while a job makes no step. It can then print t
 knows the cause if NCCL's watchdog silently aborts a process. Polling never ends a job. `hangs.py` reads the statuses.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque

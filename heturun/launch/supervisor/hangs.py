@@ -14,8 +14,6 @@ Ranks that compute or whose GPU is at fault are named in preference to all other
 unless they all compile.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 

@@ -8,8 +8,6 @@ The first Ctrl-C stops the job; a second one kills it at once. SIGTERM, SIGUSR1 
 a job that writes checkpoints save one (`grace_period`). Under --ddp and --split, the program gets these signals first.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re
@@ -24,7 +22,7 @@ from dataclasses import replace
 from functools import partial
 from math import inf
 from pathlib import Path
-from queue import Empty
+from queue import Empty, SimpleQueue
 
 from heturun.agent.main import die_with_parent
 from heturun.launch.backends.launchers import (
@@ -43,7 +41,6 @@ from heturun.launch.backends.mpi import Mpirun, ssh_errors_last
 from heturun.launch.backends.mpi import environment as mpi_environment
 from heturun.launch.console import Console
 from heturun.launch.error_hints import hint_for
-from heturun.launch.event_queue import EventQueue
 from heturun.launch.events import (
     AgentJoined,
     Exited,
@@ -162,7 +159,7 @@ class Job:
             self.key, local_only=routes.local_only, lost_s=plan.lost_s, start=start, deliver=self.deliver
         )
         self.launch_commands = LaunchCommands(plan, routes, mpirun, self.control.port, folder)
-        self.events: EventQueue[JobEvent | LaunchEnded] = EventQueue()
+        self.events: SimpleQueue[JobEvent | LaunchEnded] = SimpleQueue()
         ranks = [[process.rank for process in pipeline] for pipeline in plan.pipelines()]
         self.job_state = SupervisorState.of(
             ranks,

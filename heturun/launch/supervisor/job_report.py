@@ -1,7 +1,5 @@
 """The wording of an attempt's failures, for the launcher's notes and its final message."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Views of a running job for `heturun top`, built from the supervisor's state and the workers' status replies."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any

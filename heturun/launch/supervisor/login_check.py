@@ -1,7 +1,5 @@
 """Warn at the start if a job's restarts would depend on an ssh agent, which ends with the user's session."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import threading

@@ -1,7 +1,5 @@
 """A digest of the files that a command runs, by which the launcher notices an edit that breaks the program's start."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from contextlib import suppress

@@ -35,15 +35,11 @@ a device       fails under --replan                           at once, then by `
 consults it about a job with --replan, its hosts and its devices.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from math import inf
-from typing import NamedTuple
-
-from typing_extensions import override
+from typing import NamedTuple, override
 
 from heturun.launch.supervisor.faults import USERS_TIMEOUT, Cause, Fault
 from pipeline.core.deadlines import DEADLINES

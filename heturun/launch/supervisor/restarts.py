@@ -4,8 +4,6 @@ An elastic job is restarted here only once it cannot continue; until then, `elas
 A program under --ddp resumes by itself, so it is started again after any failure, as torchrun would.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -14,8 +12,7 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
-
-from typing_extensions import override
+from typing import override
 
 from heturun.launch.backends.launchers import (
     Routes,

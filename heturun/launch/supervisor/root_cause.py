@@ -11,8 +11,6 @@ The wait is RESET_S longer while a rank whose host was once silent is still conn
 A rank that hangs does not fail, so a timeout is reported with what the hang report has found (`hangs.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple

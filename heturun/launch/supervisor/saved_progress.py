@@ -1,7 +1,5 @@
 """A job's progress in checkpoints, as its workers report it. The module is pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import PurePath
 from typing import NamedTuple

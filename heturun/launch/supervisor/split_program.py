@@ -1,16 +1,12 @@
 """Under --split, the program gets the launcher's signals and standard input, as if the user had started it directly."""
 
-from __future__ import annotations
-
 import errno
 import os
 import signal
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import IO
-
-from typing_extensions import override
+from typing import IO, override
 
 from heturun.agent.main import PASS_SIGNAL
 from heturun.launch.events import Exited, JobEvent, Published

@@ -1,7 +1,5 @@
 """The standbys of a job with a fixed layout: one on each host that has workers, from the first attempt to the last."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import shlex

@@ -1,7 +1,5 @@
 """On-demand polling of the workers' status. Workers send nothing until they are asked."""
 
-from __future__ import annotations
-
 import threading
 import time
 from contextlib import suppress

@@ -7,8 +7,6 @@ It listens on the loopback interface with its own key, which grants nothing else
 job's private directory, readable only by its user; `heturun top` finds jobs by these files.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

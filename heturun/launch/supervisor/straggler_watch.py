@@ -1,7 +1,5 @@
 """Report once what slows a job down: its all-reduce or, without --replan, a lasting straggler."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence

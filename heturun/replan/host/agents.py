@@ -5,8 +5,6 @@ launcher ── run: an `Assignment` ──► service ── its own start mess
          ◄─ status and output ──────
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

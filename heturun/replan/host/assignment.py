@@ -5,8 +5,6 @@ HostConfig (the host's own)  command, directory, environment ──┐
 Assignment (the launcher's)  ranks, placement, layout ─────────┘
 """
 
-from __future__ import annotations
-
 import ipaddress
 import math
 import re

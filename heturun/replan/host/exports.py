@@ -10,8 +10,6 @@ The files hold the weights at the end of training, whatever the script does afte
 copy in the sender's state directory. An adapter's config names the base model as the sender's script did.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

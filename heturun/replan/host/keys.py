@@ -3,8 +3,6 @@
 Each attempt has a further key, which travels over the connections that the job's key protects.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -3,8 +3,6 @@
 Each timing is the minimum over a few requests, so other load on the hosts hardly affects it.
 """
 
-from __future__ import annotations
-
 from time import perf_counter
 
 from heturun.replan.host import requests

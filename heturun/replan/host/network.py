@@ -4,8 +4,6 @@ Requests name other hosts by their ids. Only the roster, which comes over the ho
 turns an id into an address, so no request can make a host dial anything else.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import socket

@@ -4,8 +4,6 @@ The command runs as rank 0 of the attempt that published the job's identity, but
 `pipeline.train.attempts.job_identity` answers and exits where training would begin.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Requests to a host's service, from the launcher or from another host: one JSON message, one reply."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
 

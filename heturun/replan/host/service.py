@@ -17,8 +17,6 @@ start on any of them; under --relay it knows only the launcher's address.
 The service obeys only the launcher with the highest attempt number that it has seen.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import secrets
@@ -36,7 +34,6 @@ from queue import Empty, SimpleQueue
 from typing import NamedTuple
 
 from heturun.agent.main import CONNECT_S, advertised_address
-from heturun.launch.event_queue import EventQueue
 from heturun.launch.supervisor.job_view import JobView
 from heturun.replan.host import exports, requests
 from heturun.replan.host.agents import EXIT_S, Agents
@@ -119,7 +116,7 @@ class HostService:
         self._standby = Standby({**os.environ, **config.env})
         self._config = replace(config, env={**config.env, **self._standby.variables})
         self._agents = Agents(self._config, self.directory, self._network)
-        self._events: EventQueue[Exit | int] = EventQueue()  # an int is a signal number
+        self._events: SimpleQueue[Exit | int] = SimpleQueue()  # an int is a signal number
         self._lock = threading.RLock()
         self._channel: wire.Channel | None = None
         self._called: str | None = None  # the address of a new launcher

@@ -13,8 +13,6 @@ lock. A directory with snapshots is deleted only when its own job finishes, when
 directory finishes (`start_rule.py`), or by `heturun jobs --delete`.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """What `heturun join` shows of the job: a line when this host's work changes, and now and then its progress."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """A job's record, from which a new launcher continues it. Every member has a copy; another is next to the key file."""
 
-from __future__ import annotations
-
 import hmac
 import json
 import posixpath
@@ -181,7 +179,7 @@ def read_record(path: Path, digest: str) -> StoredJob | None:
     try:
         values = parse_json(path.read_bytes())
         job = StoredJob.from_values(values)
-    except (OSError, KeyError, TypeError, ValueError):
+    except OSError, KeyError, TypeError, ValueError:
         return None
     if values.get("key_digest", digest) != digest:
         return None

@@ -1,7 +1,5 @@
 """Read a host's records of unfinished jobs, for `start_rule.py`. A launcher runs `main` on its cluster's hosts."""
 
-from __future__ import annotations
-
 import json
 import socket
 import sys

@@ -6,8 +6,6 @@ of `pipeline.cluster.relay.client` has a connection of its own; an entry or a st
 The gateway runs in the host's service, so what a worker has sent is still delivered after that worker has exited.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import json
 import secrets

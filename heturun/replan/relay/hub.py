@@ -10,8 +10,6 @@ A connection to the control server is handed over whole. It has its own encrypti
 come from the other host, as they do without the relay.
 """
 
-from __future__ import annotations
-
 import hmac
 import secrets
 import socket

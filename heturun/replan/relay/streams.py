@@ -1,7 +1,5 @@
 """Copy bytes between the two connections of a relayed stream, and keep count of a member's streams."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A member's connections to the hub: its control line, the streams that it opens, and the streams that answer calls."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable

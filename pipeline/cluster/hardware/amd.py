@@ -1,7 +1,5 @@
 """Find this host's AMD GPUs from the files of ROCm's kernel driver, without importing torch."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from pathlib import Path

@@ -3,8 +3,6 @@
 8 cores, cgroup quota 4.0, 3 workers   ->   min(8, 4.0) / 3 = 1 thread each
 """
 
-from __future__ import annotations
-
 import math
 import os
 from pathlib import Path
@@ -48,7 +46,7 @@ def host_memory(root: Path = CGROUPS, membership: Path = MEMBERSHIP) -> int:
     for file in (group / name for group in groups for name in ("memory.max", "memory.limit_in_bytes")):
         try:
             limits.append(int(file.read_text()))
-        except (OSError, ValueError):  # no such file, or "max"
+        except OSError, ValueError:  # no such file, or "max"
             continue
     return min(limits)
 
@@ -68,7 +66,7 @@ def cpu_quota(file: Path = CGROUPS / "cpu.max") -> float:
     """Return the CPU quota, in cores, in a cgroup v2 `cpu.max` file; infinity if there is none."""
     try:
         time_us, period_us = file.read_text().split()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return math.inf
     return math.inf if time_us == "max" else int(time_us) / int(period_us)
 
@@ -76,6 +74,6 @@ def cpu_quota(file: Path = CGROUPS / "cpu.max") -> float:
 def _quota_v1(group: Path) -> float:
     try:
         time_us, period_us = (int((group / f"cpu.cfs_{name}_us").read_text()) for name in ("quota", "period"))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return math.inf
     return math.inf if time_us < 0 else time_us / period_us

@@ -11,8 +11,6 @@ On a host without GPUs, workers that ask for a GPU run on CPUs after a warning. 
 a GPU of its own (--gpus-per-task) takes that GPU, whatever index the layout names.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import warnings

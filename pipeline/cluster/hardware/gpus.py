@@ -1,7 +1,5 @@
 """Count this host's GPUs of either vendor, and tell which vendor torch was built for, without importing torch."""
 
-from __future__ import annotations
-
 import importlib.util
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Find this host's NVIDIA GPUs and the torch wheel that fits them, without importing torch."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil
@@ -95,7 +93,7 @@ def _nvidia_smi(fields: str) -> list[list[str]]:
     command = [program, f"--query-gpu={fields}", "--format=csv,noheader"]
     try:
         text = subprocess.run(command, capture_output=True, text=True, timeout=NVIDIA_SMI_TIMEOUT_S, check=True).stdout
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return []
     return [[cell.strip() for cell in line.split(",")] for line in text.splitlines()]
 

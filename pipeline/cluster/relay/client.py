@@ -7,8 +7,6 @@
 Without --relay the functions of this module leave addresses as they are. With it they never dial another host directly.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -9,8 +9,6 @@ Every rank has a loopback address of its own, which is not translated: Gloo comp
 dials, and both sides must come to the same result.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import re
@@ -18,11 +16,10 @@ import socket
 import struct
 from contextlib import ExitStack, closing
 from datetime import timedelta
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, override
 
 import torch
 import torch.distributed as dist
-from typing_extensions import override
 
 from pipeline.cluster.relay.client import GatewayClient, local_gateway
 from pipeline.cluster.secure.authenticated_store import AuthenticatedStore, job_key

@@ -1,14 +1,10 @@
 """What all parts of the relay share: the names of services, the form of a refusal, and the gateway's Unix socket."""
 
-from __future__ import annotations
-
 import os
 import re
 import socket
 import struct
-from typing import NamedTuple
-
-from typing_extensions import override
+from typing import NamedTuple, override
 
 from pipeline.cluster.secure.channel import ControlMessage
 

@@ -9,15 +9,12 @@ attacker can still delete names and so keep a job from starting.
 `PrefixStore`, Gloo and `new_group` work on top of it; NCCL needs only `set`, `get`, `wait` and `check`.
 """
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
-from typing import Any
+from typing import Any, override
 
 from torch.distributed import Store  # type: ignore[attr-defined]
-from typing_extensions import override
 
 from pipeline.errors import UntrustedMessage, UserError
 

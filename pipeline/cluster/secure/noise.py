@@ -7,8 +7,6 @@ Both ends prove a pre-shared key. The keys of the connection also depend on ephe
 cannot decrypt recorded traffic. The private methods are those of the specification's `SymmetricState`.
 """
 
-from __future__ import annotations
-
 import hashlib
 from typing import NamedTuple
 

@@ -7,8 +7,6 @@ Clients without the job's key therefore cannot exhaust threads or file descripto
 address, because all clients on one host or behind one NAT share an address.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import resource

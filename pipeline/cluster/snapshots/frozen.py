@@ -10,8 +10,6 @@ A host fetches a frozen weight only if its own script builds other values, such 
 known what its script builds.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Mapping
@@ -83,7 +81,7 @@ def read_index(path: Path) -> dict[str, FrozenTensor]:
             checksum_in(fields["file"])
             shape = tuple(int(size) for size in fields["shape"])
             index[name] = FrozenTensor(fields["file"], str(fields["dtype"]), shape, fields["is_built"] is True)
-    except (AttributeError, KeyError, TypeError):
+    except AttributeError, KeyError, TypeError:
         raise ValueError(f"{path.name} is damaged") from None
     return index
 

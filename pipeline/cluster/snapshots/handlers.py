@@ -1,7 +1,5 @@
 """The snapshot requests that a host service answers, from the launcher and from other hosts."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

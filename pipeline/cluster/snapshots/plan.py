@@ -10,14 +10,10 @@ The files of frozen weights (`frozen.py`) do not count towards completeness. So 
 but never to a deletion.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping, Set
 from dataclasses import dataclass
-from typing import NamedTuple
-
-from typing_extensions import override
+from typing import NamedTuple, override
 
 COPIES = 2
 KEPT = 5  # the most snapshots that `obsolete` spares

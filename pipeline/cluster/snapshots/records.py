@@ -4,8 +4,6 @@ A host fetches only the files that a valid record names, so these names decide w
 The files of format 1 hold pickles. None of them has a name that format 2 allows, so none can come from the network.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import zlib

@@ -12,8 +12,6 @@
 The host service and the workers of a host all use the directory, so each file appears by a rename, under a lock.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os
@@ -150,7 +148,7 @@ class SnapshotStore:
         try:
             text = (self.folder(snapshot) / record_name(part)).read_bytes()
             return parse_record(text, snapshot, part, version=version)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return {}
 
     def files(self, snapshot: SnapshotId) -> dict[str, FileChecksum]:
@@ -201,7 +199,7 @@ class SnapshotStore:
         """Return what `note_built` has recorded last; None if the script has not run on this host."""
         try:
             return set(filter(frozen.is_frozen_file, parse_json((self.directory / frozen.BUILT_FILE).read_bytes())))
-        except (OSError, TypeError, ValueError):
+        except OSError, TypeError, ValueError:
             return None
 
     def stored_frozen(self) -> set[str]:

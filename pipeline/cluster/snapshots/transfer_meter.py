@@ -1,7 +1,5 @@
 """Log the progress of a download from another host at growing intervals."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The agent's side: have the standby fork a worker, or else have a fresh worker record its imports."""
 
-from __future__ import annotations
-
 import os
 import re
 import socket

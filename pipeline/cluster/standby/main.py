@@ -10,8 +10,6 @@ The standby needs Linux 5.3, for pidfds. It never gets the job's key: an agent h
 `log` in its directory names the import at which preloading has stopped.
 """
 
-from __future__ import annotations
-
 import fcntl
 import gc
 import marshal

@@ -1,7 +1,5 @@
 """Start and end the standby of a host. Its directory has mode 0700, so only its user reaches its socket."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

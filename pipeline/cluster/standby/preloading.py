@@ -1,7 +1,5 @@
 """Repeat a worker's imports, as far as a fork can inherit them, and tell whether they still hold for another worker."""
 
-from __future__ import annotations
-
 import ctypes
 import importlib
 import os

@@ -5,8 +5,6 @@ client ── the state that the process is to have, and its open files ──�
        ◄─ its exit status, as from Popen ─────────────────────────────     the fork is killed if the client disconnects
 """
 
-from __future__ import annotations
-
 import marshal
 import os
 import re

@@ -5,8 +5,6 @@ and the libraries that only the recorded worker's rank or arguments call for. Wh
 appear again, and a traceback has the server's frames on top.
 """
 
-from __future__ import annotations
-
 import builtins
 import ctypes
 import fcntl

@@ -3,8 +3,6 @@
 --arch wideresnet28 --wideresnet_widen_factor 10    ──►    --model wrn-28-10
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import NamedTuple

@@ -4,8 +4,6 @@ A flag with a `field` maps directly to a setting; the others are combined in `tr
 sibling project LocalSGD-Code, because ChocoSGD's README uses them.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

@@ -4,8 +4,6 @@ alpha slots=2     --world 0,0,1     rank 0  alpha gpu0     rank 1  alpha gpu0   
 beta slots=2
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Sequence

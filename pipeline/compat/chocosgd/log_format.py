@@ -6,8 +6,6 @@
 In ChocoSGD each worker logs its own figures; here one line aggregates all workers since the previous line.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise

@@ -3,8 +3,6 @@
 --lr  ── --base_batch_size, --lr_scaleup ──► learning_rate ── --lr_warmup ──► --lr_schedule_scheme or --lr_scheduler
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping
 from statistics import fmean
@@ -204,7 +202,7 @@ def _pieces(args: ParsedArgs) -> list[Piece]:
             else:
                 pieces.append(Piece(end, first, 0 if shape == "poly" else last, shape))
         return pieces
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         raise UserError(
             "--lr_schedule_scheme strict: expected two learning rates and an indicator (0, 1 or 2) for each of the "
             f"{len(ends)} intervals that --lr_change_epochs defines; use --lr_fields "

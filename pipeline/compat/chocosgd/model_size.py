@@ -1,7 +1,5 @@
 """Model and message sizes for ChocoSGD's log."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -5,8 +5,6 @@ adam           the same, with Adam's updates
 any other      the synchroniser of that name in `pipeline.sync.registry`
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 

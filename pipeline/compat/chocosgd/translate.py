@@ -5,8 +5,6 @@
 Each function translates one group of related flags. Flags that map directly to a setting are declared in `flags.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import PurePath
 from typing import NamedTuple

@@ -6,8 +6,6 @@ checkpoint/log.txt           one row per epoch
 checkpoint/earlier-1/        the same files of a previous run
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 import shutil

@@ -4,8 +4,6 @@ horovodrun -np 4 -H localhost:4 CMD     heturun -w 4 CMD
 horovodrun -np 3 -H a:2,b:2 CMD         heturun -c FILE CMD, with two workers on a and one on b
 """
 
-from __future__ import annotations
-
 import re
 
 from pipeline.core.limits import MAX_WORKERS, check_limit

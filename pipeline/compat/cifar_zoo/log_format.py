@@ -6,8 +6,6 @@ settings   pipeline   train   validation      events on every rank, epoch after 
               └── metrics of this rank, for its log line
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple, Protocol
 

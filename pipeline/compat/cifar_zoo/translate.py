@@ -1,7 +1,5 @@
 """Translate the CIFAR zoo's flags to `Settings`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import PurePath

@@ -1,7 +1,5 @@
 """Translate MXNet's augmentation flags to the fields of `pipeline.datasets.recordio.augment.Augmentation`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from pipeline.compat.mxnet.flags import MxArgs

@@ -5,15 +5,12 @@
 The kvstores use the same code as training: the bucketed all-reduce, or a synchroniser's communication generator.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import accumulate
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, override
 
 import torch
 from torch import Tensor, nn
-from typing_extensions import override
 
 from pipeline.errors import PeerLost
 from pipeline.models import LayeredModel, build_whole

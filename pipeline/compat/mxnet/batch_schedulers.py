@@ -5,8 +5,6 @@ pbs, sge, slurm   the script runs on the first allocated host and calls launch.p
 yarn              has no host list: the script runs once per worker, with a rendezvous file in the working directory
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The defaults are those of February 2018: random crops, flips, rotations and colo
 --brightness, --loss, --save-period ...) are accepted too.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -7,8 +7,6 @@ A line is HOST or HOST:PORT. A host with several slots (repeated lines, as in $P
 turn after every other host has had one.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Mapping, Sequence

@@ -7,8 +7,6 @@
 All figures except the validation metrics are local to this process.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 

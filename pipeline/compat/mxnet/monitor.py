@@ -4,8 +4,6 @@ The order is: layer outputs as they are computed, weights, running statistics. E
 weights are read after the update. Outputs are captured by forward hooks that are registered when a block is built.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import replace

@@ -5,8 +5,6 @@ our own. MXNet's is an operator graph, which we do not interpret: the names and 
 whether they fit. MXNet cannot load a checkpoint without its graph, so MXNet's symbol file is never replaced.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -38,7 +36,7 @@ def _may_replace(path: Path) -> bool:
         content = parse_json(path.read_bytes())
     except FileNotFoundError:
         return True
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return isinstance(content, dict) and content.keys() == {DESCRIPTION_KEY}
 

@@ -3,8 +3,6 @@
 Each helper translates one group of related flags. Flags that map directly to a setting are declared in `flags.py`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from types import MappingProxyType

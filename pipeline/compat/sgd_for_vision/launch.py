@@ -5,8 +5,6 @@ one process per GPU        0 1 2 3                      4 5 6 7                 
 one process per command    0                            1
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from ipaddress import ip_address

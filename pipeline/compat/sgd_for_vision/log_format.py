@@ -8,8 +8,6 @@ The first figure of a pair is the mean since the previous line, the one in brack
 are over all processes.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Translate the scripts' flags to `Settings`: local SGD or gradient all-reduce over one-stage replicas."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

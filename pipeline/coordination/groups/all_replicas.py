@@ -4,8 +4,6 @@ A round of scope `COUNTS` has the replicas that request it. It closes when every
 replica that has just joined, and counts its labels while the others already wait with their gradients, blocks nobody.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from pipeline.coordination.groups.events import Form, Ready

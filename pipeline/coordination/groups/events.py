@@ -3,8 +3,6 @@
 Ready, Final, Left, Entered, Tick ──► GroupScheduler ──► Form, WakeAt
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

@@ -1,7 +1,5 @@
 """The policy "matching": random pairs of replicas, drawn for each step. A pair waits for nobody else."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from pipeline.coordination.groups.events import Form, Ready

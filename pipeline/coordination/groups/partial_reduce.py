@@ -15,8 +15,6 @@ reach the holding stage: other stages keep a pipeline only until their deadline,
 after it has computed its part.
 """
 
-from __future__ import annotations
-
 from array import array
 from math import ceil
 

@@ -1,7 +1,5 @@
 """The rules of group formation, and the state that all policies share."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ Each stage has a policy: partial_reduce.py, all_replicas.py or matching.py. Wher
 stages are the job's sections.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 

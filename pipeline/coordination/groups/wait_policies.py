@@ -12,16 +12,12 @@ Waiting can be hidden behind computation, when a request is sent before its repl
 fraction of a wait delays the next request, and counts only that fraction as a cost.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Iterable
 from heapq import heappop, heappush
 from math import inf
-from typing import NamedTuple, Protocol
-
-from typing_extensions import override
+from typing import NamedTuple, Protocol, override
 
 HISTORY_SIZE = 8  # compute times kept per worker
 GAIN = 0.3  # the value of one more member, in batches

@@ -10,8 +10,6 @@
 port refuses connections is lost at once, unless heturun may replace it; a silent one after `max_silence_s`.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time
@@ -19,10 +17,9 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 import zmq
-from typing_extensions import override
 
 from pipeline.coordination.rpc.client_api import ClientApi
 from pipeline.coordination.rpc.codec import Message

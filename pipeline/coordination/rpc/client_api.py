@@ -3,8 +3,6 @@
 `Client` implements the transport over a socket, the simulator's `VirtualClient` on a virtual clock.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future

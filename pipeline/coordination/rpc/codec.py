@@ -7,22 +7,19 @@
 The text itself goes through `json`, because reported metrics may be NaN or infinite.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping
 from dataclasses import asdict
 from functools import cache
 from reprlib import repr as shortened
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
 from pipeline.core.io.safe_parse import parse_json
 
 Message = tuple[Any, ...]  # a NamedTuple
-T = TypeVar("T")
 
 SHORT_KEYS = {"name": "type", "number": "n", "generation": "g", "acked": "a"}  # field -> its key on the wire
 _MISSING = object()
@@ -70,7 +67,7 @@ def fields_of(message: Message) -> dict[str, Any]:
     return dict(zip(_wire_fields(type(message)), message, strict=True))
 
 
-def read(cls: type[T], raw: Mapping[str, Any], what: str) -> T:
+def read[T](cls: type[T], raw: Mapping[str, Any], what: str) -> T:
     """Build a message of class `cls` from a JSON object, ignoring unknown keys; `what` names it in errors.
 
     Raises:

@@ -5,8 +5,6 @@ connect ──► handshake ──► messages ──cut──► handshake: `re
    └─ nobody listens: `broke` and `refused`
 """
 
-from __future__ import annotations
-
 import socket
 from typing import Any
 

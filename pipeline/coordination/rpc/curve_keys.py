@@ -4,8 +4,6 @@ job key ──HMAC "coordinator server"──► server's secret ──► serve
         ──HMAC "coordinator client"──► clients' secret ──► clients' public key   (the server admits no other)
 """
 
-from __future__ import annotations
-
 import hmac
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 Refusal("too few", "1 of 3 pipelines is left ...") ──► error_of ──► TooFewReplicas("1 of 3 pipelines is left ...")
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 

@@ -1,13 +1,9 @@
 """A future with a default deadline, as a safeguard against a thread that dies without resolving it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import Future
 from concurrent.futures import TimeoutError as NotYet
-from typing import TypeVar
-
-from typing_extensions import override
+from typing import TypeVar, override
 
 from pipeline.errors import PeerTimeout
 

@@ -7,8 +7,6 @@
 A new request needs a class here, a line in `REQUESTS`, and a handler in `pipeline.coordination.state.handlers`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import inf
 from typing import Any, Literal, NamedTuple

@@ -1,7 +1,5 @@
 """Retry with exponential backoff (0.1 s to 5 s) until a deadline, then fail with the reasons of the failures."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from pipeline.errors import PeerTimeout

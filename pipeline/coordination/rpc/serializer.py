@@ -1,10 +1,8 @@
 """Serialisation of the coordinator's messages: JSON between processes; simulations may pass the objects through."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from reprlib import repr as shortened
-from typing import Any, NamedTuple, Protocol, TypeAlias
+from typing import Any, NamedTuple, Protocol
 
 from pipeline.coordination.rpc.codec import Malformed, Message, encode, fields_of, joined, parse, read, write
 from pipeline.coordination.rpc.messages import (
@@ -20,7 +18,7 @@ from pipeline.coordination.rpc.messages import (
 
 HEADER_BYTES = 4096  # reserved for a request's header
 
-Payload: TypeAlias = Any  # bytes, or the message itself in a simulation
+type Payload = Any  # bytes, or the message itself in a simulation
 
 
 class Reply(NamedTuple):

@@ -10,8 +10,6 @@ resent after every reconnection until they have a reply; the coordinator execute
 (`pipeline.coordination.state.reply_cache`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import lru_cache
 from math import inf

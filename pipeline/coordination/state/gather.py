@@ -10,8 +10,6 @@ There is no all-gather, which would pass N^2 values through one process. Memory 
 nobody waits for it, and a first value when its segment ends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """One handler per request type: (job, requester, request, now) -> a reply, a `Refusal`, or None if it must wait."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -5,8 +5,6 @@
 Hung workers must be found before the waits time out, or the healthy pipelines would fail and only hung ones be left.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

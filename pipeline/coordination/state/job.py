@@ -5,8 +5,6 @@ silence, a hang, a suspicion, the launcher's notice, a restart ──► `lose` 
 state copied, segment begun, bye ──► `admit` ───────────────────────────────┴──► replies and notifications
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from pipeline.coordination.groups.events import Entered, Event, Final, Form, Left, Ready, Tick

@@ -9,8 +9,6 @@ numbers, batch assignments and cached replies. No worker can have seen an output
 a replacement therefore looks like a broken connection: they resend their open requests, and each is executed once.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import pickle
@@ -20,9 +18,7 @@ import zlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from enum import IntEnum
-from typing import Any, NamedTuple, Protocol
-
-from typing_extensions import override
+from typing import Any, NamedTuple, Protocol, override
 
 from pipeline.coordination.groups.scheduler import GroupScheduler
 from pipeline.coordination.rpc.codec import Malformed

@@ -16,8 +16,6 @@ I/O loop.
 The state must stay plain data, and a function of the inputs alone: `journal.py` saves and replays it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from pipeline.coordination.groups.scheduler import GroupScheduler

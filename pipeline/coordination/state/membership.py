@@ -19,8 +19,6 @@ pipeline, so that the last stages of unequal pipelines share a column:
 A worker has one session and one heartbeat, however many sections it holds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, fields
 from typing import Any, Literal, NamedTuple

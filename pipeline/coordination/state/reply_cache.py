@@ -5,8 +5,6 @@ worker ──{"n": 7, ...}──► wait ────────► deferred, w
                            expire ─────► {"n": 7, "error": "timeout", "text": "waited 300 s for ..."}
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable
 
 from pipeline.coordination.rpc.codec import Message

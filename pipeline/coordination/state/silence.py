@@ -4,8 +4,6 @@ Heartbeats come from a Python thread, so a healthy worker is silent while a libr
 waits for a file server. Exits need no timeout: the launcher reports them.
 """
 
-from __future__ import annotations
-
 STARTUP_HEARTBEATS = 20  # start-up limit in heartbeat timeouts; imports and model building hold the GIL for seconds
 STARTUP_SHARE = 0.5  # cap on that limit, as a fraction of the timeout, so the others can start without the worker
 

@@ -8,8 +8,6 @@
 HetPipe (Park et al., ATC 2020), section 4: the global clock is the minimum of the local clocks.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

@@ -19,8 +19,6 @@ A pipeline may be lost after the others' shares have ended. They then reopen the
 Replicas in lockstep do so after every fault, which pauses the segment, so that they can heal (`replicas/healing.py`).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Base class of the configs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

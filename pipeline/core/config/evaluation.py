@@ -1,10 +1,7 @@
 """Config of validation within an epoch, the best checkpoint, and early stopping, under Trainer's option names."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
-
-from typing_extensions import override
+from typing import override
 
 from pipeline.core.config.base import Config
 from pipeline.core.options.flags import flag

@@ -4,11 +4,8 @@ The options of the recipe have the names and the meanings that they have in torc
 references/classification/train.py.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
-
-from typing_extensions import override
+from typing import override
 
 from pipeline.core.config.base import Config
 from pipeline.core.options.flags import flag

@@ -1,13 +1,9 @@
 """Configs of the optimiser and of the learning-rate schedule."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import NamedTuple
-
-from typing_extensions import override
+from typing import NamedTuple, override
 
 from pipeline.core.config.base import FIT
 from pipeline.core.config.training import TrainingConfig

@@ -1,11 +1,8 @@
 """Configs of what a run writes: checkpoints, logs, metrics and traces."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
-
-from typing_extensions import override
+from typing import override
 
 from pipeline.core.config.base import Config
 from pipeline.core.extra_arguments import NO_PLOTS, is_switched_on

@@ -1,13 +1,9 @@
 """Configs of the data, the length of a run, its placement on devices, and its numerics."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from pipeline.core.activation_compression import BYTES_PER_VALUE
 from pipeline.core.config.base import TASKS, Config

@@ -1,7 +1,5 @@
 """Write files atomically and durably, and explain write errors in one line."""
 
-from __future__ import annotations
-
 import errno
 import os
 import secrets

@@ -4,8 +4,6 @@ Cells are separated by commas, semicolons or tabs, and may be quoted. Titles abo
 a column of row numbers without a name, and comments after # are skipped. Numbers may have decimal commas or a % sign.
 """
 
-from __future__ import annotations
-
 import csv
 import math
 import re

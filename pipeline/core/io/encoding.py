@@ -3,8 +3,6 @@
 JSON has no NaN or infinity. Python writes them anyway, and few other parsers read them.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The format number of the JSON files that one release writes and a later one reads."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Plain-text tables, figures, counts and plurals for console output."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Sequence
 from decimal import Decimal
 

@@ -6,8 +6,6 @@
 (False, True)
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -77,7 +75,7 @@ def fetch(name: str | Path, files: Sequence[str], *, option: str) -> Path:
             f"{option} {name}: the model is gated and needs a login; accept its terms on huggingface.co, "
             "and run `hf auth login` on every host"
         ) from None
-    except (RepositoryNotFoundError, HFValidationError):
+    except RepositoryNotFoundError, HFValidationError:
         raise UserError(f"{option} {name}: neither a local path nor a model on huggingface.co") from None
     except Exception as error:  # the hub lets through the errors of its HTTP and Xet clients, which vary by version
         with suppress(OSError):

@@ -1,7 +1,5 @@
 """Put users' text into Markdown so that it shows as typed, on GitHub and in TensorBoard alike."""
 
-from __future__ import annotations
-
 import re
 
 _ENTITIES = str.maketrans({"&": "&amp;", "<": "&lt;", ">": "&gt;", "~": "&#126;", "$": "&#36;"})

@@ -1,7 +1,5 @@
 """Read the data files that are installed with heturun, for modules that do no I/O of their own."""
 
-from __future__ import annotations
-
 from importlib.resources import files
 
 

@@ -3,19 +3,15 @@
 Numbers may be in quotes, and none is negative. Null means absent. The key "comment" and keys like "_note" are ignored.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Hashable, Mapping
 from functools import cache
-from typing import Annotated, Any, TypeVar, cast, get_type_hints
+from typing import Annotated, Any, cast, get_type_hints
 
 import msgspec
 
 from pipeline.core.limits import quoted, shorten
 from pipeline.core.registry import did_you_mean
-
-T = TypeVar("T")
 
 LARGEST_COUNT = 10**18
 PositiveInt = Annotated[int, msgspec.Meta(gt=0)]
@@ -23,7 +19,7 @@ PositiveFloat = Annotated[float, msgspec.Meta(gt=0)]
 Share = Annotated[float, msgspec.Meta(le=1)]
 
 
-def read_record(
+def read_record[T](
     kind: type[T], raw: Any, where: str, *, renamed: Mapping[str, str] | None = None, **readers: Callable[[Any], Any]
 ) -> T:
     """Return the record that a parsed JSON object describes.

@@ -5,8 +5,6 @@ Traceback (most recent call last):
 ValueError: not JSON: nested too deeply
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from typing import Any

@@ -1,7 +1,5 @@
 """Print to stdout without crashing when it is redirected to a full disk."""
 
-from __future__ import annotations
-
 import os
 import sys
 

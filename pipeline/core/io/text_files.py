@@ -4,8 +4,6 @@ Both take UTF-8 with or without a byte-order mark, and UTF-16 or UTF-32 as Windo
 into LF. Every failure is a `UserError` of one line that starts with the option and the path.
 """
 
-from __future__ import annotations
-
 import io
 import json
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 systemd-tmpfiles removes what is older than some days, but leaves out a directory on which a process holds a lock.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 from collections.abc import Iterator

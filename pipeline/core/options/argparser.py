@@ -1,12 +1,8 @@
 """Argument parser for all commands: a usage error is one line with a suggestion, and exit status 2."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
-from typing import Any, NoReturn
-
-from typing_extensions import override
+from typing import Any, NoReturn, override
 
 from pipeline.core.registry import nearest
 from pipeline.errors import shorten_message

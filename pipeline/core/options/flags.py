@@ -5,14 +5,12 @@
 The option `--batch-size`, its default, type, help, range check and row in the manual all follow from this line.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import cache
-from types import MappingProxyType
-from typing import Any, TypeVar
+from types import MappingProxyType, UnionType
+from typing import Any
 
 from pipeline.core.limits import MAX_INTEGER, OPTION_LIMITS, check_limit
 from pipeline.core.options.needs import Need
@@ -21,14 +19,13 @@ from pipeline.core.plugins import PLUGIN_SYNTAX, is_plugin, plugin_keywords
 from pipeline.core.registry import did_you_mean
 from pipeline.errors import UserError
 
-T = TypeVar("T")
 Convert = Callable[[str], Any]
 Replaces = Callable[[Mapping[str, Any]], Collection[str]]  # the options of earlier sources -> the fields to remove
 NAMES = "{names}"  # placeholder in a help text for the list of valid names
 # Switches that start-up may turn on, so that False in a preset or as a keyword differs from leaving them out.
 OFF_IS_A_CHOICE = ("overlap_sync", "predict_weights")
-_BY_TYPE: Mapping[str, tuple[Convert | None, str | None]] = MappingProxyType(
-    {"str": (str, "NAME"), "int": (int, "N"), "float": (float, "X"), "bool": (None, None)}
+_BY_TYPE: Mapping[object, tuple[Convert, str]] = MappingProxyType(
+    {str: (str, "NAME"), int: (int, "N"), float: (float, "X")}
 )
 
 
@@ -161,7 +158,7 @@ class Flag:
             raise UserError(f"{option(self.field)} {text}: choose from {', '.join(names)}{others}{hint}")
 
 
-def flag(default: T, help: str, *, task_defaults: Mapping[str, T] = MappingProxyType({}), **attributes: Any) -> T:
+def flag[T](default: T, help: str, *, task_defaults: Mapping[str, T] = MappingProxyType({}), **attributes: Any) -> T:
     """Declare a dataclass field that a command-line option fills; `attributes` are passed to `Flag`."""
     declared = Flag(help=help, default=default, task_defaults=task_defaults, **attributes)
     field: T = dataclasses.field(default=default, metadata={"flag": declared})
@@ -181,7 +178,8 @@ def _cached_flags(config: type) -> tuple[Flag, ...]:
         declared: Flag | None = field.metadata.get("flag")
         if declared is None:
             continue
-        convert, metavar = _BY_TYPE.get(str(field.type).partition(" |")[0], (None, None))
+        kind = field.type.__args__[0] if isinstance(field.type, UnionType) else field.type
+        convert, metavar = _BY_TYPE.get(kind, (None, None))
         if declared.choices and NAMES not in declared.help:  # --help then shows the choices as the metavar
             metavar = None
         group = declared.group or group
@@ -229,7 +227,7 @@ def to_values(settings: Any) -> dict[str, Any]:
     return values
 
 
-def from_values(kind: type[T], values: Mapping[str, Any]) -> T:
+def from_values[T](kind: type[T], values: Mapping[str, Any]) -> T:
     """Build a config from the result of `to_values`.
 
     Raises:

@@ -1,7 +1,5 @@
 """Built-in presets of --hetero: NAME is config/hetero/NAME.yml. To add one, add the file and a line here."""
 
-from __future__ import annotations
-
 PROFILES: dict[str, str] = {
     "last_stage": "the last stage takes 1.55 times as long as the others, as when the loss is expensive",
     "gc": "Python garbage-collection pauses, at different times in each process",

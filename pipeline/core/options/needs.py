@@ -6,8 +6,6 @@ A config refuses an option whose need is not met. `pipeline.precedence` drops th
 it or a later source of options has taken away what it needs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Container
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Expand `~` and `$NAME` in the value of an option, since no shell sees a preset or a keyword argument."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping

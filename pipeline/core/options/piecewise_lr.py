@@ -8,8 +8,6 @@ exponential    a (b / a)^t
 convex         1 / (1/a + (1/b - 1/a) t)        which is c / (d + epoch)
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from itertools import pairwise
 from types import MappingProxyType
@@ -51,7 +49,7 @@ def parse_lr_pieces(text: str) -> tuple[Piece, ...]:
         for piece_text in text.split("/"):
             end, first, last, *shape = piece_text.split(":")
             pieces.append(Piece(float(end), float(first), float(last), *shape))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         pieces = []
     ends = [0.0, *(piece.end for piece in pieces)]
     rising = all(before < end < float("inf") for before, end in pairwise(ends))

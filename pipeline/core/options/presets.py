@@ -8,8 +8,6 @@ The launcher reads the file once, and passes its contents on in HETURUN_PRESET. 
 restarted worker does not see later edits. `pipeline.preset_defaults` combines a preset with the typed flags.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Mapping

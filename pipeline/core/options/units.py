@@ -1,7 +1,5 @@
 """Parse data rates such as 12.3GB, 10Gbit, 500MB/s, 100Mb/s, 100Mbps, 2GiB/s and 1e9."""
 
-from __future__ import annotations
-
 import re
 from functools import cache
 

@@ -1,10 +1,7 @@
 """Parsers for option values that are more than a name or a number. Each raises `InvalidValue` for invalid text."""
 
-from __future__ import annotations
-
 import re
-
-from typing_extensions import override
+from typing import override
 
 from pipeline.core.options.units import AmbiguousUnit, bytes_per_second
 from pipeline.errors import UserError, shorten_message

@@ -7,8 +7,6 @@ matching of 5, one step         bipartite graph of 5          components after (
                                 passive    1   3
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from pipeline.core.stateless_rng import shuffled

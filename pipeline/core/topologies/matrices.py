@@ -9,8 +9,6 @@
 A time-varying topology is a sequence of matrices that is used cyclically.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import pairwise
 from math import isclose

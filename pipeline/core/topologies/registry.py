@@ -1,7 +1,5 @@
 """Registry of gossip topologies. To add one, write a function from the replica count to mixing matrices and list it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from pipeline.core.limits import MAX_WORKERS

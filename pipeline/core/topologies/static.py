@@ -5,8 +5,6 @@ ring 0-1-2-3-4-5-0      torus 0-1-2-      star   0      chain 0-1-2      hypercu
                               3-4-5-           1 2 3                              0-1
 """
 
-from __future__ import annotations
-
 from math import isqrt
 
 from pipeline.core.stateless_rng import shuffled

@@ -6,8 +6,6 @@
 One cycle gives every replica the exact mean: for base-k always, for one-peer exponential if n is a power of 2.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 

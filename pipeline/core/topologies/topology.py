@@ -3,8 +3,6 @@
 ring of 4   0-1-2-3-0     pipeline 1 is lost   0-2-3-0        every survivor rebuilds the same ring
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

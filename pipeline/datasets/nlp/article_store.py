@@ -4,8 +4,6 @@ text       the articles one after another, with a paragraph on each line
 offsets    where each article begins, and where the last one ends; 8 bytes each
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

@@ -9,8 +9,6 @@ See also                    an English closing section is dropped with all that 
 Living people
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from pipeline.datasets.nlp.sentence_splitter import ends_sentence, has_final_mark

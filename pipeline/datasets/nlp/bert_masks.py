@@ -10,14 +10,12 @@ The head never sees the labels. The marks let it score a fixed number of positio
 bytes.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
+from typing import override
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
-from typing_extensions import override
 
 from pipeline.core.stateless_rng import draw
 from pipeline.datasets.base import BatchSamples, Split

@@ -6,8 +6,6 @@
 All randomness comes from the `random.Random` given.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -14,8 +14,6 @@ kept in memory for a while. Any other order, such as the permutation of all rows
 While one window of blocks is trained, a thread opens and decompresses the next window; h5py releases the GIL for that.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import re
@@ -25,13 +23,12 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache, partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, override
 
 import h5py
 import numpy as np
 import torch
 from numpy.typing import NDArray
-from typing_extensions import override
 
 from pipeline.core.io.formatting import plural
 from pipeline.datasets.base import BatchSamples, Options, Split, Splits, required_data_dir

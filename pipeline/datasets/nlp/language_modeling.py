@@ -9,8 +9,6 @@ line ends with <eos>, and a leading space counts as a word, as in ChocoSGD. (Mer
 Marcus et al. 1993; Mikolov et al. 2010.)
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence

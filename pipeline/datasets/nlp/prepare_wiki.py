@@ -8,8 +8,6 @@ depend on the text, the options and the seed, but not on the number of processes
 run has made from the same text and options, and so resumes that run.
 """
 
-from __future__ import annotations
-
 import argparse
 import errno
 import fcntl

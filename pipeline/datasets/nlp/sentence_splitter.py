@@ -7,8 +7,6 @@ The first non-blank line tells three formats apart:
     anything else                        blank lines separate articles
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Iterable, Iterator

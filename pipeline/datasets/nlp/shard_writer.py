@@ -5,8 +5,6 @@
 Only one group is in memory at a time. A shard records what it was made from, so that a later run can keep it.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import os
@@ -15,12 +13,11 @@ from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
 from random import Random
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, override
 
 import h5py
 import numpy as np
 from numpy.typing import NDArray
-from typing_extensions import override
 
 from pipeline.datasets.nlp.article_store import ArticleStore
 from pipeline.datasets.nlp.bert_samples import Article, Sample, SampleConfig, make_samples, special_tokens
@@ -82,7 +79,7 @@ class ShardWriter:
                 source, name, statistics = json.loads(file.attrs[_RECORD])
                 # shards written by 0.4.0 lack this count
                 not_next = int(np.count_nonzero(file["next_sentence_labels"]))
-        except (OSError, KeyError, ValueError):
+        except OSError, KeyError, ValueError:
             return None
         return Written(*statistics)._replace(not_next=not_next) if (source, name) == (self.source, path.name) else None
 

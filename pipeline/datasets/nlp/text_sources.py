@@ -7,8 +7,6 @@
 The last two may be compressed. Paragraphs with markup or JSON are left out, and a file with many of them is refused.
 """
 
-from __future__ import annotations
-
 import bz2
 import gzip
 import io
@@ -283,7 +281,7 @@ def _json_records(lines: Iterable[str], name: str) -> Records:
             continue
         try:
             record = json.loads(line)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             record = None
         if not isinstance(record, dict):
             raise UserError(f"{name}: line {number} is not a complete JSON object; {_AS_JSON_LINES}")

@@ -1,7 +1,5 @@
 """WordPiece: read or train a vocabulary, build BERT's tokenizer from it, and save that for transformers."""
 
-from __future__ import annotations
-
 import json
 import unicodedata
 from collections import Counter
@@ -155,7 +153,7 @@ def _stated_normalisation(file: Path) -> dict[str, bool]:
 def _read_json(path: Path) -> dict[str, Any]:
     try:
         values = json.loads(read_text(path, limit=_MAX_JSON_BYTES))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         values = None
     if not isinstance(values, dict):
         raise UserError(f"{path}: not a JSON object; pass the files that a tokenizer's save_pretrained writes")

@@ -6,8 +6,6 @@
 Only the requested steps run. Resampling is bilinear without antialiasing, as in OpenCV.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

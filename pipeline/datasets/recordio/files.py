@@ -1,7 +1,5 @@
 """Random access to the records of .rec files, and a writer."""
 
-from __future__ import annotations
-
 import os
 import re
 import struct
@@ -10,11 +8,10 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar, override
 
 import numpy as np
 from numpy.typing import NDArray
-from typing_extensions import override
 
 from pipeline.datasets.recordio.index_files import index_line, read_offsets
 from pipeline.datasets.recordio.record import HEADER, ImageRecord, unpack
@@ -163,7 +160,7 @@ class RecordFile:
     def _indexed(self) -> NDArray[np.int64] | None:
         try:
             return read_offsets(self.path.with_suffix(".idx"))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
 
     def _fits(self, offsets: NDArray[np.int64]) -> bool:
@@ -314,7 +311,7 @@ def _find(path: Path) -> list[Path]:
     try:
         matching = re.compile(pattern).fullmatch
         files = sorted(file for file in directory.iterdir() if file.is_file() and matching(file.name))
-    except (OSError, re.error):
+    except OSError, re.error:
         files = []
     if not files:
         raise UserError(f"{path}: no such file; pass a .rec file, which im2rec.py creates from a directory of images")

@@ -3,16 +3,14 @@
 The transforms are imagefolder's, so the same images give the same samples.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from io import BytesIO
 from pathlib import Path
+from typing import override
 
 import numpy as np
 import torch
-from typing_extensions import override
 
 from pipeline.datasets.base import Labels, Options, Split, Splits
 from pipeline.datasets.image_io import EncodedImages

@@ -4,8 +4,6 @@
 .lst    number <tab> label [<tab> label ...] <tab> path         17  3.000000  ape/17.jpg
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path

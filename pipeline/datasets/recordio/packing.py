@@ -1,7 +1,5 @@
 """Build .lst files from a directory of images, and records from a list, as MXNet's im2rec.py does."""
 
-from __future__ import annotations
-
 import math
 import os
 import random

@@ -4,8 +4,6 @@ flag (4)   label (4)   number (8)   0 (8)   | image             flag 0: the labe
 flag k     0           number       0       | k labels | image  each label is a float32
 """
 
-from __future__ import annotations
-
 import struct
 from typing import NamedTuple
 

@@ -3,17 +3,14 @@
 (A. Krizhevsky, Learning Multiple Layers of Features from Tiny Images, 2009.)
 """
 
-from __future__ import annotations
-
 import pickle
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 import numpy as np
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.datasets.base import Labels, Options, Split, Splits, existing_directory, required_data_dir
 from pipeline.datasets.images import Images, TensorImages

@@ -5,8 +5,6 @@ original pixel.
 (E. Alpaydin, C. Kaynak, Optical Recognition of Handwritten Digits, UCI, 1998.)
 """
 
-from __future__ import annotations
-
 from importlib.util import find_spec
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Xiao, Rasul, Vollgraf, "Fashion-MNIST: a Novel Image Dataset for Benchmarking Ma
 files have MNIST's IDX format: | 0 0 type dimensions | sizes, big-endian | values |
 """
 
-from __future__ import annotations
-
 import gzip
 import struct
 from pathlib import Path

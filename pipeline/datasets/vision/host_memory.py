@@ -5,8 +5,6 @@ socket, NAME-0, NAME-1 ..., and never accepts: a connection only tells the calle
 restarted process finds the file as long as any other process is alive, even a frozen one.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import struct

@@ -1,16 +1,14 @@
 """Images stored one per file, in a folder per class. Names that begin with a dot are ignored."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import override
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
-from typing_extensions import override
 
 from pipeline.core.startup import report_progress
 from pipeline.datasets.image_io import EncodedImages, is_image_name

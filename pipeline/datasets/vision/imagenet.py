@@ -3,8 +3,6 @@
 (J. Deng et al., ImageNet: A Large-Scale Hierarchical Image Database, 2009.) A subset is accepted, with a warning.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

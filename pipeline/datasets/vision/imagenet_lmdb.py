@@ -7,8 +7,6 @@
 The transforms are imagefolder's, so the same images give the same samples. Nothing is unpickled or written.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Mapping
@@ -17,14 +15,13 @@ from dataclasses import dataclass
 from io import BytesIO
 from operator import index as whole_number
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 import lmdb
 import msgpack
 import numpy as np
 import torch
 from numpy.typing import NDArray
-from typing_extensions import override
 
 from pipeline.datasets.base import Options, Split, Splits, epoch_and_index, required_data_dir
 from pipeline.datasets.image_io import EncodedImages

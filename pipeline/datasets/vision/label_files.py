@@ -9,8 +9,6 @@ The devkit counts its classes from 1 and in an order of its own; its meta.mat gi
 directory or still a .tar.gz.
 """
 
-from __future__ import annotations
-
 import csv
 import io
 import os

@@ -8,8 +8,6 @@ the tars, unpacked  n01440764.tar, n01443537/*.JPEG         ILSVRC2012_val_00000
 Parquet             data/train-00000-of-00294.parquet       data/validation-00000-of-00014.parquet
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Sequence

@@ -4,18 +4,15 @@ A class has the same number in every form: the position of its name among the so
 Class numbers that are stored with the training images are used unchanged.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import IO
+from typing import IO, override
 
 import numpy as np
 from numpy.typing import NDArray
-from typing_extensions import override
 
 from pipeline.datasets.image_io import EncodedImages
 from pipeline.errors import UserError

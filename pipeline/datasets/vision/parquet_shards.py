@@ -4,8 +4,6 @@ A row can only be read together with its whole row group. So an epoch takes the 
 shuffles the rows of as many groups at a time as fit into `WINDOW_BYTES` (`loading/shard_shuffle.py`).
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os
@@ -14,13 +12,12 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from io import BytesIO
 from pathlib import Path
-from typing import IO, NamedTuple
+from typing import IO, NamedTuple, override
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 import xxhash
-from typing_extensions import override
 
 from pipeline.core.limits import quoted
 from pipeline.core.startup import report_progress

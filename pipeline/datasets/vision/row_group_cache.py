@@ -10,8 +10,6 @@ A pipeline may be killed or frozen at any moment, and the others must continue. 
 Locks merely avoid repeated work: a killed process releases them, and a frozen process is bypassed after a short wait.
 """
 
-from __future__ import annotations
-
 import fcntl
 import itertools
 import mmap
@@ -116,7 +114,7 @@ class RowGroupCache:
         while time.monotonic() < deadline:
             try:
                 fcntl.lockf(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, byte)
-            except (BlockingIOError, PermissionError):
+            except BlockingIOError, PermissionError:
                 time.sleep(POLL_S)
             else:
                 return True

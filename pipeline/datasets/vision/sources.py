@@ -6,8 +6,6 @@ Every form is read by index: tars through an index of their members, and Parquet
 resuming and the dispatch of batches work alike for all forms.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Sequence

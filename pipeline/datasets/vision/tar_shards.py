@@ -8,8 +8,6 @@ A tar has no table of contents, so its headers are read once. The index is kept 
 ranks that share that directory divide the work.
 """
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import json
@@ -22,11 +20,10 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from io import BytesIO
 from pathlib import Path
-from typing import IO, Any, NamedTuple
+from typing import IO, Any, NamedTuple, override
 
 import numpy as np
 from numpy.typing import NDArray
-from typing_extensions import override
 
 from pipeline.core.io.atomic_write import atomic_replace
 from pipeline.core.io.formatting import plural

@@ -1,7 +1,5 @@
 """Write a merged model in the form that its library loads without peft."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable
 from pathlib import Path

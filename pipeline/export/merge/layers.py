@@ -4,8 +4,6 @@ The model gives only the structure, and is not changed. Unlike `merge_and_unload
 computes in two cases: a quantised weight is not requantised, and a tied weight is merged only in the adapted layer.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import defaultdict
 from collections.abc import Callable, Mapping

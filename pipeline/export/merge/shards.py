@@ -1,7 +1,5 @@
 """Write a model's safetensors files from a stream of tensors, whose shapes are not known in advance."""
 
-from __future__ import annotations
-
 import json
 import math
 import tempfile

@@ -1,7 +1,5 @@
 """Build a model with its adapter on the meta device, from stored configs and shapes. No stored code is run."""
 
-from __future__ import annotations
-
 import copy
 import re
 import warnings

@@ -1,7 +1,5 @@
 """`heturun export --merge`: merge the adapter in a checkpoint, or in a directory that peft has saved."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """`export(merge=True)`: merge the adapters of the model that a script has trained."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path

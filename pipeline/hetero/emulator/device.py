@@ -10,8 +10,6 @@ and by a host that falls more than `MAX_RUN_AHEAD_S` behind.
 Under a zero-bubble schedule, each half of a backward takes half of the backward's time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from math import inf

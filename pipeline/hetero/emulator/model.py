@@ -8,15 +8,12 @@ gradient is w - x for every weight, so they converge at the same rate whatever t
 samples, so they drift apart, and averaging brings them together. The arithmetic takes a fraction of a millisecond.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor, nn
-from typing_extensions import override
 
 from pipeline.hetero.emulator.spec import Emulation
 from pipeline.models.criterion import LogFormat, TensorSums, mean_of

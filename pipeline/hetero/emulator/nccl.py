@@ -6,17 +6,14 @@ Under --nccl-duplex, a receive is assumed to start with the worker's previous tr
 An emulated host does not really run ahead. Waiting for a header may therefore cost it more than it costs a GPU.
 """
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.errors import PeerOverdue
 from pipeline.hetero.emulator.device import NO_WAIT_S, EmulatedHost

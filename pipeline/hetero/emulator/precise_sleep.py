@@ -3,13 +3,9 @@
 `SpinClock` shortens the sleep by its usual overshoot, and spins for the rest.
 """
 
-from __future__ import annotations
-
 import ctypes
 import time
-from typing import Protocol
-
-from typing_extensions import override
+from typing import Protocol, override
 
 MAX_SPIN_S = 2.5e-4
 _PR_SET_TIMERSLACK = 29

@@ -7,15 +7,12 @@ memory only where they travel between two stages. The filler comes first, as a r
 receives only a message's first tensor ahead of its use.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor, nn
-from typing_extensions import override
 
 from pipeline.hetero.emulator.model import EmulatedOp, sample_inputs
 from pipeline.models.layered import Block, LayeredModel, Tensors

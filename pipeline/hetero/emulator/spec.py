@@ -1,7 +1,5 @@
 """Parse --emulate: each stage's forward and backward time and the size of its weights, or the name of a profile."""
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 
@@ -30,7 +28,7 @@ def parse_emulate(text: str) -> Emulation:
     """
     try:
         emulation = Emulation(*map(float, text.split(",")))
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise UserError(
             f"--emulate {text}: expected a profile FILE.json, or the forward and backward times in milliseconds, "
             "optionally followed by the weight size in MB (default: 1), as in 2,3 or 2,3,10"

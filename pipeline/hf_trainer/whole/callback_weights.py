@@ -5,17 +5,14 @@ this stage's own weights counts too: all ranks then fetch at the same line, befo
 Writes need no handling, since the rank that owns a weight runs the same callback.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cached_property
-from typing import Any
+from typing import Any, override
 
 from torch import nn
 from torch.overrides import TorchFunctionMode
-from typing_extensions import override
 
 from pipeline.models.replay.released import Released
 from pipeline.models.replay.units import named_state

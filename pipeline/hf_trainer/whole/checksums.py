@@ -1,7 +1,5 @@
 """Checksums of weights that are cheap enough for every call of a model."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from torch import Tensor

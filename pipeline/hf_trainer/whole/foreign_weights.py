@@ -5,8 +5,6 @@ at the split     frozen values go to mapped files, which take no private memory
 `show`, `hide`   put the values into the model's released tensors, and take them out again
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress

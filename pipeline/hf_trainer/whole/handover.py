@@ -4,8 +4,6 @@ After a merge or `end()`, each rank evaluates the model alone, and `train` cuts 
 model that an earlier Trainer has trained in stages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any

@@ -3,8 +3,6 @@
 An adapter whose model stays split is written at once, unless the last step has a checkpoint.
 """
 
-from __future__ import annotations
-
 import sys
 import weakref
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A directory to which several ranks may save a model at once, while others load it."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import re

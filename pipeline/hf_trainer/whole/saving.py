@@ -9,9 +9,6 @@ wait: the main rank may save elsewhere, or not at all. So the main rank announce
 No write is a collective, so a barrier or an exit may follow it. Files get their names only when they are complete.
 """
 
-from __future__ import annotations
-
-import inspect
 import os
 import sys
 import time
@@ -31,6 +28,7 @@ from transformers.utils.hub import PushToHubMixin
 from pipeline.cluster.world import World
 from pipeline.core import patches
 from pipeline.core.log import get_logger
+from pipeline.core.signatures import signature_of
 from pipeline.export.formats import export_model, saving_on_this_rank
 from pipeline.frontend.own_module import replaced
 from pipeline.hf_trainer.whole.save_directory import (
@@ -166,7 +164,7 @@ class Saving:
             with replaced(self, is_writing=True):
                 commit = stock(repo_id, *args, **kwargs)
             if isinstance(commit, CommitInfo):
-                names = inspect.signature(commit.__init__).parameters  # type: ignore[misc]
+                names = signature_of(commit.__init__).parameters  # type: ignore[misc]
                 fields = {name: getattr(commit, name) for name in names}
             return commit
         finally:
@@ -223,7 +221,7 @@ class Saving:
 
 def named_arguments(save: Callable[..., Any], args: Any, kwargs: Any) -> dict[str, Any]:
     """Return the arguments of a `save_pretrained` by name. An override may have another name for the directory."""
-    names = ["save_directory", *list(inspect.signature(save).parameters)[1:]]
+    names = ["save_directory", *list(signature_of(save).parameters)[1:]]
     return dict(zip(names, args, strict=False)) | dict(kwargs)
 
 

@@ -1,7 +1,5 @@
 """Whether a job's model is whole or split on this rank, and the changes from one to the other."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import zlib

@@ -1,7 +1,5 @@
 """Map a file as a tensor, and measure how much of a tensor is the process's private memory."""
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import os
@@ -14,8 +12,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-# Without this flag, Linux refuses a copy-on-write mapping that is larger than its memory. Python names it from 3.13 on.
-_MAP_NORESERVE = getattr(mmap, "MAP_NORESERVE", 0x4000)
+# Without this flag, Linux refuses a copy-on-write mapping that is larger than its memory.
+_MAP_NORESERVE = mmap.MAP_NORESERVE
 _MAP_FAILED = ctypes.c_void_p(-1).value
 
 # /proc/self/pagemap has 64 bits per page. The highest three are "present", "swapped" and "of a file or shared".

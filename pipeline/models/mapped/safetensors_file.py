@@ -1,7 +1,5 @@
 """Read safetensors through `map_file`. The library's own mapping fails for a file that is larger than the memory."""
 
-from __future__ import annotations
-
 import json
 import os
 from dataclasses import dataclass

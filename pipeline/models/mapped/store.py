@@ -8,8 +8,6 @@ On overlayfs, as in a container, a mapping does not keep its lock. There a proce
 directory too, and no process deletes unused files meanwhile (`Store.sweep`).
 """
 
-from __future__ import annotations
-
 import atexit
 import ctypes
 import errno

@@ -1,7 +1,5 @@
 """Move a module's weights into mapped files, in place."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 import torch

@@ -5,8 +5,6 @@ the model's adapter takes the values of the new adapter. This serves every metho
 base weight, as DoRA does. An adapter that already has values takes only the values that follow from the base weight.
 """
 
-from __future__ import annotations
-
 import sys
 import warnings
 import zlib

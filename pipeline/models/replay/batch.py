@@ -1,9 +1,6 @@
 """Convert between a user's batch and the flat tensors that the first stage takes, and call the user's loss."""
 
-from __future__ import annotations
-
 import copy
-import inspect
 import json
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
@@ -15,6 +12,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from pipeline.core.host_data import is_host_data
+from pipeline.core.signatures import signature_of
 from pipeline.errors import UserError
 from pipeline.models.boundary import Tensors, from_host_data, to_host_data
 from pipeline.models.labels import IGNORE_INDEX, as_targets
@@ -171,7 +169,7 @@ def input_and_label(model: nn.Module, batch: Any) -> tuple[Any, Any] | None:
     if not isinstance(batch, Mapping):
         return (batch[0], batch[1]) if isinstance(batch, tuple | list) and len(batch) == 2 else None
     label = next((key for key in _LABEL_KEYS if key in batch), None)
-    parameters = inspect.signature(model.forward).parameters
+    parameters = signature_of(model.forward).parameters
     takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
     if len(batch) != 2 or label is None or label in parameters or (takes_any and label == "labels"):
         return None
@@ -225,7 +223,7 @@ def check_loss(loss: object) -> None:
             "criterion(model(batch[0]), batch[1])"
         )
     try:
-        inspect.signature(loss, follow_wrapped=False).bind("model", "batch")
+        signature_of(loss, follow_wrapped=False).bind("model", "batch")
     except ValueError:  # a built-in function may have no signature
         return
     except TypeError as error:

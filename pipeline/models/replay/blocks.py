@@ -1,17 +1,14 @@
 """The blocks of a cut model, and the segment that runs consecutive blocks in one forward."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cache, cached_property, partial
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor, nn
-from typing_extensions import override
 
 from pipeline.core.startup import report_progress
 from pipeline.models.boundary import Tensors
@@ -122,7 +119,7 @@ class Recipe:
             changing = {name: holders[name] for name, _ in self.plan.changed.values() if name in holders}
             instance.before_forward = PythonState(changing).restore  # each block must see the same forward
 
-            def blocks() -> Generator[nn.Module, None, None]:
+            def blocks() -> Generator[nn.Module]:
                 for index in range(len(self.plan.starts)):
                     block = ReplayBlock(instance, index)
                     probe.unload()

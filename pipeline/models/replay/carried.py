@@ -5,8 +5,6 @@ runs on one stage only. So a cut must not separate a read of an attribute from t
 reader's stage repeats that write.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager

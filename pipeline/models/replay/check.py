@@ -6,8 +6,6 @@ from the loss to each parameter are counted in the two autograd graphs: with equ
 if a path is lost or added. Nor may the graphs of the two forwards share a node, unless the whole model's do.
 """
 
-from __future__ import annotations
-
 import random
 import zlib
 from collections import Counter

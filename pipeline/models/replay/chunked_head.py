@@ -4,8 +4,6 @@ The decision follows from what a trial forward does with the logits, not from th
 adds zero, and soft-capping hardly changes small logits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """The criterion of a cut model, whose last block has already computed the micro-batch's mean loss."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple

@@ -1,18 +1,15 @@
 """Turn an unchanged `nn.Module` into a `LayeredModel`."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import cache, partial
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import nn
 from torch.nn.parameter import is_lazy
-from typing_extensions import override
 
 from pipeline.core.log import get_logger, muted
 from pipeline.core.startup import startup_phase

@@ -8,9 +8,6 @@
 So the result is the model's own, whatever it does with its logits; only the memory saving depends on what it does.
 """
 
-from __future__ import annotations
-
-import inspect
 import traceback
 import weakref
 from collections.abc import Callable, Iterator
@@ -18,14 +15,14 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
-from typing_extensions import override
 
 from pipeline.core import patches
+from pipeline.core.signatures import signature_of
 from pipeline.errors import UserError
 from pipeline.models.chunked_loss import token_losses
 from pipeline.models.replay.intercept import checkpoint_region
@@ -37,7 +34,7 @@ _WITHOUT_VALUES = METADATA - {"__repr__"} | {"requires_grad", "is_leaf", "grad_f
 _CASTS = frozenset({"float", "to", "type_as", "contiguous"})
 _RESHAPES = frozenset({"view", "reshape", "flatten"})
 _PERMUTATIONS = frozenset({"transpose", "permute", "movedim", "swapaxes"})
-_CROSS_ENTROPY = inspect.signature(F.cross_entropy)
+_CROSS_ENTROPY = signature_of(F.cross_entropy)
 
 
 @dataclass

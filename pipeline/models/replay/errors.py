@@ -1,8 +1,6 @@
 """`CannotCut`, the splitter's error. It offers a caller of `fit` one more remedy than a program under --split."""
 
-from __future__ import annotations
-
-from typing_extensions import override
+from typing import override
 
 from pipeline.errors import UserError, shorten_message
 

@@ -4,14 +4,11 @@ The function was never traced, so it may take a path that the stages cannot foll
 empty message on, so that the program ends as usual and the caller can try another way.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor, nn
-from typing_extensions import override
 
 from pipeline.models.boundary import Tensors, from_host_data, to_host_data
 from pipeline.models.replay.batch import Loss

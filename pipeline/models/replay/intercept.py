@@ -5,8 +5,6 @@ The modules stay the user's own. An interception leaves nothing in them between 
 A stage cannot run a copy of the model instead, since closures, hooks and optimisers do not follow a copy.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ Buffers, which are small and may steer the forward, get their real values: from 
 model's own code. Parameters stay on the meta device until their block is built; a `Probe` has stand-ins for them.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ The outputs are the result of the loss function's first call of the model. For a
 function is abandoned as soon as that call returns. The conventions are those of transformers' Trainer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping, MutableMapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar

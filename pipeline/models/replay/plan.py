@@ -1,7 +1,5 @@
 """What tracing finds out about a model. Every rank finds the same blocks from the same model and example."""
 
-from __future__ import annotations
-
 import sys
 from bisect import bisect_right
 from collections.abc import Sequence

@@ -6,15 +6,12 @@ Files are identified by their module names, since hosts have different paths. Re
 classes that merely hold values.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Mapping
 from types import ModuleType
-from typing import Any
+from typing import Any, override
 
 import torch
-from typing_extensions import override
 
 from pipeline.models.nested import Encoder, Node, decode
 from pipeline.models.replay.plan import Contents, Origin, Plan, Span

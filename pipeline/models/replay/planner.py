@@ -1,7 +1,5 @@
 """Derive the `Plan` of a model: from its traces, or as one block if it trains on one stage."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence

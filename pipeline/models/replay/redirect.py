@@ -1,12 +1,9 @@
 """Run code that names a GPU, as `labels.to("cuda:0")` does, on the GPU of this rank."""
 
-from __future__ import annotations
-
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch.overrides import TorchFunctionMode
-from typing_extensions import override
 
 from pipeline.models.tensor_access import function_name
 

@@ -5,19 +5,16 @@ change in place does nothing, since the script makes the same change on the stag
 `model.parameters()` is correct on every rank. Only reading a value is an error.
 """
 
-from __future__ import annotations
-
 import copy
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from types import FrameType
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor, nn
-from typing_extensions import override
 
 from pipeline.core import patches
 from pipeline.errors import UserError

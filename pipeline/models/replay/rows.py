@@ -4,8 +4,6 @@ A batch can be divided if each tensor has one row per sample, or is in a list wi
 every part. Where a list can be read both ways, such as 3 images of 3 channels, nothing is guessed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 

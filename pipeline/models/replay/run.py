@@ -1,7 +1,5 @@
 """Run one stage's part of a forward: replay the events on the tape, compute and record the next ones, then leave."""
 
-from __future__ import annotations
-
 import sys
 import traceback
 from collections.abc import Callable, Sequence
@@ -9,13 +7,12 @@ from contextlib import suppress
 from functools import partial
 from itertools import compress
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakIdKeyDictionary
-from typing_extensions import override
 
 from pipeline.errors import UserError
 from pipeline.models.boundary import Tensors

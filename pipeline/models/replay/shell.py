@@ -1,7 +1,5 @@
 """The shell: the model as one stage sees it, in which only that stage's units compute and have their state."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
@@ -30,7 +28,7 @@ class Home(NamedTuple):
 
     @property
     def tensor(self) -> Any:
-        return self.table[self.key] if self.key in self.table else None  # noqa: SIM401  (TorchScript has no `get`)
+        return self.table[self.key] if self.key in self.table else None
 
     @property
     def identity(self) -> int | str:

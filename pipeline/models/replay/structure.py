@@ -6,16 +6,13 @@ are looked up only in this process's example batch, so the sender cannot name co
 A NumPy array inside an object travels in this JSON, so it should be small. A `BatchEncoding` loses its `encodings`.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.errors import UserError
 from pipeline.models.nested import Node, ObjectDecoder, ObjectEncoder, class_key

@@ -6,16 +6,13 @@ A result that is one of the call's arguments is recorded as such, so in-place op
 are recorded by name, and looked up only among the classes that this process has traced.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum
 from types import SimpleNamespace
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, override
 
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.errors import UserError
 from pipeline.models.boundary import from_host_data, to_host_data

@@ -1,15 +1,12 @@
 """Trace the example, and derive the `Plan`."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
-from typing_extensions import override
 
 from pipeline.errors import UserError
 from pipeline.models.boundary import Tensors

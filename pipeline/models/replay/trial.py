@@ -1,14 +1,12 @@
 """Trial forwards at start-up, which hold one unit's weights and inner activations at a time and leave no trace."""
 
-from __future__ import annotations
-
 import threading
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -27,7 +25,6 @@ from pipeline.models.replay.errors import CannotCut
 from pipeline.models.replay.intercept import Unit
 from pipeline.models.replay.redirect import GpuRedirect
 
-T = TypeVar("T")
 CPU = torch.device("cpu")
 _LIBRARIES = (str(Path(torch.__file__).parent), str(Path(__file__).parents[2]))
 _COLLECTIVES = """
@@ -137,7 +134,7 @@ def trial_of(model: nn.Module, loss: Any, conditions: Conditions) -> Iterator[Tr
         yield Trial(probe, conditions)
 
 
-def keeping_if_needed(run: Callable[[Conditions], T], conditions: Conditions) -> tuple[T, Conditions]:
+def keeping_if_needed[T](run: Callable[[Conditions], T], conditions: Conditions) -> tuple[T, Conditions]:
     """Return the result of `run` and its conditions, which keep the activations if the forward needs them."""
     try:
         return run(conditions), conditions

@@ -1,7 +1,5 @@
 """Find a model's units and its state, and copy its module tree without copying its weights."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Iterator
 from typing import Any

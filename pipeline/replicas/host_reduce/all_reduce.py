@@ -15,8 +15,6 @@ become possible, and `finish` does the rest. Across hosts a thread adds the chun
 All replicas get the same bits; with more than two replicas, the result may differ from Gloo's by rounding.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future

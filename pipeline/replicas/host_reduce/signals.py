@@ -4,8 +4,6 @@ Every member reads one pipe, into which all others write. A signal passes throug
 wrote to shared memory before is visible to its receiver, also on processors that reorder memory accesses.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import stat

@@ -4,8 +4,6 @@ There is one communicator per pair of replicas and generation, so any group can 
 pipeline transfer pending during a round, and must call from one thread. See `handshake.py` for the protocol.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 

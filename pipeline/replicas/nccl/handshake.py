@@ -12,8 +12,6 @@ A pair that fails stays on TCP. But a frozen process makes healthy communicators
 with a stalled member costs only that round, unless the pair's previous attempt has failed as well.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import count

@@ -5,8 +5,6 @@ in a thread, and the carrier copies new entries between the two stores over p2p 
 the rendezvous, and the training thread stays free to notice a loss.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable, Iterator, Mapping
@@ -72,8 +70,6 @@ class TorchPair:
         self._device = device
         self._timeout_s = timeout_s
         self._store: Any = dist.HashStore()  # type: ignore[attr-defined]
-        if not hasattr(self._store, "list_keys"):
-            raise RuntimeError(f"PyTorch {torch.__version__} has no Store.list_keys; upgrade it")
         self._store.set_timeout(timedelta(seconds=timeout_s))
         self._shared: set[str] = set()
         self._backend: Any = None

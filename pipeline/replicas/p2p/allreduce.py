@@ -14,8 +14,6 @@ The vector travels in slices. Each slice is divided into shares, one for each me
 is in, so all get the same bits. Under --compressor, `rounded_average.py` replaces the steps between hosts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from concurrent import futures
 from dataclasses import dataclass, field

@@ -7,8 +7,6 @@
 `tcp.TcpCommunicator` implements them over TCP, and `simulation/events/p2p.py` on a virtual clock.
 """
 
-from __future__ import annotations
-
 import contextlib
 from abc import ABC, abstractmethod
 from collections import deque

@@ -3,8 +3,6 @@
 | kind | sender | sender's generation | round | part | payload length | stream | payload ...
 """
 
-from __future__ import annotations
-
 import contextlib
 import hmac
 import ipaddress

@@ -3,15 +3,12 @@
 They run on side streams, one per direction, so that the compute stream can work during a background round.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.torch_internals import empty_host_cache
 from pipeline.transport.buffer_pool import BufferPool

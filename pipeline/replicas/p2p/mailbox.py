@@ -7,8 +7,6 @@ A pipeline's generation grows when it is declared lost, and parts from older gen
 rounds of a stream ascend, so parts of rounds before the oldest open round are dropped too.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections import defaultdict

@@ -3,8 +3,6 @@
 | number of integers | dtypes, shapes and strides | padding | tensor | padding | tensor | padding ...
 """
 
-from __future__ import annotations
-
 import struct
 from functools import lru_cache
 from itertools import accumulate

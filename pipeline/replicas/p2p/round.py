@@ -1,7 +1,5 @@
 """The sends and receives of one member during one round."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future

@@ -8,12 +8,10 @@ Two hosts swap, so nothing travels back. The routes, the work inside a host and 
 exact average. The members of a host get the same bits. Results on different hosts differ by about one rounding step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
+from typing import override
 
 import torch
-from typing_extensions import override
 
 from pipeline.replicas.p2p.allreduce import GroupAverage, HostRound, SliceUnderWay, Spans, mean_of
 from pipeline.replicas.p2p.packing import pack, unpack

@@ -14,8 +14,6 @@ With a share each, all members' cores encrypt, and no leader has to be chosen. T
 hosts alone, so the members need not agree on them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from itertools import pairwise

@@ -5,8 +5,6 @@ sender thread    request 1, 2, 3, 4, 5
 reader thread    reply 1, 2, 3, 4, 5        only while the caller reads from other connections first
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -147,7 +145,7 @@ class SocketRpcConnection:
             memory = take(head.nbytes)
             view = frames.view_of(memory) if isinstance(memory, Tensor) else memoryview(memory)
             self._wire.receive_into(view)
-        except (OSError, EOFError):
+        except OSError, EOFError:
             if self._failure is not None:
                 raise self._failure from None
             raise

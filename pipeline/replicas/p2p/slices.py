@@ -9,16 +9,14 @@ per batch: for a short head, so that sending starts early, and for the rest, whi
 A batch has at most `MAX_PINNED_BYTES` and two are under way, so at most 256 MiB are being copied to the host at a time.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from functools import cached_property
 from math import ceil
+from typing import override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.replicas.p2p.host_copies import MAX_PINNED_BYTES, Download, HostCopier
 from pipeline.sync.compression.rounded_weights import WeightRounding

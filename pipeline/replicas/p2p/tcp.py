@@ -5,16 +5,13 @@ so a sender never waits for the receiver's program. A wait for a peer ends when 
 frame, when it is declared lost, or at the deadline.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from concurrent import futures
 from functools import partial
-
-from typing_extensions import override
+from typing import override
 
 from pipeline.cluster.relay import client as relay
 from pipeline.cluster.secure.channel import join_address
@@ -309,7 +306,7 @@ class TcpCommunicator(Communicator):
             if hello is not None and caller.sender < 0:  # the first header was rejected, and a round may wait for it
                 caller.sender = hello.sender
                 caller.generation = hello.generation
-        except (OSError, EOFError):
+        except OSError, EOFError:
             pass  # reported by `_on_closed`
         finally:
             with self._lock:

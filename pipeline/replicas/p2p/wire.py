@@ -7,17 +7,14 @@ changed byte cannot make it wait for more. An encrypted message is a sequence of
 straight into the receiver's buffer, which is handed on only once the tags of all of them are verified.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import socket
 import struct
 from collections.abc import Iterable, Iterator, Sequence
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-from typing_extensions import override
 
 from pipeline.cluster.secure.channel import plain_address
 from pipeline.cluster.secure.cipher import TAG_BYTES, Cipher

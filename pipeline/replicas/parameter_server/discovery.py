@@ -1,7 +1,5 @@
 """Finds the addresses of a job's parameter servers, and starts one if the launcher has none."""
 
-from __future__ import annotations
-
 import json
 from datetime import timedelta
 from subprocess import Popen
@@ -54,6 +52,6 @@ def _rank_0_server(world: World) -> tuple[str, str]:
         value = read_value(world.store, RANK_0_SERVER_KEY)
     try:
         host, address = map(str, value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise UntrustedMessage(f"the rendezvous store contains an invalid server entry: {value!r:.60}") from None
     return host, address

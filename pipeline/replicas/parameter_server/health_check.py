@@ -7,8 +7,6 @@
 Weights can occupy a slow link for minutes, so pings have their own connections.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

@@ -5,8 +5,6 @@ workers. Without heturun, rank 0 starts one on its host. Replicas connect over p
 those of this host push and pull through shared memory.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -9,8 +9,6 @@ Zheng et al., "Asynchronous Stochastic Gradient Descent with Delay Compensation"
 Gupta, Lian, Liu, "Staleness-aware Async-SGD for Distributed Deep Learning", IJCAI 2016.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from math import prod
 from typing import Any

@@ -6,8 +6,6 @@
 The server may have been frozen, disconnected, or restarted at another address; whatever it still holds is replaced.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import torch
@@ -71,7 +69,7 @@ def fill(number: int, slices: Sequence[Slice], comm_context: CommContext) -> boo
     to_copy = [piece for piece in slices if number in comm_context.ring.places(piece.server)]
     try:
         return bool(slices) and all(_copy_slice(piece, number, comm_context) for piece in to_copy)
-    except (GroupBroken, PeerLost):
+    except GroupBroken, PeerLost:
         return False
 
 

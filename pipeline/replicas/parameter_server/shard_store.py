@@ -14,8 +14,6 @@ are refused. Servers that replicate a shard do not talk to each other: clients s
 order.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Callable, Mapping

@@ -6,8 +6,6 @@ mixed    BytePS (Jiang et al., OSDI 2020), section 4: n hosts have workers and a
 local    HetPipe's ED-local: a stage whose replicas share a host is kept on that host's servers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 

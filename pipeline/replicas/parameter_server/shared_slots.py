@@ -10,8 +10,6 @@ the worker abandons both segments. So no slot changes while it is read, however 
 is an ordinary request that the shard's ledger recognises. Nothing is locked between processes.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 from collections import deque

@@ -11,8 +11,6 @@ Results equal TCP's bit for bit. The average at a sync point, the state for a jo
 swaps always use TCP. A member that freezes while it reads delays its partners' next round until it is declared lost.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager

@@ -9,8 +9,6 @@ The state is a sequence lock. A reader notes n, reads, and may use what it has r
 member of a round both writes and reads, so FINISHED also tells the peers that their outboxes are no longer being read.
 """
 
-from __future__ import annotations
-
 import ctypes
 import platform
 import struct

@@ -7,8 +7,6 @@ Two members are linked if each can map the other's outbox. Each asks for itself,
 get the same answer, so a round that breaks in between cannot leave them in disagreement.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Collection
 

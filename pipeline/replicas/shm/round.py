@@ -8,8 +8,6 @@ A member waits only for live peers. A peer that was declared lost while it was f
 is being overwritten, and then fails to confirm.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

@@ -4,15 +4,11 @@ Session ── payloads ──► .... delayed, in order .... ──► handle()
                           └─ cut: everything in flight is lost; it reconnects later
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
 from math import inf
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from pipeline.coordination.groups.scheduler import GroupScheduler
 from pipeline.coordination.rpc.client_api import ClientApi

@@ -11,17 +11,13 @@ A task that touches only its own state may run ahead of the others on a local cl
 it causes, until it waits or catches up.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
 from heapq import heappop, heappush
-from typing import Any, TypeVar
+from typing import Any
 
 from greenlet import GreenletExit, getcurrent, greenlet
-
-T = TypeVar("T")
 
 
 class Machine:

@@ -1,7 +1,5 @@
 """Stand-in weights of a few elements for simulated jobs."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from types import SimpleNamespace
 from typing import Any

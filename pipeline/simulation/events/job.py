@@ -8,8 +8,6 @@
 A run is deterministic. `perf/` gives it measured costs, and `tests/fuzz/` faults and checks.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import Counter
 from functools import partial

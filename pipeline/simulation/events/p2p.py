@@ -4,17 +4,14 @@ replica 0 ── frame ──► .......... latency, bytes / bandwidth .........
                                               the connections of a dead machine break
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.core.peers import Peer, peer_name
 from pipeline.errors import GroupBroken, PeerLost

@@ -1,7 +1,5 @@
 """Parameter servers on a virtual clock: the real shard stores, each on a machine of its own."""
 
-from __future__ import annotations
-
 from pipeline.core.peers import Peer, server
 from pipeline.replicas.parameter_server.shard_store import ShardStore, serve
 from pipeline.simulation.events.engine import Machine

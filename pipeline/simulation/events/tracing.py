@@ -1,10 +1,8 @@
 """Record simulated jobs in the files that real jobs write under --trace."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from pipeline.core.actions import Action, Handlers, Op
 from pipeline.core.trace import Recorder
@@ -14,11 +12,10 @@ from pipeline.report.summary import RankReport
 from pipeline.simulation.events.job import JobRun
 from pipeline.simulation.events.spec import VirtualJob
 
-AnyRun = TypeVar("AnyRun", bound=JobRun)
 ACTIONS = 100_000  # actions kept per worker
 
 
-def recording(
+def recording[AnyRun: JobRun](
     folder: str | Path, make: Callable[..., AnyRun], *, until: float, settings: Mapping[str, Any] | None = None
 ) -> AnyRun:
     """Make and run a job, and write its trace in virtual seconds; a restarted worker records its last incarnation."""

@@ -1,7 +1,5 @@
 """The transport between the workers of one pipeline on a virtual clock."""
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """A worker process of an elastic job on the virtual clock."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping

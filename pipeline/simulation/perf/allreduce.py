@@ -4,16 +4,13 @@ F B ─ R ── U       R: the slowest replica has begun its backward, and its 
 F ─── B ─ R U
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from types import SimpleNamespace
-from typing import Any, Protocol
+from typing import Any, Protocol, override
 
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.core.actions import Action, Handlers, Op
 from pipeline.core.all_reduce_codecs import INT8

@@ -6,8 +6,6 @@ GPU 1    [     F4     ][   B4   ]
                       [receives]       the transfer begins when the kernels of both ends have started
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from functools import partial

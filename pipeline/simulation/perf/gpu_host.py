@@ -9,8 +9,6 @@ its neighbours' transfers stand still. A computation takes longer by the share o
 Without a host, sends would be free, and the simulation would hide stalls and blocking rounds that NCCL does not.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection
 from functools import partial

@@ -1,13 +1,9 @@
 """The description of a timed job: the costs of its computation and messages. Only --hetero causes lost pipelines."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Any, NamedTuple
-
-from typing_extensions import override
+from typing import Any, NamedTuple, override
 
 from pipeline.core.actions import Op
 from pipeline.core.launch_costs import LaunchCosts

@@ -4,8 +4,6 @@ replica 0   encode ── all-gather ── sum a thousand payloads ── x
 replica 1   encode ── all-gather ──────────────────────────── x, without the sum
 """
 
-from __future__ import annotations
-
 from collections.abc import MutableMapping
 from typing import Any, NamedTuple
 

@@ -13,8 +13,6 @@ the path through the host, which works on one slice while the link carries anoth
 Their other messages, to neighbours and to parameter servers, are no faster than that path either.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache, partial

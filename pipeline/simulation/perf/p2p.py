@@ -3,17 +3,14 @@
 All replicas have the same weights, so their mean is any of them. If replicas may leave, exchanges use real messages.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, Protocol, override
 
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.core.peers import Peer
 from pipeline.errors import GroupBroken

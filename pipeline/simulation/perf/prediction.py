@@ -7,8 +7,6 @@ The makespan bubble is the idle fraction of the makespan, including pipeline fil
 the time before a worker's first operation and after its last.
 """
 
-from __future__ import annotations
-
 import gc
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ endless feed      F0 F1 B0 | F2 B1 | F3 B2 | ...          | the program asks for
 3 micro-batches   F0 F1 B0 | F2 B1 | B2
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, count, islice
 

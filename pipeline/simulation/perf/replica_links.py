@@ -1,10 +1,7 @@
 """The links of `--hetero link:between=replicas` on the virtual clock, on top of the links between the hosts."""
 
-from __future__ import annotations
-
 from functools import partial
-
-from typing_extensions import override
+from typing import override
 
 from pipeline.core.replica_link import ReplicaLink
 from pipeline.simulation.events.engine import Engine

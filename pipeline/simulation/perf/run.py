@@ -9,13 +9,9 @@
 Programs, synchronisers, the coordinator and the parameter servers are the real ones.
 """
 
-from __future__ import annotations
-
 from concurrent.futures import Future
 from functools import partial
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from pipeline.coordination.rpc.errors import error_of
 from pipeline.coordination.rpc.messages import GroupFormed, JoinGroup, name_of

@@ -1,12 +1,9 @@
 """The pipeline transport of a timed job: each message takes a time that depends on its size."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
-
-from typing_extensions import override
+from typing import override
 
 from pipeline.core.actions import Action
 from pipeline.core.nccl_kernels import TransferCost, transfer_cost

@@ -6,8 +6,6 @@ core 0   1.1  0.9  1.0  1.2  0.8        together:
 core 1   0.9  1.0  1.2  0.9  1.0        1.1  1.0  1.2  1.2  1.0
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import cache, partial
@@ -16,11 +14,10 @@ from math import exp
 from operator import add
 from statistics import NormalDist, fmean
 from types import SimpleNamespace
-from typing import Protocol, cast
+from typing import Protocol, cast, override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.core.actions import BACKWARD_SHARES, Action, Handlers, Op
 from pipeline.core.memory_footprint import STAGED_SHARE

@@ -5,15 +5,12 @@ block. Small parameters keep float32 moments. Unlike in `bitsandbytes.optim.Adam
 quantisation tables are not part of it, so that it can be stored and sliced like the other optimisers' state.
 """
 
-from __future__ import annotations
-
 import math
 from functools import cache
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.errors import UserError
 from pipeline.stage.optim.base import ForeachOptimizer

@@ -1,14 +1,11 @@
 """The optimiser factory type, and a base class for optimisers written with `torch._foreach_*` operations."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 ParamGroups = Iterable[Tensor] | Iterable[dict[str, Any]]
 OptimizerFactory = Callable[[ParamGroups], torch.optim.Optimizer]

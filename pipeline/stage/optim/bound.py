@@ -6,8 +6,6 @@
 So the object stays a normal torch optimiser: its owner may change, add or save groups, and use it again afterwards.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple, Protocol, runtime_checkable

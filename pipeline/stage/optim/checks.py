@@ -1,8 +1,5 @@
 """Check that a user's optimiser can be split over stages, and how it updates 16-bit weights."""
 
-from __future__ import annotations
-
-import inspect
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -12,6 +9,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from pipeline.core.signatures import signature_of
 from pipeline.errors import UserError, type_and_message
 from pipeline.models.global_rng import seeded
 from pipeline.stage.optim.copies import copy_optimizer, without_global_hooks
@@ -50,7 +48,7 @@ def check_optimizer(optimizer: object) -> None:
             f"the optimiser is {description}; expected one torch.optim.Optimizer object, as in "
             "torch.optim.AdamW(model.parameters())"
         )
-    arguments = list(inspect.signature(type(optimizer).step).parameters.values())[1:]
+    arguments = list(signature_of(type(optimizer).step).parameters.values())[1:]
     required = any(
         argument.default is argument.empty and argument.kind is argument.POSITIONAL_OR_KEYWORD for argument in arguments
     )

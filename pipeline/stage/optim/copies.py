@@ -3,8 +3,6 @@
 `copy.deepcopy` would copy the parameters too, and drop the hooks and the attributes of a subclass.
 """
 
-from __future__ import annotations
-
 import copy
 import sys
 from collections import OrderedDict, defaultdict

@@ -5,15 +5,12 @@
 All arguments are plain values, so that they can be sent to a parameter server.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Collection
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 import torch
-from typing_extensions import override
 
 from pipeline.errors import UserError
 from pipeline.stage.optim.adamw8bit import AdamW8bit

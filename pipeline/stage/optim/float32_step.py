@@ -7,8 +7,6 @@ are cut into slices, and one bucket of slices is in float32 at a time. A bucket 
 however many slices it has, and the results do not depend on which slices share a bucket.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 

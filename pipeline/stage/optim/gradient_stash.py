@@ -1,12 +1,9 @@
 """A stand-in for the optimiser when parameter servers make the updates: it only stashes the gradients."""
 
-from __future__ import annotations
-
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 
 class GradientStash(torch.optim.Optimizer):

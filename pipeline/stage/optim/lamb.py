@@ -5,13 +5,10 @@ r = (m / (1 - b1^t)) / (sqrt(v / (1 - b2^t)) + eps) + lambda w
 w <- w - eta |w| / |r| r                                        |w| / |r| = 1 where either is 0
 """
 
-from __future__ import annotations
-
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.stage.optim.base import ForeachOptimizer
 from pipeline.stage.optim.lars import l2_norms

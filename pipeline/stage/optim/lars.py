@@ -6,14 +6,11 @@ lars     rate = phi |w| / (|g| + lambda |w| + eps)      phi = 0.001, the trust c
 lbsgd    rate = sqrt(|w|^2 / (|g|^2 + lambda |w|^2)), clamped to [0.01, 100]
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.stage.optim.base import ForeachOptimizer
 

@@ -5,8 +5,6 @@ whether it was skipped or not. Before a compressor gets gradients, they are unsc
 (`replicas/synchroniser_reducer.py`).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 

@@ -1,7 +1,5 @@
 """Measure the memory of any optimiser, by stepping it on small stand-ins for the parameters."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Sequence

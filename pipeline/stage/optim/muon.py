@@ -6,15 +6,12 @@ w <- (1 - eta lambda) w - eta 0.2 sqrt(max(rows, columns)) o
 The factor on o gives the update the size of AdamW's (Liu et al., 2025), so both share one learning rate and decay.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
-from typing_extensions import override
 
 from pipeline.stage.optim.base import state_dtype, step_without_hooks
 

@@ -4,13 +4,10 @@ Adagrad (Duchi et al., 2011)      h <- h + g^2;  w <- w - lr (g / sqrt(h + eps) 
 Signum (Bernstein et al., 2018)   m <- mu m + (1 - mu) (g + lambda w);  w <- w - lr sign(m)
 """
 
-from __future__ import annotations
-
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.stage.optim.base import ForeachOptimizer
 

@@ -1,7 +1,5 @@
 """Find the parameters that own an optimiser's entries, if it keys its state by name, as peft's LoRA-FA does."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

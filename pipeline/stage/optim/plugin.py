@@ -10,8 +10,6 @@ it declares them; its own defaults for the first two hold unless the option is g
 all groups alike, so they keep their ratios.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Sequence
 from typing import Any
@@ -24,6 +22,7 @@ from pipeline.core.config.optimizer import OptimizerConfig
 from pipeline.core.options.default import Default
 from pipeline.core.options.flags import flags_of, option
 from pipeline.core.plugins import load_object
+from pipeline.core.signatures import signature_of
 from pipeline.errors import UserError, one_line
 from pipeline.stage.optim.bound import BoundOptimizer
 from pipeline.stage.optim.checks import check_optimizer
@@ -44,7 +43,7 @@ class PluginOptimizer:
         self._settings = settings
         self._given = f"--optimizer {settings.optimizer}"
         self._make = load_object(settings.optimizer, option="--optimizer")
-        declared = list(inspect.signature(self._make).parameters.values()) if callable(self._make) else []
+        declared = list(signature_of(self._make).parameters.values()) if callable(self._make) else []
         if not declared:
             raise UserError(f"{self._given}: expected a class or function whose first argument is the parameters")
         self._named = declared[0].name in NAMED

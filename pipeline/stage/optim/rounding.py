@@ -9,8 +9,6 @@ a tensor is sliced, and no generator is used.
 Optimisers and synchronisers both round in this way. Unlike master weights in float32, it needs no memory.
 """
 
-from __future__ import annotations
-
 import math
 import zlib
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ state[parameter]    momentum_buffer                  SGD with momentum; Muon's m
                     exp_avg, exp_avg_sq, step        Adam, AdamW, LAMB; the step count is for bias correction
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any
 

@@ -6,8 +6,6 @@ Parameters are cut into slices, and one bucket of slices has copies of its gradi
 are stepped in float32, and rounded to the nearest: unlike the real step's, this rounding does not add up.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """A torch optimiser and scheduler that the user has built on their own model."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Collection
 from typing import Any

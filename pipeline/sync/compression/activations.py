@@ -12,8 +12,6 @@ balanced partition count the smaller messages, but not the time to encode them, 
 their values or origin.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import ceil
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Compression by casting to a 16-bit float, and the identity compressor as a baseline."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -9,8 +9,6 @@ EF21 (Richtarik, Sokolov, Fatkhullin, NeurIPS 2021) has both ends accumulate wha
     send C(x - h),  h <- h + C(x - h)
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial

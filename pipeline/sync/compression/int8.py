@@ -5,15 +5,13 @@
 Dettmers, Lewis, Shleifer, Zettlemoyer, "8-bit Optimizers via Block-wise Quantization", ICLR 2022, use it for momenta.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import repeat
 from math import ceil
+from typing import override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.sync.comm_ops import Payload
 from pipeline.sync.compression.ops.bit_packing import filled

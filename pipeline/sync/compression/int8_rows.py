@@ -8,8 +8,6 @@ this format does not saturate: an infinity or a NaN enters its block's scale, an
 The caller provides all large tensors. `scratch` is float32, with at least as many blocks as are encoded or decoded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from math import prod
 

@@ -7,15 +7,12 @@ A joined compressor takes the concatenation of its parameters and of their state
 the payloads that they get one by one, so replicas on CPUs and on GPUs can work together.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from math import ceil
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.sync.comm_ops import Payload
 from pipeline.sync.compression.cast import BFloat16, Float16, Uncompressed

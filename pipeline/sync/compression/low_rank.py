@@ -8,13 +8,11 @@ Vogels, Karimireddy, Jaggi, "PowerSGD: Practical Low-Rank Gradient Compression f
 Vectors, and matrices that would not shrink, are sent uncompressed.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
+from typing import override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.errors import UserError
 from pipeline.sync.comm_ops import Payload

@@ -7,8 +7,6 @@ Horvath, Ho, Horvath, Sahu, Canini, Richtarik, "Natural Compression for Distribu
     sign | exponent | mantissa + 23 random bits         the carry into the exponent does the rounding
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

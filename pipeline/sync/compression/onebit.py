@@ -8,8 +8,6 @@ of Speech DNNs", Interspeech 2014, with threshold 0, and per parameter instead o
 These two values minimise the squared error.
 """
 
-from __future__ import annotations
-
 from operator import ge
 
 import torch

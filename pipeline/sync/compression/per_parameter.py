@@ -6,8 +6,6 @@ payload   (bits bits bits ..., scale scale ...)        concatenated: few tensors
 On a GPU, the compressors of `joined.py` take many parameters at a time, with the same results.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from math import isfinite
 from typing import NamedTuple

@@ -5,8 +5,6 @@
 The payload is exactly what is sent, so a compressor with sub-byte codes packs them.
 """
 
-from __future__ import annotations
-
 from typing import Protocol
 
 import torch

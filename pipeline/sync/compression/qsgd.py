@@ -9,8 +9,6 @@ NeurIPS 2017, with fixed b-bit codes instead of Elias coding:
 ChocoSGD's `--quantize_level L` has s = 2^L - 1 and a separate sign bit, which is b = L + 1 here.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import sqrt
 

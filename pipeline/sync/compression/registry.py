@@ -3,8 +3,6 @@
 The settings read this module without importing torch; `pipeline.sync.compression.make_compressor` builds a compressor.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from pipeline.core.registry import RegistryEntry, did_you_mean

@@ -14,8 +14,6 @@ when it is written, so replicas that stayed a codec's step apart would add new n
 A group's round is in `replicas/p2p/rounded_average.py`, and a pair's swap in `sync/model_averaging/adpsgd.py`.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import islice

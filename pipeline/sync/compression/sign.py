@@ -5,8 +5,6 @@ Karimireddy, Rebjock, Stich, Jaggi, "Error Feedback Fixes SignSGD and other Grad
     C(x) = |x|_1 / n  sign(x)          sign(0) = 1, since one bit cannot encode 0; ceil(n / 8) + 4 bytes
 """
 
-from __future__ import annotations
-
 from functools import cache
 from operator import ge
 

@@ -8,8 +8,6 @@ state, from which the receiver redraws the indices: 4 k + 8 bytes. Its sampling 
     x   | . o . . | . . . o | o . . . | . . o . |      one of every n / k adjacent elements, from a random offset
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import sqrt
 from operator import ge

@@ -7,8 +7,6 @@ Li, Zhang, Liu, "Ternary Weight Networks", 2016, equations 5 and 6, applied to g
 On Gaussian inputs the squared error is a fifth of |x|^2; the scaled sign's error is more than a third.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

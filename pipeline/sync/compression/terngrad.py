@@ -6,8 +6,6 @@ NeurIPS 2017, without its clipping:
     C(x) = m sign(x) b,  m = max |x|,  P(b = 1) = |x| / m           E|C(x) - x|^2 = m |x|_1 - |x|_2^2
 """
 
-from __future__ import annotations
-
 from torch import Tensor
 
 from pipeline.sync.comm_ops import Payload

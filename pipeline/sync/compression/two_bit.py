@@ -6,8 +6,6 @@ The compressor needs error feedback, which sends a large value over several step
 is in byte i // 4, and the first code of a byte is in its highest bits.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import ceil
 from operator import ge, le

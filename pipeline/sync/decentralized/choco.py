@@ -13,13 +13,10 @@ Unlike ChocoSGD, this module sends the first message uncompressed, and applies p
 Where it runs: `Mixer` (`replicas/mixers.py`) drives this file's arithmetic, through the `mix` of `base.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
-from typing import Any, ClassVar
+from typing import Any, ClassVar, override
 
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.core.topologies.matrices import Trait
 from pipeline.core.topologies.topology import NamedTopology, Topology

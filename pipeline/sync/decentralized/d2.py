@@ -17,14 +17,11 @@ Mixing with V is a difference from the D2 in RelaySGD's code.
 Where it runs: `Mixer` (`replicas/mixers.py`) drives this file's arithmetic, through the `mix` of `base.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
-from typing import ClassVar
+from typing import ClassVar, override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.core.topologies.matrices import Trait
 from pipeline.core.topologies.topology import Topology

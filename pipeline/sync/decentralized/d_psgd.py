@@ -11,12 +11,9 @@ Where it runs: `Mixer` (`replicas/mixers.py`) drives `base.py`, which mixes the 
 graph, `replicas/p2p/allreduce.py` computes their mean.
 """
 
-from __future__ import annotations
-
-from typing import ClassVar
+from typing import ClassVar, override
 
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.core.topologies.matrices import is_uniform
 from pipeline.sync.comm_ops import CommGenerator, average

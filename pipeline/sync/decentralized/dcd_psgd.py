@@ -11,12 +11,9 @@ Unlike ChocoSGD, this module sends the first message uncompressed.
 Where it runs: `Mixer` (`replicas/mixers.py`) drives this file's arithmetic, through the `mix` of `base.py`.
 """
 
-from __future__ import annotations
-
-from typing import ClassVar
+from typing import ClassVar, override
 
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.core.topologies.matrices import Trait
 from pipeline.sync.comm_ops import CommGenerator

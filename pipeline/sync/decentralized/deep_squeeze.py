@@ -10,14 +10,11 @@ With no compression and gamma 1 this is D-PSGD. As in `ef_sgd`, unbiased compres
 Where it runs: `Mixer` (`replicas/mixers.py`) drives this file's arithmetic, through the `mix` of `base.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from math import sqrt
-from typing import ClassVar
+from typing import ClassVar, override
 
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.core.topologies.matrices import Trait
 from pipeline.core.topologies.topology import Topology

@@ -13,14 +13,11 @@ ChocoSGD's code compresses those messages too. Here t is one less, and `top-k` c
 Where it runs: `Mixer` (`replicas/mixers.py`) drives this file's arithmetic, through the `mix` of `base.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
-from typing import ClassVar
+from typing import ClassVar, override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.core.topologies.matrices import Trait
 from pipeline.core.topologies.topology import Topology

@@ -16,13 +16,10 @@ Where it runs: `Mixer` (`replicas/mixers.py`) drives this file's gossip, and `re
 the gradients.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
-from typing import ClassVar
+from typing import ClassVar, override
 
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.core.peers import Group
 from pipeline.core.topologies.matrices import Trait

@@ -23,14 +23,11 @@ The sequence of peers is one step ahead of the sequence in the authors' `GossipD
 Where it runs: `Mixer` (`replicas/mixers.py`) drives this file's arithmetic, through the `mix` of `base.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
-from typing import Any, ClassVar
+from typing import Any, ClassVar, override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.core.peers import Group
 from pipeline.core.topologies.matrices import Trait

@@ -11,11 +11,9 @@
 As in a job, the replicas start with equal weights and exact estimates; then each is given random weights.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from math import inf
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Size, Tensor
@@ -30,7 +28,6 @@ ROUNDS = 100
 SHAPE = Size((32, 32))  # shape of the replicas' only parameter; low-rank compressors need a matrix
 AGREED = 1e-6  # consensus threshold, relative to the initial distance: the limit of float32
 DIVERGED = 1e3
-R = TypeVar("R")
 
 
 def distances_by_stepsize(
@@ -123,7 +120,7 @@ def _reply(replica: int, requests: Mapping[int, Request], group: Group) -> Any:
     raise ValueError(f"{type(request).__name__}: step-size tuning supports only gossip requests")
 
 
-def _requests_of(kind: type[R], requests: Mapping[int, Request], replicas: Sequence[int]) -> list[R]:
+def _requests_of[R](kind: type[R], requests: Mapping[int, Request], replicas: Sequence[int]) -> list[R]:
     """Return these replicas' requests, which must all be of this kind."""
     matching = [request for request in map(requests.get, replicas) if isinstance(request, kind)]
     assert len(matching) == len(replicas), "replicas make the same requests in lockstep"

@@ -6,12 +6,10 @@ Where it runs: `replicas/reducer.py` has torch.distributed average buckets of gr
 `replicas/all_reduce.py`, or `replicas/int8_mean.py` under int8. This class serves only workers that are threads.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
+from typing import override
 
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.core.peers import Group
 from pipeline.sync.comm_ops import CommGenerator, average

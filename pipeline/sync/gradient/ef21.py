@@ -13,13 +13,11 @@ Where it runs: `replicas/synchroniser_reducer.py` drives `combine`. Every replic
 them here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
+from typing import override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.core.peers import Group
 from pipeline.core.stateless_rng import draw

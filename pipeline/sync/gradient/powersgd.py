@@ -19,16 +19,14 @@ Where it runs: `replicas/synchroniser_reducer.py` drives `combine` before each u
 averages the factors.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from math import isfinite
+from typing import override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.core.peers import Group
 from pipeline.core.stateless_rng import draw

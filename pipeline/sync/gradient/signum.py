@@ -15,15 +15,13 @@ Where it runs: `replicas/synchroniser_reducer.py` drives `combine`. Every replic
 them here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from math import isfinite
 from operator import ge, gt
+from typing import override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.core.config.optimizer import OptimizerConfig
 from pipeline.core.peers import Group

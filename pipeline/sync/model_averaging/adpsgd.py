@@ -15,14 +15,12 @@ transport calls the passive side's `answer`. The synchronous variant runs like a
 with the pairs of `coordination/groups/matching.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.core.peers import Group
 from pipeline.core.stateless_rng import draw

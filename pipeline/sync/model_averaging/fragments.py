@@ -10,8 +10,6 @@ Fragments are cut by weights, not by blocks, since a pipeline of one stage has o
 round, so groups form as under plain local SGD.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise

@@ -1,9 +1,8 @@
 """Model averaging, x <- mean over a group: the step that partial reduce and matched AD-PSGD share."""
 
-from __future__ import annotations
+from typing import override
 
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.core.peers import Group
 from pipeline.sync.comm_ops import CommGenerator, average, unless_broken

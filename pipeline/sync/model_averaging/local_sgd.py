@@ -17,14 +17,12 @@ Where it runs: `DirectMixer` (`replicas/mixers.py`) drives `mix`, and groups com
 `replicas/p2p/rounded_average.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from math import gcd
+from typing import override
 
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.core.peers import Group
 from pipeline.errors import GroupBroken

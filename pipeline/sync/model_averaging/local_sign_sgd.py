@@ -12,13 +12,11 @@ So each message carries a fingerprint of the anchor; if fingerprints differ, all
 Where it runs: `Mixer` (`replicas/mixers.py`) drives `mix`. Every replica gathers all payloads, and averages them here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
+from typing import override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.core.peers import Group
 from pipeline.errors import GroupBroken

@@ -8,8 +8,6 @@ Anchor and momentum depend only on means, so they are equal on all replicas. The
 the weights' device a slice at a time. With no momentum and an outer learning rate of 1, x = m.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import ClassVar, Protocol

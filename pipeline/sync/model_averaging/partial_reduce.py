@@ -15,8 +15,6 @@ A round is the group's mean, which an overlapped round takes without calling `mi
     the mean under --compressor     `replicas/p2p/rounded_average.py`
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from pipeline.sync.model_averaging.group_mean import GroupMean

@@ -8,8 +8,6 @@ A part that is in transit during an update becomes two updates stale, any other 
 each update that it spans. Every replica proposes a number from its last round, and the group takes the largest.
 """
 
-from __future__ import annotations
-
 from math import ceil, log2
 
 PARTS_PER_UPDATE = 16

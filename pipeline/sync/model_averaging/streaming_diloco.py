@@ -25,17 +25,14 @@ Where it runs: `replicas/delayed_mixer.py` drives `round` on a thread. Every rep
 them here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import accumulate
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.core.io.formatting import plural
 from pipeline.core.peers import Group

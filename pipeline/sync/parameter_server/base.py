@@ -3,12 +3,10 @@
 x    | weights: read from the servers | the rest: averaged over the replicas |        at a sync point
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
+from typing import override
 
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.core.peers import Group
 from pipeline.sync.comm_ops import CommGenerator, ReplicaContext, average

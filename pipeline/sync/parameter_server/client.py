@@ -8,8 +8,6 @@ A request is (`SliceHeading`, tensors ...), and its stream names the operation, 
 copy gets the same request (`fan_out`).
 """
 
-from __future__ import annotations
-
 import json
 from bisect import bisect
 from collections.abc import Callable, Mapping, Sequence

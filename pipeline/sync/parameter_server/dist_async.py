@@ -14,12 +14,10 @@ Where it runs: `replicas/mixers.py` drives the pushes and pulls of `client.py`. 
 `replicas/parameter_server/shard_store.py` and `optimizer.py` next to it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
+from typing import override
 
 from torch import Tensor, cat
-from typing_extensions import override
 
 from pipeline.core.peers import Group
 from pipeline.sync.comm_ops import CommGenerator

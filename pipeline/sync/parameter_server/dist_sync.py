@@ -11,12 +11,10 @@ Where it runs: `replicas/synchroniser_reducer.py` drives the pushes of `client.p
 servers, in `replicas/parameter_server/shard_store.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
+from typing import override
 
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.core.peers import Group
 from pipeline.sync.comm_ops import CommGenerator, join

@@ -30,13 +30,11 @@ Where it runs: `replicas/mixers.py` drives the pushes and pulls of `client.py`. 
 the servers, in `replicas/parameter_server/shard_store.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from math import inf
+from typing import override
 
 from torch import Tensor, cat, sub
-from typing_extensions import override
 
 from pipeline.core.io.formatting import plural
 from pipeline.core.peers import ALL_REPLICAS, Group

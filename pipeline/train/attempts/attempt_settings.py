@@ -12,8 +12,6 @@ The plan keeps the batch sizes as they were typed. The step schedule, the rule f
 learning rate follow the typed sizes. `--microbatches 24,8` divides a batch in the same way.
 """
 
-from __future__ import annotations
-
 import math
 import os
 

@@ -1,7 +1,5 @@
 """Describe how a worker's identity differs from its job's identity; `job_identity.py` builds both."""
 
-from __future__ import annotations
-
 import re
 from itertools import zip_longest
 from typing import Any

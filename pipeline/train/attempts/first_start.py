@@ -5,8 +5,6 @@ trainings. Changed data cause only a warning. So that changed data cannot hide a
 batch on which the model's computation was compared.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Callable, Iterator
@@ -179,7 +177,7 @@ def _encode(batch: Tensors) -> str:
         tensors = {str(index): tensor.detach().cpu().contiguous().clone() for index, tensor in enumerate(batch)}
         text = base64.b64encode(safetensors.torch.save(tensors)).decode()
         _decode(text)
-    except (KeyError, RuntimeError, ValueError, safetensors.SafetensorError):
+    except KeyError, RuntimeError, ValueError, safetensors.SafetensorError:
         return ""
     return text
 

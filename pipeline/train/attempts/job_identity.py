@@ -13,8 +13,6 @@ A script may derive its optimiser's options from WORLD_SIZE. If a relaunch chang
 and the hosts compare these options with rank 0's instead.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable, Mapping, Sequence, Sized

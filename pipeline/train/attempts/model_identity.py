@@ -4,8 +4,6 @@ The settings are what torch prints. For a norm layer, torch 2.14 prints whether 
 may have begun under either release, so a worker accepts the digests of both spellings.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Tell the launcher what its planner needs: the model's costs and, under --replan, each device's memory and speed."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections import Counter

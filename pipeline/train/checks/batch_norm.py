@@ -1,7 +1,5 @@
 """Warnings about BatchNorm: few samples in a share, and cuDNN's kernel under --nccl-duplex."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -6,20 +6,17 @@ each split and a digest of some labels. Inputs are compared only where labels tr
 A checkpoint's fingerprint always covers inputs too: the folds of a stratified split may have the same labels.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import os
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, override
 
 import numpy as np
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.core.host_data import is_host_data
 from pipeline.core.log import get_logger

@@ -3,8 +3,6 @@
 A checksum cannot, so a checkpoint also stores a *sketch* of each column: a few values of some samples.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from torch import Tensor

@@ -1,7 +1,5 @@
 """Estimate the sample efficiency of a job that is about to start, and warn if it is low."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from pipeline.core.io.formatting import plural

@@ -1,7 +1,5 @@
 """A worker's check for --require-encryption, before it sends any tensor."""
 
-from __future__ import annotations
-
 import os
 
 from pipeline.cluster.relay.client import is_relayed

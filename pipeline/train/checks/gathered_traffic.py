@@ -1,7 +1,5 @@
 """The start-up line for a job whose gathered, compressed gradients are larger than plain all-reduce's traffic."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 

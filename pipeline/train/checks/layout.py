@@ -1,7 +1,5 @@
 """Check that the options fit the layout, in a real or a simulated job."""
 
-from __future__ import annotations
-
 from pipeline.errors import UserError
 from pipeline.placement import Placement
 from pipeline.schedules.orders import schedule_of

@@ -8,8 +8,6 @@ Each output is checked by the ranks that will write it:
     --trace                   all ranks
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import secrets

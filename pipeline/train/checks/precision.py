@@ -1,7 +1,5 @@
 """The precision that a job computes in, and the checks of 16-bit arithmetic against its devices and its optimiser."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from functools import cache

@@ -1,7 +1,5 @@
 """Check --resume and --init in the modes that load no weights (--dry-run, heturun profile)."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from pipeline.checkpointing.pretrained import check_initial_weights, open_source

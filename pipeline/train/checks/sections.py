@@ -3,8 +3,6 @@
 Buffers of equal length but different content would otherwise be averaged without any error.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from itertools import zip_longest

@@ -1,7 +1,5 @@
 """Check at start-up that the stages of a cut model compute what the whole model does."""
 
-from __future__ import annotations
-
 import json
 from functools import partial
 from itertools import accumulate

@@ -1,7 +1,5 @@
 """Reject the options that do not work with pipelines of unequal depth or partition."""
 
-from __future__ import annotations
-
 from pipeline.core.sections import are_unequal, partition_of
 from pipeline.errors import UserError
 from pipeline.placement import Placement

@@ -1,7 +1,5 @@
 """`--amp auto`: the 16-bit format that all devices of a job compute fast."""
 
-from __future__ import annotations
-
 import torch
 
 from pipeline.cluster.world import World

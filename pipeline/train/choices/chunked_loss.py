@@ -1,7 +1,5 @@
 """--chunked-loss: when a run computes its head and its loss in chunks."""
 
-from __future__ import annotations
-
 import math
 
 import torch

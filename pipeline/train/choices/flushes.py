@@ -4,8 +4,6 @@ Every start chooses anew. The choice changes no result, except for the rounding 
 one worker holds both uses of the weight.
 """
 
-from __future__ import annotations
-
 from pipeline.checkpointing.resume import ResumeState
 from pipeline.core.config.base import FIT
 from pipeline.core.log import STDOUT, get_logger

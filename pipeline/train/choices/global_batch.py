@@ -1,7 +1,5 @@
 """The batch size and the accumulation that follow from --global-batch or --macrobatch-size on a layout."""
 
-from __future__ import annotations
-
 from pipeline.core.io.formatting import plural
 from pipeline.core.log import STDOUT, get_logger
 from pipeline.errors import UserError

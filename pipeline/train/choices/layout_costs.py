@@ -1,7 +1,5 @@
 """Describe a run to the planner's cost model, for training, --dry-run, `heturun simulate` and `heturun plan`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Sequence
 from dataclasses import replace

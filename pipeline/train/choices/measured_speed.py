@@ -1,7 +1,5 @@
 """Derive from the blocks' times the speed that a pipeline's image loaders must keep up with. It changes no result."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from pipeline.errors import UserError, attempt

@@ -14,8 +14,6 @@ A preset's batch is split only as far as needed to give each update enough micro
 Where memory or the schedule would split coupled samples, a new run is refused. A run that continues is never refused.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

@@ -5,8 +5,6 @@ rounds, and a short run ends before it has recovered from the overshoot. The adv
 They were tuned with `bench/diloco.py bytes`, and checked with `bench/diloco.py lora`.
 """
 
-from __future__ import annotations
-
 from pipeline.core.log import STDOUT, get_logger
 from pipeline.core.options.flags import option
 from pipeline.sync.config import AveragingConfig

@@ -6,8 +6,6 @@ for a job, its start-up advice, `simulate` and `plan`.
 `Settings.overlap_sync` is False in a command that does not set it. The decided value is stored in its place.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial

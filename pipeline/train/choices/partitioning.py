@@ -1,7 +1,5 @@
 """Decide how many blocks each stage gets: as given, by the model's preset, or balanced by measured costs."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from functools import cache, partial

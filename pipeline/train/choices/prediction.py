@@ -9,8 +9,6 @@
 A prediction that the command and its preset do not ask for is dropped if it does not fit in memory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial

@@ -8,8 +8,6 @@
 A resumed run keeps its stored value, unless it changes what that value was adapted to.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from typing import Any

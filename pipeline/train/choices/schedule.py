@@ -3,8 +3,6 @@
 `fit` takes a V schedule if that keeps tied weights on one worker, else 1F1B. A resumed script keeps its schedule.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, cast
 

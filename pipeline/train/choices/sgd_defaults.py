@@ -10,8 +10,6 @@ Each value comes from the first of these sources that has it:
 The consensus step size of MoTEF with the sign compressor is chosen in the same order, under any optimiser.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, cast
 

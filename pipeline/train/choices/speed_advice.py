@@ -1,7 +1,5 @@
 """Log at start-up which options the cost model predicts to make a run much faster. None of them is applied."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 

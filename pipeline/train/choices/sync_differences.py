@@ -1,7 +1,5 @@
 """The start-up line that says how a synchroniser's updates differ from all-reduce's under the same flags."""
 
-from __future__ import annotations
-
 from pipeline.settings import Settings, option
 from pipeline.sync import make_synchroniser
 from pipeline.sync.config import selecting_option

@@ -1,7 +1,5 @@
 """Track one validation metric, for the best checkpoint and for early stopping, by the same rules as Trainer."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from numbers import Real

@@ -1,7 +1,5 @@
 """The best validation's weights in host memory, for --load-best-model-at-end without --checkpoint or with --replan."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import AbstractContextManager
 from typing import Any

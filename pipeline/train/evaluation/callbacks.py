@@ -5,15 +5,12 @@ rank's callbacks, from before `on_save`. A request from `on_log` to stop or save
 under all-reduce with a schedule that flushes, at that very step.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, override
 
-from typing_extensions import override
-
+from pipeline.core.signatures import signature_of
 from pipeline.errors import UserError
 from pipeline.stage.json_state import decode, encode
 
@@ -109,7 +106,7 @@ def call(
         method = getattr(callback, event, None)
         if not method:
             continue
-        parameters = inspect.signature(method).parameters
+        parameters = signature_of(method).parameters
         takes_all = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
         keywords = {name: value for name, value in more.items() if takes_all or name in parameters}
         returned = method(args, state, control, **keywords)

@@ -7,8 +7,6 @@ If a pipeline is lost meanwhile, the others divide the samples again. Only last 
 pass them on within their pipelines, so the stages of one pipeline never disagree.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext, suppress

@@ -4,8 +4,6 @@ Sums go through the job's collectives. Tensors go from host to host: over torch.
 peer-to-peer TCP in an elastic one, where a pipeline may be lost at any time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -7,8 +7,6 @@
 All ranks get the same validation metrics, and so agree on the best. A callback's request on any rank applies to all.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Run a validation: forward passes only, on the executor that also trains."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import torch

@@ -4,8 +4,6 @@ The current action is not enough: a load also exchanges counts with the replicas
 runs between two programs. So the training thread's stack is read when the launcher asks, which costs a step nothing.
 """
 
-from __future__ import annotations
-
 import sys
 import traceback
 from contextlib import suppress
@@ -101,7 +99,5 @@ def _imports_torch(frame: FrameType) -> bool:
 
 def _has_lost_a_peer(thread: int) -> bool:
     """Return whether a thread is cleaning up after a failed wait, as when it closes its loaders after a timeout."""
-    handled: object = sys._current_exceptions().get(thread)  # type: ignore[attr-defined,unused-ignore]
-    if isinstance(handled, tuple):  # before Python 3.12
-        handled = handled[1]
-    return isinstance(handled, BaseException) and is_secondary(handled)
+    handled = sys._current_exceptions().get(thread)
+    return handled is not None and is_secondary(handled)

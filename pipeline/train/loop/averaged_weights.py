@@ -1,7 +1,5 @@
 """--model-ema in a run: build the moving average from the plan, describe it, and mark its validation."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Build a rank's `Replicas` from the plan: static replicas, or elastic replicas through `ReplicaBuilder`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager

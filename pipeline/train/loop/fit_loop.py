@@ -9,18 +9,15 @@ full throughout it, also across epochs. Every rank runs the same code. It reache
 only through the protocol `pipeline.replicas.protocol.Replicas`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from datetime import datetime
 from functools import partial
 from signal import SIGTERM
 from time import perf_counter
-from typing import Any
+from typing import Any, override
 
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.checkpointing.last_save import report_first_step, report_resumed_validation, report_step
 from pipeline.cluster.hardware.cpu_limits import host_memory

@@ -4,8 +4,6 @@ The segment is cut short, and at its end the ranks vote (`session.py`). A static
 `pipeline.replicas.early_stop`; an elastic job asks the coordinator to cut it.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext

@@ -1,7 +1,5 @@
 """The log lines at the beginning and end of a run of `fit` or the scripts."""
 
-from __future__ import annotations
-
 import os
 import shlex
 

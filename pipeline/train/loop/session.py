@@ -7,8 +7,6 @@
 `fit` votes at its sync points, which `interrupts.py` brings forward. A caller's own loop votes at every call.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from math import inf

@@ -9,15 +9,12 @@ A step of static replicas returns once its loss is known. A GPU is then still in
 caller's work, the loading of the next batch and the next vote.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any, NamedTuple, override
 
 import torch
-from typing_extensions import override
 
 from pipeline.checkpointing.last_save import (
     check_visible,

@@ -1,7 +1,5 @@
 """End a rank that makes no progress, even if no other rank waits for it: it may be the last rank, or all may hang."""
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

@@ -1,7 +1,5 @@
 """The weights of a whole model: their order for Streaming DiLoCo's fragments, and their sizes for int8."""
 
-from __future__ import annotations
-
 from torch import nn
 
 from pipeline.models.layered import LayeredModel

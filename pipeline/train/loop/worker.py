@@ -3,8 +3,6 @@
 Two loops drive a `Worker`: ours (`fit_loop.py`) and the user's (`stepped.py`).
 """
 
-from __future__ import annotations
-
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator

@@ -9,8 +9,6 @@ A copy of the scheduler is stepped through the start of the run. It evidently co
 Other cycles, and tails that fall slowly or stay level, may have been sized in updates.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Sequence
 from types import SimpleNamespace

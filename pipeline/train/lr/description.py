@@ -1,7 +1,5 @@
 """The start-up line that describes a run's learning-rate schedule, and the warning about its warm-up."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from pipeline.core.config.optimizer import WARMUP_LENGTHS, LearningRateConfig

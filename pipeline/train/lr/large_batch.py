@@ -12,8 +12,6 @@ So --learning-rate is the rate for a single batch of all pipelines. The last upd
 and uses their number as m.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from types import MappingProxyType

@@ -5,8 +5,6 @@ waited   0    0    1    2    0    0
 scale    1    1    1    1    0.1  0.1
 """
 
-from __future__ import annotations
-
 from math import isfinite
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ take the same decision from the same total. They also exchange their plateau sta
 most validations, so that a pipeline that missed a validation cannot keep a different learning rate.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection
 from typing import Annotated, NamedTuple

@@ -6,8 +6,6 @@
 The schedules have no state, so a resumed run only needs the update's number.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from bisect import bisect_right

@@ -14,8 +14,6 @@ continues at the job's position in the data:
 With the same length, the stored scheduler continues, unless `train/saving/script_edits.py` applies an edit to it.
 """
 
-from __future__ import annotations
-
 import json
 import zlib
 from collections import Counter

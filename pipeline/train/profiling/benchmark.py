@@ -1,7 +1,5 @@
 """Measure a device without the model: its speed in the job's precision, and its free memory."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import inf
 from time import perf_counter

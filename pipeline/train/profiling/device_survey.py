@@ -4,8 +4,6 @@ Devices with the same name count as equal and are not timed, so that noise canno
 several kinds, the first rank of each kind times a matrix product in the job's precision.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import replace

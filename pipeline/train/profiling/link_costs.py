@@ -1,7 +1,5 @@
 """Measure the links of a job for `heturun profile`: between its hosts, and between two GPUs of each host."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ w0: cpu cpu gpu   w1: cpu    round 0: the CPUs of w0 and of w1    a host measure
                              then:    two GPUs of a host          the same, from one GPU's memory to the other's
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial

@@ -12,8 +12,6 @@ topology's centre, and NCCL's own buffers.
 Activations are sized on one device, so an older GPU that lacks that device's fused attention kernel may need more.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial

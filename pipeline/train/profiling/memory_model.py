@@ -5,8 +5,6 @@ seconds, so each first tries a generous guess, which is enough for a job with am
 device counts with its total memory, so equal runs get equal answers.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """The --profile file, read once per worker for both the partition and the memory check."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 

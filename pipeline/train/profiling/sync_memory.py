@@ -3,8 +3,6 @@
 The figures come from `bench/sync_memory.py --with OPTIONS` and `--replicas N`.
 """
 
-from __future__ import annotations
-
 from math import ceil
 
 from pipeline.core.all_reduce_codecs import BF16

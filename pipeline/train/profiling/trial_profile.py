@@ -4,8 +4,6 @@ The first trial that needs the costs stores them, in a file that is named after 
 precision. The trials that follow read that file.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Callable

@@ -9,8 +9,6 @@ A bare --resume continues whatever its directory holds, so that a command can be
 A user who names the checkpoint has chosen it, and a restart or relaunch continues its own job, so neither is refused.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Mapping

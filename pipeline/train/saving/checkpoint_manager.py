@@ -9,8 +9,6 @@ the mean, and so does a pipeline that has no checkpoint of its own because it wa
 or on none.
 """
 
-from __future__ import annotations
-
 import os
 from collections import ChainMap
 from collections.abc import Callable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Checks of --checkpoint that `fit` and the scripts run before they choose what to resume. --replan has its own."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from time import monotonic, sleep

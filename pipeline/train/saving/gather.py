@@ -7,11 +7,8 @@
 `--export`, the result of `fit`, `Pipeline.export` and Trainer all get their weights in this way.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import TypeVar
 
 import torch
 import torch.distributed as dist
@@ -24,8 +21,6 @@ from pipeline.core.startup import report_progress
 from pipeline.models.dtypes import dtype_name
 from pipeline.models.tensor_access import as_bytes
 from pipeline.replicas.collectives import Collectives, Done, main_rank
-
-T = TypeVar("T")
 
 
 def empty_on_host(shape: Sequence[int], dtype: torch.dtype) -> Tensor:
@@ -91,7 +86,9 @@ def choose_senders(owner: int, receivers: Sequence[int], hosts: Sequence[str]) -
     return senders
 
 
-def run_on_main_pipeline(collectives: Collectives, act: Callable[[int], T], *, is_candidate: bool = True) -> T | None:
+def run_on_main_pipeline[T](
+    collectives: Collectives, act: Callable[[int], T], *, is_candidate: bool = True
+) -> T | None:
     """Call `act` with the main rank's stage, on all stages of that rank's pipeline. All ranks call this function.
 
     If that pipeline is lost meanwhile, the next pipeline takes over.

@@ -9,8 +9,6 @@ Only tensors are stored by every stage, so values-json is a tensor too. An entry
 travels with the parameter that owns it (`stage/optim/named_state.py`); the keys of its tensors begin with "named<N>_".
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any, NamedTuple

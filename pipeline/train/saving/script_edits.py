@@ -5,8 +5,6 @@ only at the WORLD_SIZE with which the options were stored. Otherwise, and in a c
 precedence, as in torch, and a warning names both.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from pipeline.core.io.formatting import plural

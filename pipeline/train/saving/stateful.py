@@ -22,16 +22,13 @@ A checkpoint also holds what only a resume needs: the position in the data, the 
 and of the log, and statistics that have not been averaged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from copy import copy
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from pipeline.checkpointing import base_weights
 from pipeline.checkpointing.frozen_weights import frozen_names

@@ -3,8 +3,6 @@
 Skipping may outlast --timeout, so the ranks that read the stream skip in slices, and all ranks synchronise after each.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from time import monotonic
 from typing import Annotated, Any, NamedTuple

@@ -5,8 +5,6 @@ present options and those that the script gave when the run began, so that a res
 (`script_edits.py`).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple

@@ -8,8 +8,6 @@
 Parameters stay plain tensors with their real values, so anything else that the script does with them works unpatched.
 """
 
-from __future__ import annotations
-
 from functools import cache, partial
 from importlib import import_module
 from types import ModuleType

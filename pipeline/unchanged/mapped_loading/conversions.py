@@ -1,7 +1,5 @@
 """Map each weight to a file as soon as transformers, torch or peft makes it, so a rank holds only one at a time."""
 
-from __future__ import annotations
-
 import math
 import os
 import sys

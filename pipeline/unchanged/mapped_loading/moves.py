@@ -9,21 +9,18 @@
 Under --split, the weights themselves report the GPU too (`promised.py`).
 """
 
-from __future__ import annotations
-
 import os
 import weakref
 from collections.abc import Collection, Container, Iterable
 from dataclasses import dataclass, field
 from functools import cache, cached_property, wraps
 from types import ModuleType
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.utils.weak import WeakIdKeyDictionary
-from typing_extensions import override
 
 from pipeline.core import patches
 from pipeline.core.log import get_logger

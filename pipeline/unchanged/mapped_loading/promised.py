@@ -3,20 +3,17 @@
 They report that GPU, and compute there on copies. Their views, clones and conversions stay on the host likewise.
 """
 
-from __future__ import annotations
-
 import copy
 import sys
 from collections.abc import Container, Iterable, Iterator
 from contextlib import contextmanager
 from functools import cache, partial
-from typing import Any, ClassVar
+from typing import Any, ClassVar, override
 
 import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.utils.weak import WeakIdKeyDictionary
-from typing_extensions import override
 
 from pipeline.core import patches
 from pipeline.models.tensor_access import GRAD_FLAGS, METADATA, function_name, tensors_in, writes_in_place

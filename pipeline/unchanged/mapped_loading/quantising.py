@@ -1,7 +1,5 @@
 """Quantise each weight once per host: the first rank to reach it writes the result, and all ranks map that file."""
 
-from __future__ import annotations
-
 from functools import cache
 from types import ModuleType
 from typing import Any

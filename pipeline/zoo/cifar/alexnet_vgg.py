@@ -8,8 +8,6 @@ A block is a convolution and the layers up to the next one. Names match torchvis
 `strict=True` into torchvision.models.vgg16, and back. Pooling rounds up, so that no image is too small.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Stems, heads and assembly shared by the models for small images."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

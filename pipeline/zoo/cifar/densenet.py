@@ -10,17 +10,14 @@ features for the backward takes memory quadratic in the depth; a `memory_efficie
 (Pleiss et al. 2017, arXiv:1707.06990). Parameter names are those of torchvision's DenseNet.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
 from torchvision.models.resnet import conv1x1, conv3x3
-from typing_extensions import override
 
 from pipeline.models.layered import Block, LayeredModel, Tensors
 from pipeline.zoo.cifar.common import small_image_model

@@ -7,15 +7,12 @@ preresnet110               6n + 2 = 110    n = 18 blocks of two convolutions in 
 preresnet164-bottleneck    9n + 2 = 164    n = 18 bottleneck blocks of three convolutions, 64 to 256 wide
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 from torch import Tensor, nn
 from torchvision.models.resnet import conv1x1, conv3x3
-from typing_extensions import override
 
 from pipeline.models.layered import Block, LayeredModel
 from pipeline.zoo.cifar.common import convolution, preactivation_head, small_image_model

@@ -7,8 +7,6 @@ resnet164-bottleneck    9n + 2 = 164    n = 18 bottlenecks, of three convolution
 choco-resnet56          6n + 2 = 56     n = 9  bottlenecks, which ChocoSGD uses from depth 44 on
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

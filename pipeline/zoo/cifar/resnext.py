@@ -4,8 +4,6 @@ resnext-29-8x64     9n + 2 = 29: n = 3 bottlenecks in each of three layers, whic
                     8 groups of 64 channels in the first layer, and of twice as many in the next ones
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

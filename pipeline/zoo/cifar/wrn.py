@@ -6,14 +6,11 @@ x -> norm, relu -> conv, norm, relu, dropout, conv -> + x
                                                       + conv 1x1 of norm, relu     where the size changes
 """
 
-from __future__ import annotations
-
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 from torch import Tensor, nn
 from torchvision.models.resnet import conv1x1, conv3x3
-from typing_extensions import override
 
 from pipeline.models.layered import Block, LayeredModel
 from pipeline.zoo.cifar.common import convolution, preactivation_head, small_image_model

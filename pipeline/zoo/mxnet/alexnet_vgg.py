@@ -4,8 +4,6 @@ A block is a layer with weights plus the activation and pooling after it. The si
 the image size, so weights fit only one image size.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 

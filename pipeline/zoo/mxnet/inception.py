@@ -4,16 +4,14 @@ googlenet       Szegedy et al. 2014, arXiv:1409.4842; no normalisation, MXNet's 
 inception-v3    Szegedy et al. 2015, arXiv:1512.00567; built from torchvision's blocks, and loads its weights
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
+from typing import override
 
 import torch
 from torch import Tensor, nn
 from torchvision.models.inception import BasicConv2d, InceptionA, InceptionB, InceptionC, InceptionD, InceptionE
-from typing_extensions import override
 
 from pipeline.models.layered import Block, LayeredModel
 from pipeline.zoo.mxnet.initializers import network

@@ -9,8 +9,6 @@
 They apply to convolution kernels and weight matrices. Biases start at 0, and norms at weight 1 and bias 0.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace

@@ -6,8 +6,6 @@ Also `mobilenetv2` (Sandler et al. 2018, arXiv:1801.04381), which is built from 
 weights.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

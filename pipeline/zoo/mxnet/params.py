@@ -10,8 +10,6 @@ bn0.running_mean, .running_var   aux:bn0_moving_mean, aux:bn0_moving_var
 Older files lack the kind of array (0xF993FAC8), or begin with the dimensions, each as u32.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 from collections.abc import Mapping

@@ -10,15 +10,12 @@ The input passes through a BatchNorm whose scale is frozen at 1. Images of up to
 downsampling, and images of up to 28 pixels get the narrow units of the paper's CIFAR networks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 import torch
 from torch import Tensor, nn
-from typing_extensions import override
 
 from pipeline.errors import UserError
 from pipeline.models.layered import Block, LayeredModel, Tensors

@@ -9,13 +9,11 @@ resnext      1/2 of the output channels in 32 groups, stride in the second; the 
 Depths and widths are those of `resnet`, but a resnext has the CIFAR widths for images of up to 32 pixels, not 28.
 """
 
-from __future__ import annotations
-
 from functools import partial
+from typing import override
 
 import torch
 from torch import Tensor, nn
-from typing_extensions import override
 
 from pipeline.models.layered import Block, LayeredModel
 from pipeline.zoo.mxnet.initializers import network

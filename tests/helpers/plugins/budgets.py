@@ -4,8 +4,6 @@ Machines differ in speed, and a busy one runs slower for each CPU second. So a r
 its tests, and counts in the *reference seconds* of a machine on which that load takes `REFERENCE_LOAD_S`.
 """
 
-from __future__ import annotations
-
 import marshal
 import math
 import statistics

@@ -8,8 +8,6 @@ A *launch* is a command that runs Python, such as a job or a single script, or a
 Processes report their imports of torch, and the fork server its scripts, through `forking/site/cost_events.py`.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -4,8 +4,6 @@ With autogroups, Linux divides the cores among sessions first, and every worker 
 Beside a job of 16 workers, all else that the tests run would together get a seventeenth.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -5,8 +5,6 @@ an error if it does not. Everything under tests/integration has it. Small tools 
 nor do the subprocesses that a library starts for itself, such as a compiler.
 """
 
-from __future__ import annotations
-
 import functools
 import multiprocessing.process
 import os

@@ -5,8 +5,6 @@ Its own `tmp_path_retention_policy` deletes the directory, and then gives the ne
 a job's state are found by path.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import suppress

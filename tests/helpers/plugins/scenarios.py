@@ -15,8 +15,6 @@ A scenario that leaves a process group behind fails, since the next one may need
 As a script, this file is one rank of that job.
 """
 
-from __future__ import annotations
-
 import importlib
 import os
 import pickle

@@ -4,8 +4,6 @@ With `--machine=KIND`, a skip that is not listed for that kind fails the run. Bo
 g++, and what `make host` and `.ci/install-slurm` install.
 """
 
-from __future__ import annotations
-
 import os
 from collections import defaultdict
 from fnmatch import fnmatchcase

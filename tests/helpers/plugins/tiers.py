@@ -13,8 +13,6 @@
 `--area` selects the tests of the front ends and the manual, or all others. `--resume` continues an interrupted run.
 """
 
-from __future__ import annotations
-
 import argparse
 import functools
 import math

@@ -3,8 +3,6 @@
 As a program it is one rank of a job: `python tests/helpers/references/plain_loop.py FOLDER SETTINGS_JSON`.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

@@ -5,8 +5,6 @@ Each replica has a different optimum, so replicas that do not synchronise never 
     gradient of replica i in step t at x:   A_i x - b_i + noise of (i, t)
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cache

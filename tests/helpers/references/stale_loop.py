@@ -1,7 +1,5 @@
 """A plain PyTorch loop with the recurrences of PipeDream and 2BW, and with lagged clipping and loss scaling."""
 
-from __future__ import annotations
-
 import copy
 import math
 from dataclasses import dataclass, field

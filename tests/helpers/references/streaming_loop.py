@@ -1,7 +1,5 @@
 """Streaming DiLoCo and SparseLoCo as one plain PyTorch loop over all replicas; it shares no code with heturun."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import torch

@@ -6,8 +6,6 @@ trains the named algorithm, and exports NAME.safetensors. The references of sync
 those of stale schedules two stages.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ As a script it trains a small model under int8, and then a wide one under each c
 bytes that the host's interface sends per update, in COMPRESSOR-HOST.txt.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from pathlib import Path

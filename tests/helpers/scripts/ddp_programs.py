@@ -3,8 +3,6 @@
 As a script under torchrun, it runs each with and without int8, and saves a record in PROGRAM-COMPRESSOR-RANK.pt.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Runs the Python of docs/migration/ddp.md on two ranks, with accumulation and a resume, against one process."""
 
-from __future__ import annotations
-
 import re
 from itertools import chain
 from pathlib import Path

@@ -4,8 +4,6 @@ As a script, `python evaluation_script.py SCENARIO [flags]` runs one of the func
 writes what it returns to rank-N.pt.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """train_resnet.py for tests of --emulate: once the file $HURRY exists, emulated compute takes no time."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -11,8 +11,6 @@ FAULTS is JSON that maps a pipeline to the point at which its last stage is kill
     standing     not killed but stopped (SIGSTOP), when it asks whether it may write its first checkpoint
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -4,8 +4,6 @@ It has a model on the meta device, gradient checkpointing, a stream, its own Ada
 The logging rank kills itself once at each step in $KILL_AT.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -3,8 +3,6 @@
 $FIT_KEYWORDS holds further keyword arguments as JSON, and $FIT_CASE selects a variation.
 """
 
-from __future__ import annotations
-
 import json
 import os
 

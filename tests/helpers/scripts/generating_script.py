@@ -1,7 +1,5 @@
 """Generation, samplers and exports in stages, compared with a whole model: `generating_script.py SCENARIO [flags]`."""
 
-from __future__ import annotations
-
 import copy
 import os
 import sys

@@ -1,7 +1,5 @@
 """A small classifier on rows in a fixed order; as a script, trains it with batches of 4 on each of two pipelines."""
 
-from __future__ import annotations
-
 import os
 
 import torch

@@ -1,7 +1,5 @@
 """A user's script for gpu_jobs.py: it trains a small Llama with `heturun.fit`, or with --loop in a `Pipeline`."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

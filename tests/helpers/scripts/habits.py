@@ -5,8 +5,6 @@
 trains the named habits one after another, and writes each one's weights, or why it was refused, into DIR.
 """
 
-from __future__ import annotations
-
 import copy
 import json
 import sys

@@ -1,7 +1,5 @@
 """Runs train_resnet.py once for each list of flags in a JSON file, in one launch; and small models for it."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

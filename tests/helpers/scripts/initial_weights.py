@@ -1,7 +1,5 @@
 """Tiny models whose stored weights transformers renames or converts; as a script, trains them from `init=`."""
 
-from __future__ import annotations
-
 import os
 
 import peft

@@ -1,7 +1,5 @@
 """A user's script for hosts that join: `script.py DATA_SEED WIDTH [flags]`. It is slow while the file $SLOW exists."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -5,8 +5,6 @@
 Rank 0 gets SIGUSR1 in the optimiser step number STOP_AT of its process. With $KILLS it is killed there instead, once.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -3,8 +3,6 @@
 Its first argument is a JSON object of keywords for `heturun.fit`. Partial reduce gets full groups.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

@@ -4,8 +4,6 @@ As a script, `python own_loop.py SCENARIO [flags]` runs one of the functions bel
 what it returns to rank-N.pt.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

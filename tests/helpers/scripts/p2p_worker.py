@@ -4,8 +4,6 @@ Reads one line, {"pipeline", "members", "size", "key"}, and prints its address; 
 "averaging" after the first round.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from itertools import count

@@ -3,8 +3,6 @@
 python tests/helpers/scripts/peak_memory.py '{"model": NAME, "options": {...}, "batch": 8, "schedule": "1f1b", ...}'
 """
 
-from __future__ import annotations
-
 import json
 import re
 import sys

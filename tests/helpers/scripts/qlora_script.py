@@ -3,8 +3,6 @@
 As a script it is a user's: it trains on the weights in "base", quantised as $QUANTISATION says.
 """
 
-from __future__ import annotations
-
 import os
 
 import torch

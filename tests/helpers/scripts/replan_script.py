@@ -3,8 +3,6 @@
 Its blocks sleep while they train, so that a job lasts long enough for faults, and gains from every further worker.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

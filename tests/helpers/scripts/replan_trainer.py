@@ -3,8 +3,6 @@
 Without momentum and clipping, local SGD that averages after every step is that loop.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 

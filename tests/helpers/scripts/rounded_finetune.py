@@ -4,8 +4,6 @@ As a script it takes heturun's flags, and exports its weights. If the file `kill
 once. The others then train slowly until it is back.
 """
 
-from __future__ import annotations
-
 import copy
 import itertools
 import os

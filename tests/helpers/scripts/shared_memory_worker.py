@@ -3,8 +3,6 @@
 It prints its address, averages ones with pipeline 0 twice, and prints how the second round ended.
 """
 
-from __future__ import annotations
-
 import json
 import signal
 import sys

@@ -3,8 +3,6 @@
 python tests/helpers/scripts/shared_reduce_job.py FOLDER SETTINGS_JSON HOSTS        HOSTS has a letter for each rank
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A small model, data whose last batch is short, and a plain loop. As a script, it trains them in several ways."""
 
-from __future__ import annotations
-
 import itertools
 import os
 

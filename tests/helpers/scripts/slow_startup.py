@@ -1,7 +1,5 @@
 """A script in which one rank at a time is slow to start. Usage: slow_startup.py slow|stuck|killed STEP... -- FLAGS"""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

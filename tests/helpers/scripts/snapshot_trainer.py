@@ -1,7 +1,5 @@
 """A Trainer that stalls in its fifth step until the file `FAST` exists: python snapshot_trainer.py OUTPUT_DIR."""
 
-from __future__ import annotations
-
 import sys
 import time
 

@@ -4,8 +4,6 @@ The model has a tied and a frozen weight, and defines its layers in another orde
 killed after its 21st update.
 """
 
-from __future__ import annotations
-
 import copy
 import os
 import signal

@@ -3,8 +3,6 @@
 As a script it is one rank of a job: `python tests/helpers/scripts/tiny_task.py FOLDER SETTINGS_JSON TASK_JSON`.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A user's script that trains the norms and embeddings of a Llama whose linear layers torchao has quantised."""
 
-from __future__ import annotations
-
 import os
 
 import peft

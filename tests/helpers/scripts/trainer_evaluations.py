@@ -5,8 +5,6 @@
 Each scenario returns what has to equal the stock class's. Beside that, every rank writes what its layers have seen.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import traceback

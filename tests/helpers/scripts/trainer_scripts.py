@@ -6,8 +6,6 @@ Each scenario trains a tiny model without dropout, and every rank writes what it
 the ranks' data differ, as they do without a seed, those of rank 0 are the ones that the stock class gets.
 """
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import os

@@ -9,8 +9,6 @@ test_transport.py call `run_scenarios`, and so does every process of a real MPI 
 Stage s leaves FOLDER/s.json: scenario -> "passed", or the error.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

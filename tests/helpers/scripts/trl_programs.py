@@ -3,8 +3,6 @@
 python trl_programs.py OUTPUT BATCH_SIZE NAME...    in a directory that `write_inputs` has filled
 """
 
-from __future__ import annotations
-
 import json
 import runpy
 import sys

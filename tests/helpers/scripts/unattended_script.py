@@ -1,7 +1,5 @@
 """A `heturun.fit` script whose pipelines meet the fault FAULT: python unattended_script.py FOLDER FAULT [flags]."""
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

@@ -1,7 +1,5 @@
 """Programs for torchrun that know nothing of heturun. `main` saves a record of each in PROGRAM-RANK.pt."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

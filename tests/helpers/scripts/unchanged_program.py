@@ -5,8 +5,6 @@
 Every rank writes what it has seen in a scenario to DIR/SCENARIO-RANK.pt.
 """
 
-from __future__ import annotations
-
 import argparse
 import inspect
 import os

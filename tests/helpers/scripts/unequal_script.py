@@ -3,8 +3,6 @@
 Its first argument is a JSON file that lists the arguments of `train` for each run.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

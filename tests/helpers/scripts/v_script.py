@@ -1,7 +1,5 @@
 """A user's script that trains a tied model four epochs in several ways, each of which involves a V schedule."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.forkable(transformers=True)
 
 @thorough
 def test_both_friends_get_the_stock_adapter_although_one_is_killed_and_returns(tmp_path, monkeypatch):
-    transformers = pytest.importorskip("transformers", minversion="5.27")
+    transformers = pytest.importorskip("transformers")
     from tests.helpers.scripts import pooled_lora
 
     sizes = {"hidden_size": 256, "intermediate_size": 1024, "num_hidden_layers": 8, "num_attention_heads": 4}

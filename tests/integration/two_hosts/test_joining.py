@@ -1,7 +1,5 @@
 """Hosts without a shared disk join a real job or are refused, and one of them replaces its killed launcher."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

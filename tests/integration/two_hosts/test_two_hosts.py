@@ -1,7 +1,5 @@
 """heturun over two hosts with their own names, addresses and ssh servers (tests/helpers/netns.py)."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

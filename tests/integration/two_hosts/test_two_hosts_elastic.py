@@ -1,7 +1,5 @@
 """Elastic jobs on two hosts: killed ranks, link outages and a powered-off host (tests/helpers/netns.py)."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """Tensors between hosts: heturun's own encryption, and a WireGuard tunnel between hosts that reach only a hub."""
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 import time

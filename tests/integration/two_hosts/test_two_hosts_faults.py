@@ -1,7 +1,5 @@
 """Each setting that the README recommends, through a kill, a freeze, the loss of either host and SIGTERM."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

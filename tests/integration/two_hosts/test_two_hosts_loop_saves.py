@@ -1,7 +1,5 @@
 """`pipe.save` into a directory that only one of two hosts has."""
 
-from __future__ import annotations
-
 import re
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Two hosts: secrets never cross the link in clear text, leftovers are cleaned up, and startup errors are clear."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """Parameter servers on several hosts: traffic as counted by the kernel, and link outages (tests/helpers/netns.py)."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

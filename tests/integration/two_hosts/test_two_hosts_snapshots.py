@@ -1,7 +1,5 @@
 """Jobs with --replan on hosts that share no disk: lost and leaving hosts, truncated snapshots, final weights."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path
@@ -120,7 +118,7 @@ def test_a_trainer_survives_a_lost_host_with_the_weights_of_the_stock_class(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     set_deadlines(monkeypatch, **QUICK_HOST_LOSS)
-    transformers = pytest.importorskip("transformers", minversion="5.27")
+    transformers = pytest.importorskip("transformers")
     from tests.helpers.scripts import snapshot_trainer
 
     stock = snapshot_trainer.make(transformers.Trainer, str(tmp_path / "stock"))

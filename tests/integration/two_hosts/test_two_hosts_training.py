@@ -1,7 +1,5 @@
 """Real training on two hosts: SDPipe's commands for ResNet and BERT, and a job with a killed rank."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

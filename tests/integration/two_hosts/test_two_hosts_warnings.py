@@ -1,7 +1,5 @@
 """What would keep a job on two hosts from saving or resuming: a directory of one host, and an ssh agent."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Trace analysis: clock alignment, compute time, causes of waiting, and what-if replays."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace

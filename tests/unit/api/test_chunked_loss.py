@@ -1,7 +1,5 @@
 """--chunked-loss trains as a plain loop does, without whole logits; where it cannot, it says why."""
 
-from __future__ import annotations
-
 import re
 
 import peft

@@ -1,7 +1,5 @@
 """Micro-batches are weighted by the labels that the loss counts, whether or not the model has weights."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 import torch.nn.functional as F

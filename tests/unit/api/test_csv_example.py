@@ -1,7 +1,5 @@
 """How examples/finetune_classifier.py reads files as spreadsheets and editors save them."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

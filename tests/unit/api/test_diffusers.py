@@ -1,7 +1,5 @@
 """`init=` reads diffusers' directories, and diffusers loads what is exported."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

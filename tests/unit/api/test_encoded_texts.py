@@ -3,8 +3,6 @@
 The references run one sample at a time, so they pad nothing.
 """
 
-from __future__ import annotations
-
 import pytest
 import torch
 import transformers as hf

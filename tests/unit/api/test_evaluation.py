@@ -1,7 +1,5 @@
 """Metrics, predictions, the best checkpoint, early stopping and callbacks, in one process."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

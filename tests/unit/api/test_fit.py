@@ -1,7 +1,5 @@
 """`heturun.fit` in one process: results, options and exports."""
 
-from __future__ import annotations
-
 import copy
 import json
 import sys

@@ -1,7 +1,5 @@
 """What the libraries do only on GPUs, imitated: kernels that follow the mode, Triton's compiler, cuDNN and NCCL."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from types import SimpleNamespace
@@ -79,7 +77,7 @@ def test_the_switches_stay_as_the_program_has_set_them_unless_a_flag_is_typed(mo
 @pytest.mark.parametrize(("given", "expected"), [(None, "auto"), (True, "on"), (False, "off")])
 def test_tf32_follows_the_training_arguments(tmp_path, given, expected):
     pytest.importorskip("accelerate")
-    transformers = pytest.importorskip("transformers", minversion="5.15")
+    transformers = pytest.importorskip("transformers")
     from pipeline.hf_trainer import checks
 
     args = transformers.TrainingArguments(str(tmp_path), use_cpu=True)

@@ -1,7 +1,5 @@
 """What a script does to its model acts as in a plain loop, in one process; see `tests/helpers/scripts/habits.py`."""
 
-from __future__ import annotations
-
 import copy
 import logging
 import random

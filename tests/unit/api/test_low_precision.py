@@ -1,7 +1,5 @@
 """16-bit weights keep small updates; 8-bit optimisers and quantised weights survive checkpoints and exports."""
 
-from __future__ import annotations
-
 import importlib
 import math
 import sys

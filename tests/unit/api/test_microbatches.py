@@ -1,7 +1,5 @@
 """The micro-batches of `fit` and `Pipeline`: in validation, and how many there are by default."""
 
-from __future__ import annotations
-
 import copy
 import json
 

@@ -1,7 +1,5 @@
 """Extra state, and buffers that a forward replaces or resizes, in results, checkpoints, exports and `init=`."""
 
-from __future__ import annotations
-
 from collections import OrderedDict, defaultdict, deque, namedtuple
 from dataclasses import dataclass
 from io import BytesIO

@@ -1,7 +1,5 @@
 """LoRA on the meta device, and on weights that bitsandbytes has quantised, against transformers' own loading."""
 
-from __future__ import annotations
-
 import copy
 from pathlib import Path
 

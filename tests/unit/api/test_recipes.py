@@ -1,7 +1,5 @@
 """The training scripts with an ordinary module as --model, and with --loss."""
 
-from __future__ import annotations
-
 import runpy
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """--recompute repeats each layer in its backward, on every stage, and changes no result."""
 
-from __future__ import annotations
-
 import copy
 import random
 

@@ -1,7 +1,5 @@
 """The steps of a run of `fit` or `Pipeline`: `max_steps` as its length, and the short last batch of an epoch."""
 
-from __future__ import annotations
-
 import math
 import multiprocessing
 import shutil

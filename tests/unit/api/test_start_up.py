@@ -1,7 +1,5 @@
 """Tracing, checking and measuring a model: what they cost, what they refuse, and that they leave no trace."""
 
-from __future__ import annotations
-
 import copy
 import gc
 import os

@@ -1,7 +1,5 @@
 """Batches with lists, numbers and objects train as in a plain loop, in `fit` and `Pipeline` and across stages."""
 
-from __future__ import annotations
-
 import copy
 from dataclasses import dataclass
 

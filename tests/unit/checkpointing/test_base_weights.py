@@ -1,7 +1,5 @@
 """Frozen weights that `init=` names are left out of checkpoints, for as long as they are what was read."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Checkpoint files: resharding across stage counts, atomic saves, rotation, corruption errors and export."""
 
-from __future__ import annotations
-
 import json
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """Checkpoint directories: ownership of temporary files, the `latest` pointer, and rotation per run."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The checkpoint directory lock: one job writes at a time, and stale locks are taken over."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

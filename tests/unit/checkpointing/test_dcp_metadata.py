@@ -1,7 +1,5 @@
 """DCP `.metadata` files: merging, compatibility with torch, and safe loading of malicious pickles."""
 
-from __future__ import annotations
-
 import json
 import os
 import pickle

@@ -1,7 +1,5 @@
 """Finding what was saved: a restart's last checkpoint, one that a warning names, and an earlier job's last save."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """--init with pretrained weights: the logits match the source model under any partition."""
 
-from __future__ import annotations
-
 import json
 import os
 import pickle

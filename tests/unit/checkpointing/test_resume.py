@@ -1,7 +1,5 @@
 """--resume: a resumed run matches the uninterrupted one, and only the permitted options may change."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from pathlib import Path

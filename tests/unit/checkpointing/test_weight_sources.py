@@ -1,7 +1,5 @@
 """Every mode (train, evaluate, measure, dry-run) with every source of weights, against plain PyTorch."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The authenticated rendezvous store: values not signed with the job's key are rejected, and never executed."""
 
-from __future__ import annotations
-
 import pickle
 from datetime import timedelta
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Security of the control channel: encryption, handshakes, pending-connection limits, version checks, key delivery."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

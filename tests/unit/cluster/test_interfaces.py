@@ -1,7 +1,5 @@
 """The network interfaces that NCCL is given."""
 
-from __future__ import annotations
-
 import pytest
 
 from pipeline.cluster.interfaces import Networks, set_interface

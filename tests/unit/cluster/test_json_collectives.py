@@ -1,7 +1,5 @@
 """JSON collectives: values that are not JSON give clear errors, and crafted payloads are never executed."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -1,7 +1,5 @@
 """malloc tuning: memory freed in one step is reused in the next without page faults."""
 
-from __future__ import annotations
-
 import platform
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Ranks agree on a fresh key prefix in a store that outlives torchrun's restarts."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Sequence

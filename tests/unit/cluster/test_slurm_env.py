@@ -1,7 +1,5 @@
 """Ranks, cores, memory and GPUs of a process that Slurm started."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Snapshots on the hosts' disks: the decisions, and the keeper with real stores and connections."""
 
-from __future__ import annotations
-
 import json
 import random
 import shutil

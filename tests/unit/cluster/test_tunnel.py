@@ -1,7 +1,5 @@
 """Declared tunnels and --require-encryption, without a network."""
 
-from __future__ import annotations
-
 import sys
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Rank discovery, rendezvous and failure reporting, with real processes under each kind of launcher."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -1,7 +1,5 @@
 """The coordinator and its clients over real sockets."""
 
-from __future__ import annotations
-
 import json
 import os
 import select

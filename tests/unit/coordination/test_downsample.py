@@ -1,7 +1,5 @@
 """Downsampling makes a rank's report fit into one message, however long the job ran."""
 
-from __future__ import annotations
-
 import json
 from itertools import pairwise
 from typing import Any

@@ -1,7 +1,5 @@
 """The group scheduler: single decisions, and invariants under random events. `test_des_jobs` has whole jobs."""
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter
 from collections.abc import Sequence

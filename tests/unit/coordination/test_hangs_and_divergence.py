@@ -1,7 +1,5 @@
 """Which pipelines the coordinator takes out when some hang or diverge. The timeout is 100 s."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.unit.coordination.test_state_machine import Job

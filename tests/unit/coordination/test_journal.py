@@ -1,7 +1,5 @@
 """A replacement coordinator recovers the exact state from the journal, or refuses to start."""
 
-from __future__ import annotations
-
 import pickle
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Typed RPC messages: round trips, validation of fields, and the membership phases."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from typing import Any, Literal, get_args, get_origin, get_type_hints
 

@@ -1,7 +1,5 @@
 """Retry with exponential backoff: the pauses, the time limit and the final error message."""
 
-from __future__ import annotations
-
 import pytest
 
 from pipeline.coordination.rpc.retry import Backoff

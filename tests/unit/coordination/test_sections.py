@@ -1,7 +1,5 @@
 """The coordinator of unequal pipelines, here 1+2: membership by worker, groups and addresses by section."""
 
-from __future__ import annotations
-
 import pytest
 
 from pipeline.coordination.rpc.codec import Malformed

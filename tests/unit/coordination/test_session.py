@@ -1,7 +1,5 @@
 """Sessions against the real state machine, with messages delivered by hand: a worker's view after a reconnect."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

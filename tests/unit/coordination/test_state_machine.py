@@ -1,7 +1,5 @@
 """Invariants of the coordinator's state machine, tested with explicit messages and times: no sockets, no clock."""
 
-from __future__ import annotations
-
 import json
 import random
 from dataclasses import asdict, replace

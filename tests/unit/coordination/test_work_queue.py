@@ -1,7 +1,5 @@
 """The work queue: assignment of global batch indices to pipelines."""
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter
 from itertools import accumulate

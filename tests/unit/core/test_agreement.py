@@ -1,7 +1,5 @@
 """Records with declared folds: the folded values, their types, and records that do not fit together."""
 
-from __future__ import annotations
-
 import json
 import math
 from typing import Annotated, Any, NamedTuple

@@ -1,7 +1,5 @@
 """Output encoding: ASCII fallback for terminals without Unicode, and strictly valid JSON."""
 
-from __future__ import annotations
-
 import io
 import json
 import math

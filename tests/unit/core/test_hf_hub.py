@@ -1,7 +1,5 @@
 """Loading models by Hugging Face Hub id. Tests of real models are skipped if the Hub is unreachable."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from importlib import import_module
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The real Hub client against a local stand-in: revisions, variants, broken downloads and a refusing proxy."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

@@ -1,7 +1,5 @@
 """Library loggers print plain lines by default, and follow an application's logging configuration."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Random matchings, AD-PSGD's bipartition, connected components and the stateless RNG."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Patches check an attribute before they set it, and put back exactly what was there."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 

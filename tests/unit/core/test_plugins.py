@@ -1,9 +1,5 @@
 """Plugins given as FILE.py:NAME: custom models, datasets, schedules and synchronisers, and their error messages."""
 
-from __future__ import annotations
-
-import ast
-import gc
 import re
 import sys
 from collections.abc import Callable
@@ -15,7 +11,6 @@ import torch
 from torch import nn
 
 from pipeline import datasets
-from pipeline.core.plugins import parse_file, read_constant
 from pipeline.errors import UserError
 from pipeline.models import build_whole
 from pipeline.models.layered import build_blocks, full_state
@@ -230,26 +225,6 @@ def test_is_elastic_inspects_a_plugin_without_executing_it(folder: Path, text: s
     Path("mine.py").write_text(f"{text}\nraise SystemExit('it was run')" if text[-1] != "(" else text)
     assert is_elastic("mine.py:Ring") == elastic
     assert is_elastic("none.py:Ring")
-
-
-def test_files_are_parsed_while_other_code_parses_too(tmp_path: Path) -> None:
-    """A garbage collection lets finalisers and other threads run, and formatting a traceback calls `ast.parse`."""
-    (tmp_path / "ring.py").write_text("class Ring:\n    elastic = False\n")
-    (tmp_path / "my.py").write_text("import heturun\nheturun.fit(model, rows)\n")
-
-    def parse_too(phase: str, info: dict[str, int]) -> None:
-        ast.parse("1 + 1")
-
-    thresholds = gc.get_threshold()
-    gc.callbacks.append(parse_too)
-    gc.set_threshold(1, 10**6, 10**6)
-    try:
-        elastic = read_constant("ring.py:Ring", "elastic", True, directories=[tmp_path])
-        script = parse_file(tmp_path / "my.py")
-    finally:
-        gc.set_threshold(*thresholds)
-        gc.callbacks.remove(parse_too)
-    assert elastic is False and len(script.body) == 2 and gc.isenabled()
 
 
 TUNED = """

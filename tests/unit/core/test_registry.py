@@ -1,7 +1,5 @@
 """Registries: one new entry is enough for a name to appear in the settings, --help and the generated docs."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Malformed files and malformed messages from authenticated peers never crash the process that reads them."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Trace spans: busy and bubble fractions, the recorder's ring buffer and Chrome trace export."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Filtering the standard error descriptor."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

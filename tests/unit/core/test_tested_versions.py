@@ -31,16 +31,16 @@ def test_a_newer_peft_gets_a_warning_if_the_model_has_adapters(monkeypatch, tmp_
     warn_if_untested.cache_clear()
     with logged_lines() as lines:
         heturun.fit(model, (torch.ones(4, 2), torch.zeros(4, dtype=torch.long)), max_steps=1, device="cpu")
-    assert sum("is tested with peft 0.18 to" in line and "not 1.0.0" in line for line in lines) == has_adapters
+    assert sum("is tested with peft 0.22" in line and "not 1.0.0" in line for line in lines) == has_adapters
 
 
 def test_a_newer_accelerate_gets_a_trainers_warning(monkeypatch, tmp_path):
-    transformers = pytest.importorskip("transformers", minversion="5.15")
+    transformers = pytest.importorskip("transformers")
     monkeypatch.setattr(pytest.importorskip("accelerate"), "__version__", "2.0.0")
     warn_if_untested.cache_clear()
     with logged_lines() as lines:
         heturun.Trainer(torch.nn.Linear(2, 2), transformers.TrainingArguments(tmp_path, use_cpu=True, report_to=[]))
-    assert sum("is tested with accelerate 1.4 to" in line and "not 2.0.0" in line for line in lines) == 1
+    assert sum("is tested with accelerate 1.16" in line and "not 2.0.0" in line for line in lines) == 1
 
 
 @pytest.mark.parametrize("is_used", [True, False])
@@ -53,4 +53,4 @@ def test_a_newer_accelerate_gets_a_warning_in_any_program_that_uses_it(monkeypat
     warn_if_untested.cache_clear()
     with logged_lines() as lines:
         run_here(tmp_path, max_steps=1)
-    assert sum("is tested with accelerate 1.4 to" in line for line in lines) == is_used
+    assert sum("is tested with accelerate 1.16" in line for line in lines) == is_used

@@ -1,7 +1,5 @@
 """Gossip topologies: mixing matrices preserve the mean and stay connected at any size, also after replicas fail."""
 
-from __future__ import annotations
-
 from functools import reduce
 from math import isqrt
 from pathlib import Path

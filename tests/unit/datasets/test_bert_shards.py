@@ -1,7 +1,5 @@
 """BERT token datasets: row-wise reading of NVIDIA-format HDF5 shards, corrupt shards and synthetic sequences."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import pickle

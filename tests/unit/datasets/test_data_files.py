@@ -1,7 +1,5 @@
 """Reading vocabularies, image lists, raw text, BERT configs and RecordIO files in their real-world variants."""
 
-from __future__ import annotations
-
 import json
 import runpy
 from io import BytesIO

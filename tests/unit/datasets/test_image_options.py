@@ -1,7 +1,5 @@
 """The options that change how images are cropped, augmented and decoded."""
 
-from __future__ import annotations
-
 import io
 
 import pytest

@@ -1,7 +1,5 @@
 """ImageNet as it is shipped: class folders, flat folders with label files, tars and Parquet."""
 
-from __future__ import annotations
-
 import shutil
 import tarfile
 

@@ -1,7 +1,5 @@
 """ImageNet in LMDB: the same samples as from image folders, and one-line errors for invalid databases."""
 
-from __future__ import annotations
-
 import os
 import pickle
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Image datasets: shapes, normalisation, deterministic augmentation, and one-line errors for corrupt input."""
 
-from __future__ import annotations
-
 import itertools
 import pickle
 from collections.abc import Callable

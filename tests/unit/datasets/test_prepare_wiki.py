@@ -1,7 +1,5 @@
 """BERT data preparation from plain text: articles, sentences, vocabulary, sentence pairs, masking and shards."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import itertools

@@ -1,7 +1,5 @@
 """Custom datasets: inputs and labels match across ranks, and ranks with different data stop the job."""
 
-from __future__ import annotations
-
 import json
 import math
 import random

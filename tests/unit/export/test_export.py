@@ -1,7 +1,5 @@
 """What an export replaces, and that no config keeps it from writing the weights."""
 
-from __future__ import annotations
-
 import json
 import os
 import stat

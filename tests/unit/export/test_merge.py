@@ -1,7 +1,5 @@
 """`export(merge=True)` and `heturun export --merge`, against peft's `merge_and_unload` and the trained model."""
 
-from __future__ import annotations
-
 import copy
 import json
 import os

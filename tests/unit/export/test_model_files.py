@@ -1,7 +1,5 @@
 """The tokenizer in exports, `heturun export`, `result.model` and `pipe.load_weights`."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`init=` gives a model the weights of `from_pretrained`, whether it was built with weights or on the meta device."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import replace
 from pathlib import Path

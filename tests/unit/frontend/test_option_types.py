@@ -1,7 +1,5 @@
 """The types that keyword options take."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

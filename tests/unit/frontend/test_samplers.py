@@ -1,7 +1,5 @@
 """`sampler=` and DataLoaders in `fit` and `Pipeline`, unused columns, and the names and schedules of Trainer."""
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import random

@@ -1,7 +1,5 @@
 """Emulated compute (--emulate): ops take the configured time, and the model trains and pickles like any other."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 from pathlib import Path

@@ -1,7 +1,5 @@
 """--emulate FILE: every block has the times, weights and activations of a profile."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

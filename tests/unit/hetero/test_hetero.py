@@ -1,7 +1,5 @@
 """Simulated stragglers and throttled links (--hetero): parsing, delays and bandwidth limits, on fake clocks."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The named --hetero presets: their effect on a layout over simulated time."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 from statistics import mean

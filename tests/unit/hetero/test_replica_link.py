@@ -1,7 +1,5 @@
 """`--hetero link:between=replicas`: its syntax, its queue, its frames over TCP, and its simulation."""
 
-from __future__ import annotations
-
 import math
 import socket
 import time

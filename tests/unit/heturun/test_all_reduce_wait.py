@@ -1,7 +1,5 @@
 """The line that says why a job waits for its all-reduce."""
 
-from __future__ import annotations
-
 import json
 from itertools import count
 from queue import Queue

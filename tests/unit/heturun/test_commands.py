@@ -1,7 +1,5 @@
 """Subcommand dispatch: the first argument is looked up in a registry, and anything else means `run`."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Sequence

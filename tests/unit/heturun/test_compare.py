@@ -1,7 +1,5 @@
 """The pure parts of `heturun compare`: variants, trial order, metrics from logs, and the result table."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Sequence

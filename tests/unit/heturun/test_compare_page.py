@@ -1,7 +1,5 @@
 """The HTML report of a comparison: it matches the table, and is self-contained."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import re

@@ -1,7 +1,5 @@
 """Job output under back-pressure: a slow or absent reader never blocks the job."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

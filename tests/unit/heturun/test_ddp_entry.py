@@ -1,7 +1,5 @@
 """How `heturun.ddp_int8` ends a program, and when it warns that the program has no DDP model."""
 
-from __future__ import annotations
-
 import pickle
 import subprocess
 import sys

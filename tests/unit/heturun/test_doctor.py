@@ -1,7 +1,5 @@
 """`heturun doctor`: its findings for fake host reports, and for two real hosts."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

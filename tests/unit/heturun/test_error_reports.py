@@ -1,7 +1,5 @@
 """How the cause of a failure is named: by the worker's report, or from the output of a native crash."""
 
-from __future__ import annotations
-
 import traceback
 
 import pytest

@@ -1,7 +1,5 @@
 """The hang report: one table shows what every worker was doing, and the rank that hangs is the one to blame."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from threading import Event

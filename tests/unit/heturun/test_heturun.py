@@ -1,7 +1,5 @@
 """The launcher without running a job: cluster files, the command line, the process plan, and root-cause analysis."""
 
-from __future__ import annotations
-
 import resource
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """What a host accepts from the launcher, and the options of joining."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

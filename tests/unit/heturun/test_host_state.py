@@ -1,7 +1,5 @@
 """Where a host keeps a job, what may delete it, and `heturun jobs`."""
 
-from __future__ import annotations
-
 import errno
 import secrets
 import socket

@@ -1,7 +1,5 @@
 """`heturun init` writes the project files and never overwrites anything."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

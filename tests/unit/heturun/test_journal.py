@@ -1,7 +1,5 @@
 """A job's journal: its file, what a later launcher learns from it, and the closing line and view that it gives."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The manifest of `heturun --print k8s`, checked without a cluster."""
 
-from __future__ import annotations
-
 import argparse
 import re
 import shlex

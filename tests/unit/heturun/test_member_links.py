@@ -1,7 +1,5 @@
 """Under --replan the hosts measure their links, and the planner keeps a job off a slow one."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """How the launcher finds hosts for the next attempt: the rule for waiting, and `Relauncher` on stand-in hosts."""
 
-from __future__ import annotations
-
 import signal
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The launcher's part in recovery: whole-job restarts, and ending a silent coordinator."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import inf
 from pathlib import Path

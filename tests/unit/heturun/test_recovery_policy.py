@@ -1,7 +1,5 @@
 """The recovery policy: kinds of failure, single decisions, and its use for pipelines, devices and slower layouts."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from types import SimpleNamespace
 

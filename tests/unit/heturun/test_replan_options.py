@@ -1,7 +1,5 @@
 """The launcher's options for --replan, and the layouts that it derives from what the workers report."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The policy of --replan: single decisions, and seeded sequences of faults together with the choice of snapshots."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import pairwise
 from random import Random

@@ -1,7 +1,5 @@
 """The speeds that the launcher has measured, as a later launcher finds them."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Helper processes that run beside the workers, such as the coordinator and servers: planning and supervision."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 from dataclasses import replace

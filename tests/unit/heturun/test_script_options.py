@@ -1,7 +1,5 @@
 """What the launcher reads of a command's options."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

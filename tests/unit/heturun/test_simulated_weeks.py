@@ -1,7 +1,5 @@
 """The recovery policy through seeded weeks on a virtual clock."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

@@ -1,7 +1,5 @@
 """--replan under slowdowns that come and go: the launcher's review, policy and planner on a virtual clock."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

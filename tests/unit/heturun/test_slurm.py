@@ -1,7 +1,5 @@
 """Planning a job in a Slurm allocation, and the batch script of `--print slurm`."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The processes that the launcher plans under --split."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 

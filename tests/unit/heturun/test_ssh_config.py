@@ -1,7 +1,5 @@
 """The job's ssh configuration beside the user's own, as `ssh -G` resolves them without connecting."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

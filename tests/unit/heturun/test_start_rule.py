@@ -59,8 +59,8 @@ class Folder:
 
     checkpoint_step: int = 0
     checkpoint: str = ""  # the name of the newest one
-    job: "Job | None" = None  # has saved here last
-    linked: "Job | None" = None  # has taken a snapshot here last
+    job: Job | None = None  # has saved here last
+    linked: Job | None = None  # has taken a snapshot here last
     given_up: frozenset = frozenset()  # the jobs after which another command has saved here
 
 

@@ -1,7 +1,5 @@
 """`heturun top`: workers' live statistics, the launcher's job snapshot, and its terminal and HTML views."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The commands that the launcher gives its workers under --trainer, and for a script that imports heturun late."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

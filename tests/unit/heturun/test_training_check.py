@@ -187,7 +187,7 @@ def test_a_crash_after_the_last_scenario_is_a_failure(check):
 def test_a_missing_or_old_library_is_named_and_is_no_failure(check):
     has_passed, report, _ = check(Inventory(versions={"transformers": "5.2.0"}))
     assert has_passed
-    assert re.search("not tried +Trainer: resume .*pip install 'transformers>=5.15' 'accelerate>=1.4'", report)
+    assert re.search("not tried +Trainer: resume .*pip install 'transformers>=5.27' 'accelerate>=1.16'", report)
 
 
 @pytest.mark.parametrize("inventory", [None, Inventory(problem="the driver is too old")])

@@ -1,7 +1,5 @@
 """`heturun --version`."""
 
-from __future__ import annotations
-
 import pytest
 
 import heturun

@@ -1,7 +1,5 @@
 """The WORLD_SIZE that a program reads under --trainer."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

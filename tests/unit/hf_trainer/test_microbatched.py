@@ -1,7 +1,5 @@
 """An evaluation's batch in micro-batches, against the same function on the whole batch."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch.testing import assert_close

@@ -20,7 +20,7 @@ from tests.conftest import thorough
 from tests.helpers.log_capture import logged_lines
 
 pytest.importorskip("accelerate")
-transformers = pytest.importorskip("transformers", minversion="5.15")
+transformers = pytest.importorskip("transformers")
 
 from pipeline.hf_trainer.batches import Batch, KeepingCollator  # noqa: E402
 from pipeline.hf_trainer.kept_samples import copies_of, sealed  # noqa: E402

@@ -1,7 +1,5 @@
 """`heturun.Trainer` in one process: its losses against the stock class, and what it refuses."""
 
-from __future__ import annotations
-
 import copy
 import inspect
 import io
@@ -26,7 +24,6 @@ from tests.helpers.log_capture import logged_lines
 from tests.helpers.scripts.trainer_scripts import GradientSums, bert, llama, sequences, text, tokenizer
 
 pytest.importorskip("accelerate")
-pytest.importorskip("transformers", minversion="5.15")
 
 
 @pytest.fixture(autouse=True)
@@ -98,17 +95,12 @@ def test_microbatches_give_the_stock_result(options):
 
 
 @pytest.mark.parametrize("accumulation", [3, 2])
-def test_a_stream_gives_the_stock_result_or_a_warning_where_the_stock_class_carries_gradients_over(accumulation):
+def test_a_stream_gives_the_stock_result_also_if_it_ends_within_an_update(accumulation):
     arguments = {"accelerator_config": {"dispatch_batches": False}, "gradient_accumulation_steps": accumulation}
     stock = make(transformers.Trainer, model=llama, rows=Stream(), arguments=arguments)
     expected = trained(stock)
-    with logged_lines() as lines:
-        actual = trained(make(heturun.Trainer, model=llama, rows=Stream(), arguments=arguments))
-
-    carries_over = accumulation == 2 and stock.state.epoch > 2  # three batches have made one step instead of two
-    assert sum("the stream ends in the middle of gradient accumulation" in line for line in lines) == carries_over
-    if not carries_over:
-        assert_close(actual, expected)
+    actual = trained(make(heturun.Trainer, model=llama, rows=Stream(), arguments=arguments))
+    assert_close(actual, expected)
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)

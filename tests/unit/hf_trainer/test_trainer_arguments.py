@@ -1,7 +1,5 @@
 """`auto_find_batch_size`, `split_batches`, `logging_steps`, and the warning for untested versions."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest
@@ -14,7 +12,6 @@ from pipeline.core import tested_versions
 from pipeline.errors import UserError
 
 pytest.importorskip("accelerate")
-pytest.importorskip("transformers", minversion="5.15")
 
 from pipeline.hf_trainer import checks
 from tests.helpers.log_capture import logged_lines
@@ -93,7 +90,7 @@ def test_split_batches_divides_the_batch_among_the_pipelines():
         checks.options_of(args, SimpleNamespace(num_pipelines=9))
 
 
-@pytest.mark.parametrize(("version", "count"), [("5.9.0", 1), ("5.15.0", 0), ("5.27.9", 0), ("5.100.0.dev0", 1)])
+@pytest.mark.parametrize(("version", "count"), [("5.9.0", 1), ("5.27.0", 0), ("5.27.9", 0), ("5.100.0.dev0", 1)])
 def test_an_untested_transformers_gets_one_warning(monkeypatch, version, count):
     warnings = []
     monkeypatch.setattr(tested_versions.logger, "warning", warnings.append)

@@ -1,7 +1,5 @@
 """`heturun.Trainer` loads checkpoints whose weights transformers renames or peft computes, and ends its job."""
 
-from __future__ import annotations
-
 import random
 from unittest.mock import patch
 
@@ -16,7 +14,6 @@ from pipeline.hf_trainer.job import TrainerJob
 from pipeline.stepped.job import SteppedJob
 
 pytest.importorskip("accelerate")
-pytest.importorskip("transformers", minversion="5.15")
 
 SIZES = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 32}
 

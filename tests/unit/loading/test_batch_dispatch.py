@@ -1,7 +1,5 @@
 """BatchDispatcher: all stages of a pipeline get the same global batch indices and stop at the same batch."""
 
-from __future__ import annotations
-
 from concurrent.futures import Future
 
 import pytest

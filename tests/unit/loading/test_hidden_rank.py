@@ -1,7 +1,5 @@
 """A stream that was written for DDP yields all its samples, however it asks for its rank."""
 
-from __future__ import annotations
-
 import os
 import threading
 import unittest.mock

@@ -1,7 +1,5 @@
 """Samplers (which samples each pipeline sees, in which order) and the MicrobatchFeed that loads them."""
 
-from __future__ import annotations
-
 import gc
 import multiprocessing
 import os

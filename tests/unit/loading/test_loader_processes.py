@@ -1,7 +1,5 @@
 """A user's data code runs where torch's DataLoader would run it, and with that DataLoader's options."""
 
-from __future__ import annotations
-
 import json
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """Non-IID data partitioning: each pipeline reads a fixed, disjoint share with a skewed class distribution."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from hypothesis import given, settings

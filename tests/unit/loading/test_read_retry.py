@@ -1,7 +1,5 @@
 """I/O errors while samples are read: retried, and then reported as a fault that names the sample."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A data set's `__getitems__` is used, and seeds are left out, only where the samples stay the same."""
 
-from __future__ import annotations
-
 import random
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Segments (ranges of global batch indices between sync points) and the mapping from batch index to update."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """The first stage reads each sample once, a whole update ahead and within a bound, and sends the targets."""
 
-from __future__ import annotations
-
 import os
 import weakref
 from collections import Counter

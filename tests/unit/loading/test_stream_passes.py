@@ -1,7 +1,5 @@
 """A resumed run continues a stream that counts its own passes in the order that the stopped run had."""
 
-from __future__ import annotations
-
 import math
 import random
 

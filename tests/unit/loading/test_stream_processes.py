@@ -1,7 +1,5 @@
 """A stream's `collate` in loader processes: the same batches and weights, and an exact resume."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Data passed to `fit`: collation, label counting and streams; updates equal those of the whole batch."""
 
-from __future__ import annotations
-
 import copy
 from itertools import count
 

@@ -1,7 +1,5 @@
 """Batches as flat tensors and back, the batches that profiles are measured on, and the split into micro-batches."""
 
-from __future__ import annotations
-
 import enum
 import weakref
 from collections import OrderedDict, UserDict, defaultdict, namedtuple

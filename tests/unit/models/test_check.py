@@ -1,7 +1,5 @@
 """The start-up check accepts stages that are right."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 import transformers as hf

@@ -1,7 +1,5 @@
 """A model split by `cut` has the same loss and gradients as the unsplit model in plain PyTorch."""
 
-from __future__ import annotations
-
 import copy
 from contextlib import nullcontext
 from functools import partial

@@ -1,7 +1,5 @@
 """`Classification` accepts the labels that `F.cross_entropy` accepts, in any dtype, and rejects all others."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

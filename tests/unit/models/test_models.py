@@ -1,7 +1,5 @@
 """Models as lists of blocks: equivalence with torchvision, partition-independent initialisation, and criteria."""
 
-from __future__ import annotations
-
 import copy
 
 import pytest

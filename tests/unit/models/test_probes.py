@@ -1,7 +1,5 @@
 """Measuring a model changes nothing in it."""
 
-from __future__ import annotations
-
 import copy
 from dataclasses import make_dataclass
 from functools import partial

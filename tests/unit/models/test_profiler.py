@@ -1,7 +1,5 @@
 """Profiling before a run: the profile file, measurement of blocks and links, and memory estimates and checks."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """What is watched does not depend on where a program is installed."""
 
-from __future__ import annotations
-
 import sys
 from importlib import import_module
 

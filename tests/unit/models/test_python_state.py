@@ -1,7 +1,5 @@
 """Inspecting a program's state runs none of its code."""
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 
 import pytest

@@ -1,7 +1,5 @@
 """A weight of another stage may be changed in place, which does nothing, but not read or saved."""
 
-from __future__ import annotations
-
 import copy
 import io
 

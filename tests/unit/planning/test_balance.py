@@ -1,7 +1,5 @@
 """The automatic partition: what it counts, and that training, simulate and plan agree on it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import combinations, pairwise
 from unittest import mock

@@ -1,7 +1,5 @@
 """The balanced partition of ResNet-50 on 16 GPUs of two hosts, against the simulated speed of every other cut."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import combinations, product
 

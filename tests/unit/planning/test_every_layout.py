@@ -1,7 +1,5 @@
 """The planner on every schedule, on one to five workers, with each option that it reads."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache

@@ -1,7 +1,5 @@
 """`heturun plan` keeps the global batch, tries codecs and fewer hosts, and prints what it has simulated."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from dataclasses import replace

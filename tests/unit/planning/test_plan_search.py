@@ -1,7 +1,5 @@
 """`heturun plan`: the search matches brute force, models memory and links, and prints a command that runs."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """The planning call of --replan: layouts against hand-computed optima, and the workers' reports."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

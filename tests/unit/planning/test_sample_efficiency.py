@@ -1,7 +1,5 @@
 """The estimate of sample efficiency, and what `simulate`, `plan`, --replan and start-up make of it."""
 
-from __future__ import annotations
-
 import csv
 import json
 import re

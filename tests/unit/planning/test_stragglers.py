@@ -1,7 +1,5 @@
 """Stragglers inside a pipeline: the cuts of --replan, and the line that names them in a job without it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import count
 from queue import Queue

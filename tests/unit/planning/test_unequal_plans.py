@@ -1,7 +1,5 @@
 """Unequal pipelines in `heturun plan` and `heturun simulate`: packing, shares, the exposed exchange and slow links."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import shutil

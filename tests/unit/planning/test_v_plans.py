@@ -1,7 +1,5 @@
 """The planner and the simulator in the V placement, and the planner's preference for synchronous training."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import combinations, pairwise
 

@@ -72,7 +72,6 @@ def fit(model, loss=None, rows=ROWS, **options):
 
 
 def trainer(model, loss=None, rows=ROWS, kind=None, workers=0, **options):
-    pytest.importorskip("transformers", minversion="5.27")
     arguments = transformers.TrainingArguments("out", max_steps=3, use_cpu=True, dataloader_num_workers=workers)
     (kind or heturun.Trainer)(model, arguments, train_dataset=rows, compute_loss_func=loss, **options).train()
 
@@ -187,7 +186,6 @@ def test_samples_from_an_unseeded_generator_are_admitted(identity):
 
 
 def test_what_a_trainer_s_subclass_sets_after_the_constructor_counts(identity):
-    pytest.importorskip("transformers", minversion="5.27")
 
     class Weighted(heturun.Trainer):
         def __init__(self, *args, weight, **options):
@@ -253,7 +251,6 @@ def test_a_trainer_with_loader_processes_reads_the_same_identity_in_one_of_them(
 
 @pytest.mark.parametrize("name", ["SFT", "DPO"])
 def test_trl_s_trainers_are_compared(identity, name):
-    pytest.importorskip("transformers", minversion="5.27")
     trl = pytest.importorskip("trl")
 
     from datasets import Dataset

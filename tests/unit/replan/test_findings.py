@@ -1,7 +1,5 @@
 """A relaunch reuses the trace and the check of an unchanged program, and of no other."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

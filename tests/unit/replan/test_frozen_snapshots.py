@@ -133,8 +133,6 @@ class Job:
 
 @pytest.fixture(params=["fit", "trainer"])
 def job(request, tmp_path, monkeypatch):
-    if request.param == "trainer":
-        pytest.importorskip("transformers", minversion="5.27")
     monkeypatch.chdir(tmp_path)
     with closing(Hosts(tmp_path, "abc")) as hosts:
         yield Job(request.param, hosts, monkeypatch)

@@ -14,19 +14,14 @@ import torch
 from safetensors.torch import load_file
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 from torch.testing import assert_close
-from torch.torch_version import TorchVersion
 
 from pipeline.checkpointing import dcp, tensor_files, weight_files
-from pipeline.checkpointing.base_weights import BaseReader
 from pipeline.checkpointing.manifest import Manifest
 from pipeline.cluster.snapshots import handlers
 from pipeline.cluster.snapshots.plan import SnapshotId
 from pipeline.cluster.snapshots.store import Peers, SnapshotStore
-from pipeline.core.attempt import VARIABLE, Attempt
 from pipeline.core.io.atomic_write import file_checksum
 from pipeline.errors import PeerLost, UserError
-from pipeline.models.origins import Origin
-from pipeline.models.quantised import VALUE
 from pipeline.replan import snapshot_migration, snapshot_parts
 from pipeline.stage import json_state
 from tests.helpers.scripts.without_unpickling import without_unpickling
@@ -222,16 +217,3 @@ def test_a_scheduler_s_state_that_torch_load_accepts_survives_as_json(is_convert
     tracker = restored.pop("tracker")
     assert isinstance(tracker, Tracker) and torch.equal(tracker.best, NUMBERS)
     assert restored == plain
-
-
-def test_an_unsafe_torch_unpickles_only_the_base_model_that_this_host_has_named(tmp_path, monkeypatch):
-    path = str(tmp_path / "pytorch_model.bin")
-    weights = {"weight": torch.ones(2)}
-    torch.save(weights, path)
-    _, origin = Origin(path, {VALUE: "weight"}, "").fetch(weights.get)
-    monkeypatch.setenv(VARIABLE, Attempt(number=1, job=1, first_pipelines=1, resumes=True).to_json())
-    monkeypatch.setattr(torch, "__version__", TorchVersion("2.9.1"))
-    with pytest.raises(UserError, match=r"is a pickle.*init="):
-        BaseReader().read("weight", origin)
-    entries, _ = BaseReader(path).read("weight", origin)
-    assert entries[VALUE].tolist() == [1, 1]

@@ -1,7 +1,5 @@
 """`fit` and `heturun.Trainer` in one process that moves between hosts, and resumes from snapshots."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random
@@ -227,7 +225,7 @@ def test_the_interval_is_checked(value, why):
 
 
 def test_a_trainer_goes_on_from_a_periodic_snapshot_on_another_host(hosts, monkeypatch):
-    transformers = pytest.importorskip("transformers", minversion="5.27")
+    transformers = pytest.importorskip("transformers")
     from tests.unit.hf_trainer.test_trainer import make, trained
 
     class Crash(transformers.TrainerCallback):
@@ -253,7 +251,7 @@ def test_a_trainer_goes_on_from_a_periodic_snapshot_on_another_host(hosts, monke
 
 @thorough
 def test_a_trainer_finds_its_best_checkpoint_at_this_hosts_path(hosts, monkeypatch, tmp_path):
-    transformers = pytest.importorskip("transformers", minversion="5.27")
+    transformers = pytest.importorskip("transformers")
     from tests.unit.hf_trainer.test_trainer import make
 
     class Drain(transformers.TrainerCallback):
@@ -278,7 +276,7 @@ def test_a_trainer_finds_its_best_checkpoint_at_this_hosts_path(hosts, monkeypat
 
 
 def test_a_trainer_s_scheduler_and_random_state_reach_another_host_without_a_pickle(hosts):
-    transformers = pytest.importorskip("transformers", minversion="5.27")
+    transformers = pytest.importorskip("transformers")
     from tests.unit.hf_trainer.test_trainer import make
 
     def train(records, stop=None):

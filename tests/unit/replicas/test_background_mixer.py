@@ -1,7 +1,5 @@
 """Partial reduce's rounds in the background, against a scripted partner that lets training go on between two parts."""
 
-from __future__ import annotations
-
 import json
 import math
 import time

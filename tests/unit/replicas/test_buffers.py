@@ -1,7 +1,5 @@
 """Which buffers elastic replicas copy from their leader, what that costs, and the loss of a member."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from queue import Queue

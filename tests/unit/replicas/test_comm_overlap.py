@@ -1,7 +1,5 @@
 """Overlap of communication with the next forward, which waits only for the parameters that it needs."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from concurrent.futures import Future

@@ -1,7 +1,5 @@
 """The checks of what a replica contributes to a round."""
 
-from __future__ import annotations
-
 from concurrent.futures import Future
 from math import inf, nan
 from typing import Any

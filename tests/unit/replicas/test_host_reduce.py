@@ -1,7 +1,5 @@
 """The static all-reduce through shared memory, between threads that stand for the ranks of a job."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """Mixers with blocking, overlapped and asynchronous timing; replicas are threads that share an in-memory network."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Callable

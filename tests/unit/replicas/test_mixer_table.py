@@ -1,7 +1,5 @@
 """Which code runs a synchroniser's rounds: DESIGN.md's table, and subclasses that have their own `mix`."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

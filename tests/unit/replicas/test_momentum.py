@@ -1,7 +1,5 @@
 """Quasi-global momentum: how the optimiser's momentum is updated after replicas mix."""
 
-from __future__ import annotations
-
 import torch
 
 from pipeline.replicas.flat_params import StageVector

@@ -1,7 +1,5 @@
 """When a pair of replicas gives up NCCL: the real carrier and its deadlines on a virtual clock."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """The peer-to-peer TCP transport between replicas: averages, requests, state transfer and lost peers."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Parameter servers without processes: sharding, update rules and exactly-once updates."""
 
-from __future__ import annotations
-
 import copy
 from itertools import accumulate, pairwise
 from typing import Any

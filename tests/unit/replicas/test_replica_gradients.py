@@ -1,7 +1,5 @@
 """Replicas that average gradients equal a plain loop, with ignored labels, unused parameters and short batches."""
 
-from __future__ import annotations
-
 import json
 import sys
 

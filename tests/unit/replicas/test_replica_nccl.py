@@ -1,7 +1,5 @@
 """`--replica-transport nccl` between real processes: with Gloo in NCCL's place, and on the simulated GPU."""
 
-from __future__ import annotations
-
 import os
 import time
 from datetime import timedelta

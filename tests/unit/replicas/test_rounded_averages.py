@@ -1,7 +1,5 @@
 """Weights that cross hosts as int8 or bf16: the rule against NumPy, the replicas' mean over many rounds, and faults."""
 
-from __future__ import annotations
-
 import sys
 from functools import partial
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The sections of a worker: their vectors and state in any partition, and whole simulated jobs with faults."""
 
-from __future__ import annotations
-
 import json
 from concurrent.futures import Future
 from contextlib import nullcontext

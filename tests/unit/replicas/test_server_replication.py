@@ -1,7 +1,5 @@
 """Replication of shards across parameter servers, without processes: losing a server loses no update."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import combinations
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Whole jobs with and without shared memory."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from pathlib import Path

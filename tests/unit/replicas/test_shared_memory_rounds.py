@@ -1,7 +1,5 @@
 """Rounds of elastic replicas through shared memory: equal to TCP's, and safe when a member is killed or frozen."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import json

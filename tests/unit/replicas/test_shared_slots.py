@@ -1,7 +1,5 @@
 """Pushes and pulls through shared memory: equal to TCP's, safe against frozen and lost peers, and released."""
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

@@ -1,7 +1,5 @@
 """Averages of large vectors: slices give the same bits, need small buffers, and are adopted all or not at all."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The divergence check (--nan): when non-finite losses end a run."""
 
-from __future__ import annotations
-
 import json
 import math
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A job's summary, metrics and comparison report the same speed, also if it often waits at sync points."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Every record of metrics has the time, samples and attempt of the whole job, whichever pipeline writes it."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

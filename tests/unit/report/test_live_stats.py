@@ -1,7 +1,5 @@
 """What a worker tells the launcher of its loading, and of the time between the steps of a caller's loop."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """The warning about long rounds: when it is due, which remedies it names, and that a job prints it once."""
 
-from __future__ import annotations
-
 import json
 import re
 

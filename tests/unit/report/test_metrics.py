@@ -1,7 +1,5 @@
 """Metrics logging: exact log formats, deferred reads of tensors, and the JSON Lines and TensorBoard writers."""
 
-from __future__ import annotations
-
 import json
 import math
 import subprocess

@@ -1,7 +1,5 @@
 """--report-to, with the real packages: W&B offline, and MLflow on local files."""
 
-from __future__ import annotations
-
 import json
 import struct
 import threading

@@ -1,7 +1,5 @@
 """`TrainingLog`: progress lines and loss curves mean the same for synchronous and elastic jobs of any size."""
 
-from __future__ import annotations
-
 import json
 import re
 import resource

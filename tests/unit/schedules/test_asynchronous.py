@@ -1,7 +1,5 @@
 """The programs of 2BW and of the lagged norm: their text, their deadlock freedom, and that nothing waits."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Launch-ordered programs for NCCL finish when every send blocks, lose little time, and give the same weights."""
 
-from __future__ import annotations
-
 import runpy
 import threading
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A launch order with repeated cycles equals the simulated one, and reads its feed at the same points."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from functools import partial

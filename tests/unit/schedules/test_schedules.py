@@ -1,7 +1,5 @@
 """Pipeline schedules and program passes, compared with their expected text form."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import pytest

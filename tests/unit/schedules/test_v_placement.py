@@ -1,7 +1,5 @@
 """The V placement, and its orders: 1F1B and ZB-V."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import accumulate
 

@@ -1,7 +1,5 @@
 """The validator finds deadlocks, and the virtual clock gives the textbook bubbles."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """The zero-bubble orders: their text, their bubble, and that they finish with every pass and with blocking sends."""
 
-from __future__ import annotations
-
 from itertools import accumulate
 
 import pytest

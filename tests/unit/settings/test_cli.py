@@ -1,7 +1,5 @@
 """The training command line: SDPipe's defaults, one-line errors, and parsing without importing torch."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -1,7 +1,5 @@
 """Placement layouts (rows are stages, columns are pipelines): loading, validation and error messages."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

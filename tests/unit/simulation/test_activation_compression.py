@@ -1,7 +1,5 @@
 """`--activation-compression` in the profile, `heturun simulate`, the balanced partition and `heturun plan`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from itertools import count

@@ -1,7 +1,5 @@
 """2BW and the lagged norm rule in `heturun simulate`, `plan` and `trace`, and in simulated jobs with faults."""
 
-from __future__ import annotations
-
 import pytest
 
 from pipeline.analysis.wait_analysis import analyse_spans, causes_of_waiting

@@ -1,7 +1,5 @@
 """Each simulated collective against its closed form, and the round trips that the planner and the simulator charge."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

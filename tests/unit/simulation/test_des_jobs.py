@@ -1,7 +1,5 @@
 """Discrete-event simulation of whole jobs: invariants under random faults, and the cost of stragglers."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The discrete-event engine: blocking code runs in virtual time, in a deterministic order."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Predictions for GPUs: NCCL's ordered program, the host's work, and the presets."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

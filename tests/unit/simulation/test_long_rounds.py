@@ -1,7 +1,5 @@
 """Rounds of partial reduce that span several updates, on the virtual clock."""
 
-from __future__ import annotations
-
 import pytest
 
 from pipeline.core.actions import Op

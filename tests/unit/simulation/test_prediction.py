@@ -1,7 +1,5 @@
 """`heturun simulate`: predictions match closed-form results where those exist, and obey bounds elsewhere."""
 
-from __future__ import annotations
-
 import importlib.util
 import json
 import re

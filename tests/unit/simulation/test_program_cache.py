@@ -1,7 +1,5 @@
 """The program cache: a program shared by many workers equals the one that each would generate itself."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Iterator
 

@@ -1,7 +1,5 @@
 """Under background rounds, a straggler holds few batches when all are about to wait for it."""
 
-from __future__ import annotations
-
 import pytest
 
 from pipeline.analysis.simulate import predict, settings_of

@@ -1,7 +1,5 @@
 """Simulation, emulation, stragglers and the memory estimate account for a split backward."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """What --split decides without a job: the cut, the model, a worker's GPU, and how values travel."""
 
-from __future__ import annotations
-
 import json
 import signal
 from collections import OrderedDict

@@ -1,7 +1,5 @@
 """A stage unpickles only what a holder of its launcher's key has sent, unaltered."""
 
-from __future__ import annotations
-
 import pickle
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing

@@ -3,8 +3,6 @@
 Both patch Python for good, so each test runs in a fork.
 """
 
-from __future__ import annotations
-
 import bz2
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """Deferred BatchNorm has the running statistics of the whole batch, for every variant and for large means."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Building a stage and its optimiser."""
 
-from __future__ import annotations
-
 import json
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """Copies of a stage that keeps training, as taken for a joining replica: buffers reflect whole forwards only."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor

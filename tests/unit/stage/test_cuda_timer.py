@@ -1,7 +1,5 @@
 """`CudaTimer` records spans in device time, however far the host has run ahead."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """Models that are built on the meta device and take their weights from `init=`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

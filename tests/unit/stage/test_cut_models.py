@@ -1,7 +1,5 @@
 """Models partitioned by `heturun.cut`, trained in the real engine and compared with plain PyTorch loops."""
 
-from __future__ import annotations
-
 import copy
 import gc
 from dataclasses import replace

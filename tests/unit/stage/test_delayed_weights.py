@@ -1,7 +1,5 @@
 """`--pipeline 2bw` equals its recurrence W(t + 1) = step(W(t), gradient at W(t - 1)), with two weight versions."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from itertools import accumulate, pairwise

@@ -1,7 +1,5 @@
 """Every pipeline schedule equals unsplit training, bitwise where the arithmetic allows it."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import Tensor

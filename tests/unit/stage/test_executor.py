@@ -1,7 +1,5 @@
 """The executor sends only along the program's edges and leaves no buffers behind."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Sequence
 from dataclasses import replace

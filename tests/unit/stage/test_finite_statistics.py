@@ -1,7 +1,5 @@
 """A forward that overflows in float16 leaves the running statistics as they were."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

@@ -1,7 +1,5 @@
 """Steps of 16-bit weights in buckets: the bits of stepping and rounding one tensor at a time, in few operator calls."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

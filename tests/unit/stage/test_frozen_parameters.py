@@ -1,7 +1,5 @@
 """Frozen parameters are never updated, and parameters of mixed dtypes keep their dtype."""
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 from typing import Any

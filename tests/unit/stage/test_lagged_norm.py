@@ -1,7 +1,5 @@
 """Lagged clipping and loss scaling equal a plain loop of their rule."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

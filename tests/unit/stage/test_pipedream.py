@@ -1,7 +1,5 @@
 """PipeDream's weight stashing, against an unsplit model that is copied for every batch."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.conftest import quick, thorough

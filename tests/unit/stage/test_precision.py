@@ -1,7 +1,5 @@
 """Mixed precision, channels-last and compilation keep a pipeline equivalent to unsplit training."""
 
-from __future__ import annotations
-
 import shutil
 import threading
 from collections import OrderedDict

@@ -1,7 +1,5 @@
 """Per-block RNG: blocks that draw random numbers are detected, seeded for recomputation, and hold the RNG lock."""
 
-from __future__ import annotations
-
 import threading
 from collections import OrderedDict
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The two halves of a split backward together equal a plain one, and do its work only once."""
 
-from __future__ import annotations
-
 import weakref
 from collections import Counter
 

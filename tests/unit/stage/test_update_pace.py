@@ -1,7 +1,5 @@
 """The pace of updates, for a host and a GPU on a virtual clock."""
 
-from __future__ import annotations
-
 from itertools import cycle, islice
 from statistics import median
 

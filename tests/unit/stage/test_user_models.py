@@ -1,7 +1,5 @@
 """User-written models train to the weights of a plain PyTorch loop, under any partition."""
 
-from __future__ import annotations
-
 import runpy
 import time
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Training in the V placement equals unsplit training, and a tied weight stays on worker 0."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Training under the zero-bubble schedules equals 1F1B, and a plain loop."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

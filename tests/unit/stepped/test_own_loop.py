@@ -1,7 +1,5 @@
 """`heturun.Pipeline` in one process."""
 
-from __future__ import annotations
-
 import copy
 from itertools import islice
 

@@ -1,7 +1,5 @@
 """AD-PSGD: its graph and its swaps. `tests/integration/test_replayed_jobs.py` runs it in real processes."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from hypothesis import given, settings

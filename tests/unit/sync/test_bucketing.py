@@ -1,7 +1,5 @@
 """--compress-together: bucketing of parameters, for the synchronisers that otherwise compress each separately."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

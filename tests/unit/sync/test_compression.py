@@ -1,7 +1,5 @@
 """Per-parameter compression, from single vectors to whole jobs."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Every compressor against its definition: payload size, bias, compression error and extreme inputs."""
 
-from __future__ import annotations
-
 from math import ceil, sqrt
 
 import pytest

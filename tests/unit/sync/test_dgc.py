@@ -1,7 +1,5 @@
 """Deep Gradient Compression: sparse updates, local accumulation, and momentum that is applied only once."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

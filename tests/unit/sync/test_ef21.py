@@ -1,7 +1,5 @@
 """EF21 with momentum: agreement with the paper, exact convergence, and restarts after membership changes."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """Compressed all-reduce with error feedback, against its paper."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Gossip algorithms: agreement with their papers, mean preservation, consensus rate and loss of a neighbour."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """HetPipe in virtual time, with the real servers, coordinator and programs: staleness bounds and update rule."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 from math import ceil, inf

@@ -1,7 +1,5 @@
 """Hierarchical data parallelism (--team): a team that averages gradients acts as one replica with all its samples."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import replace

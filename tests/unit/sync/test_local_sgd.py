@@ -1,7 +1,5 @@
 """Local SGD: its schedule of averages, and its outer optimisers."""
 
-from __future__ import annotations
-
 from math import isclose
 
 import pytest

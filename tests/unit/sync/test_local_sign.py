@@ -1,7 +1,5 @@
 """Local SGD with sign compression: replicas apply the same update and recover from a missed exchange."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

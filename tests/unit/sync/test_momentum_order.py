@@ -1,7 +1,5 @@
 """Error-feedback SGD with momentum before and after compression, against plain PyTorch loops."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

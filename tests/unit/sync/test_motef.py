@@ -1,7 +1,5 @@
 """MoTEF and BEER: agreement with the paper, and convergence to the global optimum on non-IID data."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

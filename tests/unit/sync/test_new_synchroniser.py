@@ -1,7 +1,5 @@
 """A new synchroniser is one file and one registry entry, and is then planned, launched and checked as it declares."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

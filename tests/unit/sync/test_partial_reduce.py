@@ -3,8 +3,6 @@
 `tests/unit/coordination/test_groups.py` tests its groups, and `tests/integration/test_replayed_jobs.py` real processes.
 """
 
-from __future__ import annotations
-
 import torch
 
 from pipeline.core.peers import Group

@@ -1,7 +1,5 @@
 """PowerSGD: low-rank gradient compression with error feedback."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

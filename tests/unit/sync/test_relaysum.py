@@ -1,7 +1,5 @@
 """RelaySGD: agreement with the paper, and exact averaging after as many steps as the tree's diameter."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """SGP and OSGP: agreement with the paper, and push-sum invariants on graphs that are not doubly stochastic."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Signum with majority vote: agreement with the paper, one bit per element, and robustness to outliers."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """Tuning of the consensus step size of compressed gossip, against the papers and NumPy references."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Streaming DiLoCo and SparseLoCo in simulated jobs, against a plain loop and under faults; and their options."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from functools import partial
 from math import inf

@@ -1,7 +1,5 @@
 """What partial reduce, AD-PSGD and local SGD have in common, and the communication primitives."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import pytest

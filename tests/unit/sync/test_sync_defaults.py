@@ -1,7 +1,5 @@
 """Every synchroniser trains with its default momentum and learning rate; given and resumed values are kept."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Resume and rejoin: synchronisers reproduce an uninterrupted run, and late joiners share the step count."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`heturun tune-consensus`: its table, recommended step size, plot and usage errors."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Epochs whose batch count is not a multiple of the pipeline count: replicas split the remainder or skip an update."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Whole runs under 2BW and the lagged norm rule: drains, replicas, resume, and the choice of the rule."""
 
-from __future__ import annotations
-
 import copy
 import re
 from functools import partial

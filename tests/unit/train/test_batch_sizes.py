@@ -1,7 +1,5 @@
 """A batch size per pipeline: sampling, gradients, resuming, simulating and planning."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 import torch.nn.functional as F

@@ -1,7 +1,5 @@
 """CheckpointStore and CheckpointManager: which run owns a directory, and how failed writes are handled."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A check that fails to run says so, and the training goes on."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """`fit` refuses a scheduler that was meant for epochs, and steps any other as a plain loop does."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

@@ -156,7 +156,7 @@ def test_an_own_loop_is_warned_and_may_set_the_rate_after_its_load(warnings):
 
 @thorough
 def test_a_trainer_is_warned_and_may_set_the_rate_in_a_callback(warnings):
-    transformers = pytest.importorskip("transformers", minversion="5.15")
+    transformers = pytest.importorskip("transformers")
 
     class Net(nn.Linear):
         def forward(self, x, labels):

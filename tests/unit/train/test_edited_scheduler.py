@@ -152,7 +152,7 @@ def test_a_loop_that_loads_its_scheduler_learns_of_edits_alone():
 
 @thorough
 def test_a_trainer_is_warned(warnings):
-    transformers = pytest.importorskip("transformers", minversion="5.15")
+    transformers = pytest.importorskip("transformers")
 
     class Net(nn.Linear):
         def forward(self, x, labels):

@@ -1,7 +1,5 @@
 """The run summary: the rank that gathers the reports writes it, and the next rank takes over if that one is lost."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from pathlib import Path

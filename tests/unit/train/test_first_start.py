@@ -1,7 +1,5 @@
 """What a worker under --max-restarts makes of a program that has changed since its first start."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """A flushing schedule drains once per update: its order, its weights, its memory, and what is predicted of it."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from math import inf

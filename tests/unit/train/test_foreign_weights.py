@@ -1,7 +1,5 @@
 """--init with weights saved by other frameworks, and with custom models."""
 
-from __future__ import annotations
-
 import re
 import runpy
 from collections import OrderedDict

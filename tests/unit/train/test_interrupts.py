@@ -1,7 +1,5 @@
 """Checkpoints on a signal, on a timer and in the background, and a bare --resume, all in one process."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

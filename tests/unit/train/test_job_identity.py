@@ -1,7 +1,5 @@
 """A newcomer's command is compared with the job by content, whatever its paths."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Callable
@@ -244,7 +242,7 @@ def test_initial_weights_are_compared_by_value(compare: Compare, device: str) ->
 
 
 def test_a_trainer_is_compared_by_its_model_samples_and_arguments(compare: Compare) -> None:
-    transformers = pytest.importorskip("transformers", minversion="5.27")
+    transformers = pytest.importorskip("transformers")
 
     def trainer(folder: str = "a", *, first: int = 0, rate: float = 0.1, width: int = 2) -> Callable[[], object]:
         data = [{"input_ids": [at, 1], "x": torch.ones(2), "file": f"/{folder}/{at}"} for at in range(first, first + 4)]
@@ -271,7 +269,6 @@ def test_text_without_spaces_is_compared_but_paths_are_not() -> None:
 
 @pytest.mark.integration  # the second trainer reads its samples in a loader process
 def test_the_fields_of_a_trl_config_are_compared(compare: Compare) -> None:
-    pytest.importorskip("transformers", minversion="5.27")
     trl = pytest.importorskip("trl")
 
     def trainer(**options: Any) -> Callable[[], object]:

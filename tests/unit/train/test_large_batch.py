@@ -1,7 +1,5 @@
 """Large-batch optimizers: LARS and LAMB match their papers; lbsgd is SGD with accumulation and a scaled LR."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Resuming unattended jobs: masks, requeues, damaged checkpoints, other data, schedulers and streams."""
 
-from __future__ import annotations
-
 import errno
 import math
 import re

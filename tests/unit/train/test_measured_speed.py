@@ -1,7 +1,5 @@
 """What start-up derives from the blocks' times: the number of loader processes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from types import SimpleNamespace
 from unittest import mock

@@ -1,7 +1,5 @@
 """The memory model against what plain PyTorch allocates, and the partition that follows from it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """`--optimizer muon`: the choice of matrices, and training against a plain loop with torch's Muon and AdamW."""
 
-from __future__ import annotations
-
 import copy
 import json
 import math

@@ -1,7 +1,5 @@
 """Learning-rate schedules and optimizers, checked against their formulas."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

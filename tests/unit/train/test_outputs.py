@@ -1,7 +1,5 @@
 """Output paths are checked before the first step; weights that cannot be exported go to a fallback location."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -1,7 +1,5 @@
 """Partial reduce overlaps its rounds unless something needs them to block; a job, `simulate` and `plan` agree."""
 
-from __future__ import annotations
-
 import json
 import threading
 import time

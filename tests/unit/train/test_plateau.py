@@ -1,7 +1,5 @@
 """--lr-schedule plateau: matches torch's ReduceLROnPlateau, acts on all ranks at once, and survives a resume."""
 
-from __future__ import annotations
-
 import json
 from math import nan
 from pathlib import Path

@@ -36,7 +36,6 @@ def own_loop(model, optimizer, **options):
 
 
 def make_trainer(model, optimizer=None, **options):
-    pytest.importorskip("transformers", minversion="5.15")
     args = transformers.TrainingArguments("out", use_cpu=True, max_steps=1, save_strategy="no", **options)
     return heturun.Trainer(model, args, train_dataset=ROWS, eval_dataset=ROWS, optimizers=(optimizer, None))
 

@@ -1,7 +1,5 @@
 """PipeDream predicts its weights by default where that helps and fits; a job, `simulate` and `plan` agree."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Both presets, on small models, train in float16 under every synchroniser that the README suggests."""
 
-from __future__ import annotations
-
 import json
 from functools import partial
 from unittest import mock

@@ -1,7 +1,5 @@
 """The settings of a relaunched attempt: the launcher's layout, with the updates of the first attempt."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from types import SimpleNamespace

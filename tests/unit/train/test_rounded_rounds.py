@@ -1,7 +1,5 @@
 """Whole jobs whose rounds of weights cross hosts under --compressor: 16-bit weights, and learnt masks."""
 
-from __future__ import annotations
-
 import json
 import sys
 

@@ -1,7 +1,5 @@
 """The votes and the clocks that all three loops share."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 from pipeline.core.agreement import decode_record, encode_record, fold_records

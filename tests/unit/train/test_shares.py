@@ -1,7 +1,5 @@
 """A number of micro-batches per pipeline: options, samples, weighted averages, and jobs against plain loops."""
 
-from __future__ import annotations
-
 import json
 import sys
 

@@ -1,7 +1,5 @@
 """The default partition on GPUs, and the line at start-up that names faster options."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from unittest import mock
 

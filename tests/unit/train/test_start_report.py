@@ -1,7 +1,5 @@
 """The lines of `fit` up to its first step."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`States`: copying training state between stages, and the report of what is loaded, skipped or reinitialised."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """The start-up line on what a synchroniser changes."""
 
-from __future__ import annotations
-
 import pytest
 
 from pipeline.placement import Place

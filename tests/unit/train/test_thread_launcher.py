@@ -1,7 +1,5 @@
 """The thread launcher raises the root cause of a failure rather than the errors that follow from it."""
 
-from __future__ import annotations
-
 import threading
 from dataclasses import replace
 

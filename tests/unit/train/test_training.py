@@ -1,7 +1,5 @@
 """Single-process training: determinism, bit-exact resume, printed lines, output files and the step schedule."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The trainer's loop, and that the simulators drive the replicas through the same calls."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Any

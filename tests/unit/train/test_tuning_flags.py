@@ -1,7 +1,5 @@
 """Flags that tune a warm-up, a synchroniser or early stopping, from the command line to their effect."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """Pipelines of unequal depth and partition: layouts, sections, programs, memory and refusals."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import product
 from pathlib import Path

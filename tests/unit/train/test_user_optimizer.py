@@ -1,7 +1,5 @@
 """A user's optimiser and scheduler objects, and `--optimizer FILE.py:NAME`, against a plain PyTorch loop."""
 
-from __future__ import annotations
-
 import copy
 import json
 from dataclasses import replace

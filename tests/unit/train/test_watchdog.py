@@ -1,7 +1,5 @@
 """When the watchdog finds that a rank hangs."""
 
-from __future__ import annotations
-
 import pytest
 
 from pipeline.core.actions import Action, Op

@@ -1,7 +1,5 @@
 """--model-ema: when the average moves, and that every kind of synchroniser combines it."""
 
-from __future__ import annotations
-
 import json
 from contextlib import nullcontext
 

@@ -1,7 +1,5 @@
 """What the workers of --replan tell the planner."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """--learning-rate 0 leaves the weights unchanged, even with algorithms that divide by the learning rate."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from safetensors.torch import load_file

@@ -1,7 +1,5 @@
 """Receive buffers are reused, but never while anything refers to their memory."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 from collections.abc import Callable

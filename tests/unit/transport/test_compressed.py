@@ -1,7 +1,5 @@
 """`--activation-compression`: what arrives, and training against plain loops that round at the boundaries."""
 
-from __future__ import annotations
-
 import json
 import math
 from dataclasses import replace

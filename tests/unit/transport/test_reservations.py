@@ -1,7 +1,5 @@
 """Reserved transfers: both ends launch the same sizes, every message arrives, and a stalled peer holds up less."""
 
-from __future__ import annotations
-
 import math
 import random
 import time

@@ -1,7 +1,5 @@
 """The program that a command of a running program would start."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 

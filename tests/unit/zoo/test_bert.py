@@ -1,7 +1,5 @@
 """BERT as a list of blocks: outputs, parameter names and gradients match transformers' BertForPreTraining."""
 
-from __future__ import annotations
-
 import json
 import math
 import time

@@ -1,7 +1,5 @@
 """LSTM language model with truncated BPTT: matches plain PyTorch under any partition; perplexity as in ChocoSGD."""
 
-from __future__ import annotations
-
 import json
 import math
 import sys

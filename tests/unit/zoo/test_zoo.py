@@ -3,8 +3,6 @@
 The expected counts are those of the papers and of bearpaw's implementations.
 """
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from collections.abc import Callable

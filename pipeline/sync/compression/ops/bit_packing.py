@@ -7,8 +7,6 @@
 On a CPU, NumPy does the byte-wise work, at which PyTorch is several times slower.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from functools import cache
 from itertools import accumulate

@@ -1,7 +1,5 @@
 """Split long vectors into chunks that stay in a core's cache across several operations, and reduce over them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import ceil, isfinite
 

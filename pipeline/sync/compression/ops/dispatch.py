@@ -4,8 +4,6 @@ Loading Numba and compiling a kernel takes a second or two, which small models a
 vector has paid that cost, short vectors use the kernels too, since one call replaces a dozen operations.
 """
 
-from __future__ import annotations
-
 import sys
 from importlib import import_module
 from types import ModuleType

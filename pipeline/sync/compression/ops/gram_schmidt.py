@@ -5,8 +5,6 @@ the second half of its terms to the first, until one is left. Matrices of differ
 zeros are put between their rows, at places where they leave the order of each sum as it is.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 

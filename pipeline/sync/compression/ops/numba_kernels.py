@@ -4,8 +4,6 @@ Arrays are (n,), contiguous and float32. The loops are branch-free, so that they
 for the sums, each kernel is bit-identical to the tensor operations that it replaces.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, TypeVar, cast
 

@@ -5,8 +5,6 @@ SplitMix64 (Steele, Lea, Flood, "Fast Splittable Pseudorandom Number Generators"
     state ── take(state, 3) ──► 3 numbers, and the next state       the state is a tensor, so no GPU sync is needed
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from math import ceil
 

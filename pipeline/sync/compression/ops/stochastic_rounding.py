@@ -3,8 +3,6 @@
 x = 2.3 units ──► 2 with probability 0.7, 3 with 0.3             b bits hold s = 2^(b-1) - 1 and a sign
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

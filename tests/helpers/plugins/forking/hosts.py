@@ -1,7 +1,5 @@
 """Moves a fork to the host of its proxy: into the namespaces of `netns.py`, and to the user of `nat_network.py`."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import platform

@@ -1,7 +1,5 @@
 """The pytest plugin behind `--fork-server` and the `forkable` marker."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

@@ -61,7 +61,7 @@ def hand_over(directory: str) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:
         try:
             pid = protocol.request_fork(connection, os.path.join(directory, f"{server}.socket"), request, files)
-        except (OSError, protocol.Declined):
+        except OSError, protocol.Declined:
             signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
             return
         for number in files[3:]:

@@ -4,8 +4,6 @@ It imports the modules, then forks a child for each proxy that connects to SOCKE
 socket's directory is removed. It reports each script's CPU time, or why it declined the script, as a cost event.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import ctypes
