@@ -11,6 +11,7 @@ from pathlib import Path
 
 import hypothesis
 import pytest
+from huggingface_hub import constants as hub_constants
 
 from tests.helpers.fast_exit import skip_collection_at_exit
 
@@ -28,6 +29,9 @@ pytest_plugins = (
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 os.environ["HETURUN_NO_PLOTS"] = "1"  # a test that looks at a job's plots deletes it
+# The Hub's HTTP client passes this timeout to epoll, which raises OverflowError beyond 24 days.
+hub_constants.HF_HUB_ETAG_TIMEOUT = min(hub_constants.HF_HUB_ETAG_TIMEOUT, 86_400)
+os.environ["HF_HUB_ETAG_TIMEOUT"] = str(hub_constants.HF_HUB_ETAG_TIMEOUT)
 # A shell's background jobs ignore SIGINT, and the jobs that tests start would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 # On a busy machine, any example may take longer than Hypothesis allows.

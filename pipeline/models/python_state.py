@@ -209,7 +209,7 @@ def _referred_by_code(name: str, value: Any) -> Iterator[tuple[str, Any]]:
         for base in filter(is_users_class, value.__mro__):
             for key, method in vars(base).items():
                 if isinstance(method, FunctionType):
-                    if key != "__init__":
+                    if key not in ("__init__", "__annotate_func__"):
                         yield key, method
                 elif not key.startswith("__") and not hasattr(type(method), "__get__"):
                     yield f"{base.__name__}.{key}", Variable(base, key)

@@ -232,7 +232,7 @@ def _parts_of_class(kind: type) -> list[Any]:
 
 
 def _may_run_in_a_forward(name: str, member: Any) -> bool:
-    if name in ("__init__", "__post_init__", "_abc_impl"):
+    if name in ("__init__", "__post_init__", "__annotate_func__", "_abc_impl"):
         return False
     return isinstance(member, FunctionType) or not name.startswith("__")
 

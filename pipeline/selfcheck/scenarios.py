@@ -13,11 +13,11 @@ MICROBATCHES = 2
 DUPLEX_SCENARIO = "channels-last"  # runs once more at the end, with --nccl-duplex
 # Library -> its oldest release that the scenarios work with, as in the extras of pyproject.toml.
 OLDEST_VERSIONS = {
-    "transformers": (5, 15),
-    "accelerate": (1, 4),
-    "peft": (0, 18),
+    "transformers": (5, 27),
+    "accelerate": (1, 16),
+    "peft": (0, 22),
     "trl": (1, 21),
-    "bitsandbytes": (0, 50),
+    "bitsandbytes": (0, 51),
 }
 _TRAINER = ("transformers", "accelerate")
 _QLORA = ("accelerate", "peft", "bitsandbytes")

@@ -216,8 +216,9 @@ def _attributes_of_self(code: CodeType) -> tuple[str, ...]:
     """Return the attributes that a method and its inner functions read from `self`."""
     attributes = []
     for load, following in pairwise(dis.get_instructions(code)):
-        variable = load.argval[-1] if load.opname.count("LOAD_FAST") == 2 else load.argval
-        if variable == "self" and following.opname in ("LOAD_ATTR", "LOAD_METHOD"):
+        is_fused = load.opname.count("_FAST") == 2  # such as STORE_FAST_LOAD_FAST, which names two variables
+        variable = load.argval[-1] if is_fused else load.argval
+        if variable == "self" and following.opname == "LOAD_ATTR":
             attributes.append(following.argval)
     for constant in code.co_consts:
         if isinstance(constant, CodeType):

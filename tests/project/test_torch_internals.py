@@ -90,7 +90,7 @@ def test_a_name_that_is_gone_fails_only_where_it_is_used(monkeypatch: pytest.Mon
         ("DispatchKey", lambda: internals["DispatchKey"].Python),
         ("_is_alias_of", lambda: internals["is_alias_of"](1, 2)),
     ]:
-        with pytest.raises(UserError, match=rf"has no torch\S+{name}, .* a tested version \(2\.9 to "):
+        with pytest.raises(UserError, match=rf"has no torch\S+{name}, .* a tested version \(2\.14 to "):
             use()
 
 

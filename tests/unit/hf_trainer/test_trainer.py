@@ -630,7 +630,7 @@ def test_all_overrides_and_private_members_of_trainer_are_listed():
     private = set(re.findall(r"(?:trainer|_stock|Trainer)\.(_[a-z]\w*)", source))
     of_trl = {"_metrics", "_total_train_tokens"}  # their patch checks them
     used = overrides | private | set(checks.IN_EVERY_TRAINING)
-    assert used - {"__init__", *checks.REPLACED, *of_trl} <= checks.RELIED_ON.keys()
+    assert used - {"__init__", "__annotate_func__", *checks.REPLACED, *of_trl} <= checks.RELIED_ON.keys()
 
 
 def test_a_further_parameter_is_refused_only_if_it_would_break_a_call(monkeypatch):
